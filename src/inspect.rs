@@ -1,6 +1,7 @@
 //! For the command line tool: describes stored batches in the format of Kafka's `kafka-dump-log`, and reads
 //! encrypted topics without their keys. Other programs read records instead.
 
+use std::borrow::Cow;
 use std::fmt::Write as _;
 
 use crate::Partition;
@@ -8,7 +9,7 @@ use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::control::coordinator_epoch;
 use crate::record::{
     BatchHeader, Compression, ControlType, RawRecord, RecordIter, check_records, decompress,
-    increment_sequence, verify_crc,
+    increment_sequence, parse_zeroed, verify_crc,
 };
 
 /// Returns a handle that also works without the keys of encrypted topics. Its methods `read`, `scan` and `last` return
@@ -32,13 +33,17 @@ pub enum Detail {
 /// Returns the size of the batch that begins with `bytes`, or `None` if they are not the start of a batch.
 /// The first 61 bytes are sufficient.
 pub fn batch_size(bytes: &[u8]) -> Option<usize> {
-    BatchHeader::parse(bytes).ok().map(|header| header.size())
+    header_of(bytes).map(|header| header.size())
+}
+
+fn header_of(bytes: &[u8]) -> Option<BatchHeader> {
+    BatchHeader::parse(bytes).ok().or_else(|| parse_zeroed(bytes))
 }
 
 /// Appends the lines about a whole batch to `lines`. `position` is its position in the file. Returns `false`
 /// if the batch is damaged.
 pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut Vec<u8>) -> bool {
-    let Ok(header) = BatchHeader::parse(bytes) else { return false };
+    let Some(header) = header_of(bytes) else { return false };
     let is_sound = verify_crc(bytes, &header).is_ok();
     let mut line = String::new();
     if header.is_legacy() {
@@ -53,7 +58,7 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
             header.last_offset(),
             header.count,
             header.base_sequence,
-            header.last_sequence(),
+            sequence(&header, header.last_offset_delta),
             header.producer_id,
             header.producer_epoch,
             header.leader_epoch,
@@ -61,7 +66,9 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
             header.is_control(),
         );
     }
-    let (kind, codec) = (header.timestamp_type(), header.compression());
+    let kind =
+        if header.magic == 0 { "NoTimestampType".to_owned() } else { header.timestamp_type().to_string() };
+    let codec = header.compression();
     let _ = writeln!(
         line,
         " position: {position} {kind}: {} size: {} magic: {} compresscodec: {codec} crc: {} isvalid: {is_sound}",
@@ -70,36 +77,58 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
         header.magic,
         header.crc,
     );
+    if detail != Detail::Batch && parse_zeroed(bytes).is_some() {
+        let contents = if detail == Detail::Contents { " key:  payload: " } else { "" };
+        let _ = writeln!(
+            line,
+            "| offset: {} {kind}: -1 keySize: 0 valueSize: 0 isValid: {is_sound} crc: {}{contents}",
+            header.base_offset, header.crc,
+        );
+    }
     lines.extend_from_slice(line.as_bytes());
     if detail == Detail::Batch || header.is_legacy() {
         return is_sound;
     }
-    let unpacked;
+    describe_records(&header, bytes, detail, lines) && is_sound
+}
+
+/// Describes the records of a batch up to the first one that cannot be read. Kafka's tool ends with an exception there;
+/// this adds a line with the cause. Returns `false` if the records are damaged.
+fn describe_records(header: &BatchHeader, bytes: &[u8], detail: Detail, lines: &mut Vec<u8>) -> bool {
     let section = match header.compression() {
-        Compression::None => bytes.get(BATCH_HEADER_BYTES..header.size()).unwrap_or_default(),
-        _ => match decompress(&header, bytes) {
-            Ok(section) => {
-                unpacked = section;
-                &unpacked
-            }
-            Err(_) => return false,
-        },
+        Compression::None => Ok(Cow::from(bytes.get(BATCH_HEADER_BYTES..header.size()).unwrap_or_default())),
+        _ => decompress(header, bytes).map(Cow::from),
     };
-    // Of a damaged batch, the records before the damage are described.
-    RecordIter::new(section)
-        .take(header.count as usize)
-        .take_while(|record| record.headers.check().is_ok())
-        .for_each(|record| describe_record(&header, &record, detail, lines));
-    is_sound && check_records(&header, section).is_ok()
+    let mut left = header.count;
+    let checked = section.and_then(|section| {
+        let records = RecordIter::new(&section).take(header.count as usize);
+        for record in records.take_while(|record| record.headers.check().is_ok()) {
+            describe_record(header, &record, detail, lines);
+            left -= 1;
+        }
+        check_records(header, &section)
+    });
+    if let (Err(why), 1..) = (&checked, left) {
+        lines.extend_from_slice(
+            format!("| {left} of {} records cannot be read: {why}\n", header.count).as_bytes(),
+        );
+    }
+    checked.is_ok()
+}
+
+/// Returns the sequence number of a record, or -1 if it has none. Only a damaged header has other negative numbers.
+fn sequence(header: &BatchHeader, offset_delta: i32) -> i32 {
+    match header.base_sequence {
+        -1 => -1,
+        base @ 0.. => increment_sequence(base, offset_delta),
+        base => base.wrapping_add(offset_delta),
+    }
 }
 
 fn describe_record(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail, lines: &mut Vec<u8>) {
     let size =
         |bytes: Option<&[u8]>| bytes.map_or(-1, |bytes| i64::try_from(bytes.len()).unwrap_or(i64::MAX));
-    let sequence = match header.base_sequence {
-        -1 => -1,
-        base => increment_sequence(base, record.offset_delta),
-    };
+    let sequence = sequence(header, record.offset_delta);
     let names = record.headers.iter_bytes().map(|(name, _)| String::from_utf8_lossy(name));
     let mut line = format!(
         "| offset: {} {}: {} keySize: {} valueSize: {} sequence: {sequence} headerKeys: [{}]",

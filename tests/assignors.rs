@@ -13,22 +13,13 @@ mod oracle;
 
 use std::collections::BTreeMap;
 use std::io::Write;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use common::{Random, seed};
 use logstead::{AssignmentStrategy, Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 use oracle::Oracle;
 
 const GROUPS: usize = 3_000;
-
-/// The jars that `setup.sh` of the Kafka tools downloaded.
-fn jars() -> Option<PathBuf> {
-    let common = Oracle::find()?.script("common.sh").get_program().to_owned();
-    let script = format!(". {}; use_line 4.x; echo $LINE_HOME/lib", common.display());
-    let answer = Command::new("bash").args(["-c", &script]).output().unwrap();
-    Some(String::from_utf8(answer.stdout).unwrap().trim().into())
-}
 
 type Shares = Vec<Vec<PartitionIndex>>;
 
@@ -101,11 +92,9 @@ fn describe(spec: &GroupSpec, number: usize) -> String {
     text + "end\n"
 }
 
-fn ask_kafka(jars: &Path, groups: &[GroupSpec]) -> Vec<BTreeMap<String, Shares>> {
-    let program = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/assignors/Assignors.java");
-    let mut kafka = Command::new("java")
-        .args(["-XX:TieredStopAtLevel=1", "-cp", &format!("{}/*", jars.display())])
-        .arg(program)
+fn ask_kafka(oracle: &Oracle, groups: &[GroupSpec]) -> Vec<BTreeMap<String, Shares>> {
+    let mut kafka = oracle
+        .java("tests/assignors/Assignors.java")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -154,11 +143,11 @@ fn kept(spec: &GroupSpec, shares: &Shares) -> usize {
 
 #[test]
 fn assignments_match_kafkas_or_are_as_good() {
-    let Some(jars) = jars() else { return };
+    let Some(oracle) = Oracle::find() else { return };
     let mut random = Random(seed());
     let groups: Vec<GroupSpec> = (0..GROUPS).map(|_| random_group(&mut random)).collect();
     let (mut fresh, mut moved, mut same, mut more) = (0, 0, 0, 0);
-    for (number, (spec, theirs)) in groups.iter().zip(ask_kafka(&jars, &groups)).enumerate() {
+    for (number, (spec, theirs)) in groups.iter().zip(ask_kafka(&oracle, &groups)).enumerate() {
         let ours = |strategy: AssignmentStrategy| {
             let mut shares = strategy.assign(spec);
             shares.iter_mut().for_each(|share| share.sort());

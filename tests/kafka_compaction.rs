@@ -214,13 +214,12 @@ fn compare(oracle: &Oracle, dirs: &[PathBuf], home: &Path) {
 }
 
 fn random(oracle: &Oracle, count: usize, home: &Path) -> Vec<PathBuf> {
-    let seed = std::env::var("LOGSTEAD_SEED").unwrap_or_else(|_| "77".to_owned());
+    let seed = std::env::var("LOGSTEAD_SEED").map_or(77, |seed| seed.parse().unwrap());
     println!("replay with LOGSTEAD_SEED={seed}");
-    let dir = home.join("random");
-    oracle.ask(["random", &count.to_string(), "--seed", &seed], std::slice::from_ref(&dir));
+    let (_, cases) = oracle.random(count, seed, home);
     // If a time index is full, Kafka's cleaner fails with "Attempt to append to a full time index".
     let full = |dir: &PathBuf| dir.to_str().unwrap().ends_with("-index-full");
-    let dirs = subdirs(&dir).into_iter().filter(|dir| !full(dir)).map(|dir| dir.join("log"));
+    let dirs = cases.into_iter().filter(|dir| !full(dir)).map(|dir| dir.join("log"));
     let dirs: Vec<PathBuf> = dirs.collect();
     assert!(dirs.len() * 10 >= count * 9, "{}", dirs.len());
     dirs

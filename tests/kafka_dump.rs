@@ -14,9 +14,11 @@ mod common;
 #[path = "common/oracle.rs"]
 mod oracle;
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use logstead::inspect::batch_size;
 use oracle::{Oracle, Seen, compare, problems, unpacked, workplace};
 
 #[test]
@@ -26,20 +28,59 @@ fn a_hundred_random_directories_are_dumped_as_kafka_dumps_them() {
     let home = workplace();
     let (_, cases) = oracle.random(100, common::seed() & 0xff_ffff, home.path());
     let files: Vec<PathBuf> = cases.iter().flat_map(|case| segments(&case.join("log"))).collect();
+    compare_dumps(&oracle, &files);
+}
+
+#[test]
+fn a_batch_that_is_torn_at_any_byte_is_dumped_as_kafka_dumps_it() {
+    let Some(oracle) = Oracle::find() else { return };
+    let home = workplace();
+    // With this seed, the generator writes small batches with each codec, and markers of transactions.
+    let (_, cases) = oracle.random(5, 77, home.path());
+    let mut batches = BTreeMap::new();
+    for file in cases.iter().flat_map(|case| segments(&case.join("log"))) {
+        let bytes = std::fs::read(file).unwrap();
+        let mut rest = &bytes[..];
+        while let Some(batch) = batch_size(rest).and_then(|size| rest.split_off(..size)) {
+            // These bits of the attributes are the codec and the flag of markers.
+            let longest: &mut Vec<u8> = batches.entry(batch[22] & 0x27).or_default();
+            if (longest.len()..400).contains(&batch.len()) {
+                *longest = batch.to_vec();
+            }
+        }
+    }
+    assert_eq!(batches.values().filter(|batch| !batch.is_empty()).count(), 6);
+    let mut files = Vec::new();
+    for batch in batches.values() {
+        for end in 1..batch.len() {
+            // The file ends there, or zeros follow up to the end of the batch or beyond it.
+            for len in [end, batch.len(), batch.len() + 30] {
+                let mut torn = batch[..end].to_vec();
+                torn.resize(len, 0);
+                let file = home.path().join(format!("{:020}.log", files.len()));
+                std::fs::write(&file, torn).unwrap();
+                files.push(file);
+            }
+        }
+    }
+    compare_dumps(&oracle, &files);
+}
+
+fn compare_dumps(oracle: &Oracle, files: &[PathBuf]) {
     let ours = Command::new(env!("CARGO_BIN_EXE_logstead"))
         .args(["dump-log", "--print-data-log"])
-        .args(&files)
+        .args(files)
         .output()
         .unwrap();
     let ours = String::from_utf8_lossy(&ours.stdout).into_owned();
-    let (ours, theirs) = (by_file(&ours), dumped_by_kafka(&oracle, &files));
+    let (ours, theirs) = (by_file(&ours), dumped_by_kafka(oracle, files));
     assert_eq!((ours.len(), theirs.len()), (files.len(), files.len()));
     let mut lines = 0;
     for ((file, ours), (theirs, is_whole)) in files.iter().zip(&ours).zip(&theirs) {
         lines += theirs.lines().count();
         let wrong = ours.lines().zip(theirs.lines()).find(|(ours, theirs)| ours != theirs);
         assert_eq!(wrong, None, "{}", file.display());
-        // Kafka's tool ends with an error in a file whose end is damaged; ours counts the bytes there.
+        // Kafka's tool ends with an error in a file whose end is damaged; ours says what is wrong there.
         let same_len = if *is_whole { ours.len() == theirs.len() } else { ours.len() > theirs.len() };
         assert!(same_len, "{}: {} and {} bytes", file.display(), ours.len(), theirs.len());
     }
@@ -101,23 +142,13 @@ fn by_file(output: &str) -> Vec<String> {
     output.split("Dumping /").skip(1).map(|part| format!("Dumping /{part}")).collect()
 }
 
-/// What Kafka's tool prints for each file, and whether it reached the end of the file. It stops at the first file with
-/// a damaged end, so it is started again with the files behind that one.
+/// What Kafka's tool prints for each file, and whether it reached the end of the file.
 fn dumped_by_kafka(oracle: &Oracle, files: &[PathBuf]) -> Vec<(String, bool)> {
-    let mut parts: Vec<(String, bool)> = Vec::new();
-    while parts.len() < files.len() {
-        let names: Vec<&str> = files[parts.len()..].iter().map(|file| file.to_str().unwrap()).collect();
-        let output = oracle
-            .script("tool.sh")
-            .args(["dump-log", "--print-data-log", "--files", &names.join(",")])
-            .output()
-            .unwrap();
-        let found = by_file(&String::from_utf8_lossy(&output.stdout));
-        assert!(!found.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
-        parts.extend(found.into_iter().map(|part| (part, true)));
-        if !output.status.success() {
-            parts.last_mut().unwrap().1 = false;
-        }
-    }
-    parts
+    let output = oracle.java("tests/kafka_dump/DumpEach.java").args(files).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let without_error = |part: String| match part.split_once("Stopped by ") {
+        Some((printed, _)) => (printed.to_owned(), false),
+        None => (part, true),
+    };
+    by_file(&String::from_utf8_lossy(&output.stdout)).into_iter().map(without_error).collect()
 }

@@ -137,6 +137,19 @@ pub(super) fn parse_short(bytes: &[u8], need: usize) -> Result<BatchHeader, Inva
     }
 }
 
+/// Parses the header of a batch that has its offset and length, but zeros from its format on. A crash can leave such a
+/// batch. Kafka's tools show it as a damaged message of format 0 with an empty key and an empty value.
+pub(crate) fn parse_zeroed(bytes: &[u8]) -> Option<BatchHeader> {
+    let mut empty: [u8; size_of_fields(0)] = get(bytes, 0)?;
+    let batch_length = i32::from_be_bytes(get(bytes, at::LENGTH)?);
+    if batch_length < at::LEGACY_LENGTH_MIN || empty[at::MAGIC..].iter().any(|byte| *byte != 0) {
+        return None;
+    }
+    at::put(&mut empty, at::LENGTH, at::LEGACY_LENGTH_MIN.to_be_bytes());
+    Some(BatchHeader { batch_length, ..parse(&empty).ok()? })
+        .filter(|header| header.size() <= BATCH_BYTES_MAX)
+}
+
 /// Returns the last offset in a wrapper, read from bytes that may be damaged. Returns `None` if they do not
 /// look like a wrapper.
 pub(crate) fn wrapper_offset(bytes: &[u8]) -> Option<i64> {

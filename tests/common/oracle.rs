@@ -73,6 +73,16 @@ impl Oracle {
         command
     }
 
+    /// A command that runs a Java source file of this crate with Kafka's classes.
+    pub(crate) fn java(&self, source: &str) -> Command {
+        let script =
+            r#". "$0"; use_line "$1"; exec java -XX:TieredStopAtLevel=1 -cp "$LINE_HOME/lib/*" "${@:2}""#;
+        let mut command = Command::new("bash");
+        command.args(["-c", script]).arg(self.tools.join("common.sh")).arg(self.line);
+        command.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(source));
+        command
+    }
+
     /// The output of `oracle.sh`. It starts one JVM for all directories.
     pub(crate) fn ask(&self, args: impl IntoIterator<Item = impl AsRef<OsStr>>, dirs: &[PathBuf]) -> String {
         let args: Vec<_> = args.into_iter().map(|arg| arg.as_ref().to_owned()).collect();
@@ -92,11 +102,18 @@ impl Oracle {
         let written = |seed: u64| {
             println!("Kafka {}: replay with oracle.sh random {count} --seed {seed} DIR", self.line);
             let dir = home.join(seed.to_string());
-            self.ask(["random", &count.to_string(), "--seed", &seed.to_string()], std::slice::from_ref(&dir));
+            let args = ["random", &count.to_string(), "--seed", &seed.to_string()];
+            let output = self.script("oracle.sh").args(args).arg(&dir).output().unwrap();
+            if !output.status.success() {
+                println!("Kafka's generator ended early: {}", String::from_utf8_lossy(&output.stderr));
+                let _ = std::fs::remove_dir_all(dir);
+                return None;
+            }
             let mut cases: Vec<PathBuf> =
                 std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
             cases.sort();
-            (cases.len() == count).then_some((seed, cases))
+            assert_eq!(cases.len(), count);
+            Some((seed, cases))
         };
         (first..first + 10).find_map(written).expect("one of ten seeds that Kafka's generator can finish")
     }
