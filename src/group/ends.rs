@@ -8,9 +8,13 @@
 //! - Each partition is compared with the committed offsets when its log is opened, however the store was
 //!   closed. The comparison uses the end that was found then, and happens before any other code can append
 //!   (`log::opened`).
+//! - Each end is compared once, although several threads may start to do it. A second comparison could move back
+//!   an offset that was committed for newer records.
 //! - An offset beyond that end is set to that end, durably. As long as this cannot be written, for example on
 //!   a full disk, reading the group's offsets fails.
 //! - If committed offsets cannot be read at that time, they are compared later with the same ends.
+
+use std::collections::BTreeMap;
 
 use super::offsets::Change;
 use super::replay::GroupOffsets;
@@ -38,10 +42,45 @@ impl Moved {
     }
 }
 
+/// The opened logs whose ends were not compared with all committed offsets yet.
+#[derive(Debug, Default)]
+pub(super) struct Uncompared {
+    /// How many logs were ever added.
+    added: usize,
+    /// For each partition of the offsets topic, the logs with their numbers in the order of opening.
+    logs: BTreeMap<i32, Vec<(usize, OpenedLog)>>,
+}
+
+impl Uncompared {
+    fn is_empty(&self) -> bool {
+        self.logs.values().all(Vec::is_empty)
+    }
+
+    /// Adds the logs that no other thread has added. `up_to` is one past the number of the last one.
+    fn add(&mut self, opened: &[OpenedLog], up_to: usize, partitions: i32) {
+        let new = (up_to - opened.len()..).zip(opened.iter().cloned()).filter(|(no, _)| *no >= self.added);
+        for partition in 0..partitions {
+            self.logs.entry(partition).or_default().extend(new.clone());
+        }
+        self.added = self.added.max(up_to);
+    }
+
+    /// Removes and returns the logs with numbers below `up_to`, for one partition of the offsets topic.
+    fn take(&mut self, partition: i32, up_to: usize) -> Vec<OpenedLog> {
+        let logs = self.logs.entry(partition).or_default();
+        logs.extract_if(.., |(no, _)| *no < up_to).map(|(_, log)| log).collect()
+    }
+
+    /// Forgets the logs of a deleted topic.
+    pub(super) fn forget(&mut self, topic: &str) {
+        self.logs.values_mut().for_each(|logs| logs.retain(|(_, log)| *log.topic != *topic));
+    }
+}
+
 impl Groups {
     /// Checks the offsets of a store that was just opened. Reports what cannot be read and which offsets were
     /// moved back.
-    fn begin(&self) -> Vec<PartitionReport> {
+    pub(crate) fn begin(&self) -> Vec<PartitionReport> {
         let mut reports = Vec::new();
         if self.context.read_only {
             return reports;
@@ -55,68 +94,50 @@ impl Groups {
             let events: Vec<RecoveryEvent> = replay.lock().damages().collect();
             reports.extend(topic.report(partition, events));
         }
-        reports.extend(self.settle_opened());
+        self.settle_opened();
+        reports.append(&mut self.upkeep.lock().unreported);
         reports
     }
 
-    /// Compares committed offsets with the ends of the logs that were opened since the last call. Reports
-    /// which offsets were moved back.
-    pub(crate) fn settle_opened(&self) -> Vec<PartitionReport> {
+    /// Compares committed offsets with the ends of the logs that were opened since the last call.
+    pub(crate) fn settle_opened(&self) {
         // A hook must not wait. The next call does the same work.
         if self.context.read_only || callback::is_inside() {
-            return Vec::new();
+            return;
         }
         let (opened, up_to) = self.context.upkeep.opened.fresh();
-        let has_unread = !self.upkeep.lock().unread.is_empty();
-        if opened.is_empty() && !has_unread {
-            return Vec::new();
+        if opened.is_empty() && self.upkeep.lock().uncompared.is_empty() {
+            return;
         }
-        let reports = self.move_to_ends(&opened);
-        self.context.upkeep.opened.settled(up_to);
-        reports
-    }
-
-    /// Moves back the committed offsets of a partition that was reopened with this end, whatever was appended
-    /// since. With `None`, it checks all partitions of a store that was just opened, and also reports what
-    /// cannot be read.
-    pub(crate) fn move_back(&self, only: Option<(&str, i32, Offset)>) -> Vec<PartitionReport> {
-        let Some((topic, partition, end)) = only else { return self.begin() };
-        let mut reports = self.settle_opened();
-        let opened = OpenedLog { topic: topic.into(), partition, end, again: true };
-        reports.extend(self.move_to_ends(&[opened]));
-        // Another thread may have moved the offsets already.
-        reports.append(&mut self.upkeep.lock().told);
-        reports.retain(|report| (&*report.topic, report.partition) == (topic, partition));
-        reports.dedup();
-        reports
-    }
-
-    fn move_to_ends(&self, opened: &[OpenedLog]) -> Vec<PartitionReport> {
-        let moved = self.find_behind(opened);
-        let reports: Vec<PartitionReport> = moved.iter().map(Moved::report).collect();
-        {
-            let mut upkeep = self.upkeep.lock();
-            upkeep.moved.extend(moved.into_iter().map(Arc::new));
-            if opened.iter().any(|log| log.again) {
-                upkeep.told.extend(reports.iter().cloned());
-            }
-        }
+        self.compare(&opened, up_to);
         // If this fails, for example on a full disk, it is retried. Until then no offset of the group is
         // returned.
         let _ = self.write_moved(None);
-        reports
+        self.context.upkeep.opened.settled(up_to);
     }
 
-    fn find_behind(&self, opened: &[OpenedLog]) -> Vec<Moved> {
-        let Ok(Some(topic)) = self.offsets_topic() else { return Vec::new() };
+    /// Reports which offsets of a partition were moved back since the last report, also by other threads.
+    pub(crate) fn moved_back(&self, topic: &str, partition: i32) -> Vec<PartitionReport> {
+        self.settle_opened();
+        let is_it = |report: &mut PartitionReport| (&*report.topic, report.partition) == (topic, partition);
+        self.upkeep.lock().unreported.extract_if(.., is_it).collect()
+    }
+
+    /// Notes the offsets that are beyond the ends of the first `up_to` logs that were opened. `opened` has the last ones
+    /// of these logs.
+    fn compare(&self, opened: &[OpenedLog], up_to: usize) {
+        let topic = self.offsets_topic().ok().flatten();
+        let partitions =
+            topic.as_ref().map_or(0, |topic| i32::try_from(topic.partitions()).unwrap_or(i32::MAX));
+        self.upkeep.lock().uncompared.add(opened, up_to, partitions);
+        let Some(topic) = topic else { return };
         let again = opened.iter().any(|log| log.again);
         if again {
             // A commit that was checked against the old log may still be running. It is written once the lock
             // of its group is free.
             self.known_cells().iter().for_each(|cell| drop(cell.commits.lock()));
         }
-        let mut moved = Vec::new();
-        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
+        for partition in 0..partitions {
             let replay = topic.log_as_it_is(partition).and_then(|log| {
                 if again && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
@@ -125,29 +146,25 @@ impl Groups {
             });
             match replay {
                 Ok(replay) => {
-                    let unread = self.upkeep.lock().unread.remove(&partition).unwrap_or_default();
-                    let replay = replay.lock();
-                    for log in opened.iter().chain(&unread) {
-                        moved.extend(replay.behind(&log.topic, log.partition, log.end).map(
-                            |(group, from)| Moved {
-                                group: Arc::clone(group),
-                                topic: Arc::clone(&log.topic),
-                                partition: log.partition,
-                                from,
-                                to: log.end,
-                            },
-                        ));
+                    // Both locks stay held, so that another thread finds either the ends or the moved offsets.
+                    let (replay, mut upkeep) = (replay.lock(), self.upkeep.lock());
+                    for log in upkeep.uncompared.take(partition, up_to) {
+                        for (group, from) in replay.behind(&log.topic, log.partition, log.end) {
+                            let (group, topic) = (Arc::clone(group), Arc::clone(&log.topic));
+                            let moved = Moved { group, topic, partition: log.partition, from, to: log.end };
+                            upkeep.unreported.push(moved.report());
+                            upkeep.moved.push(Arc::new(moved));
+                        }
                     }
                 }
                 // A broker's directory may contain only some of the partitions.
-                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
-                Err(_) => {
-                    let unread = &mut self.upkeep.lock().unread;
-                    unread.entry(partition).or_default().extend_from_slice(opened);
+                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
+                    self.upkeep.lock().uncompared.take(partition, up_to);
                 }
+                // The next call tries again.
+                Err(_) => {}
             }
         }
-        moved
     }
 
     /// Writes the new values of offsets that were moved back, for one group or for all.

@@ -3,17 +3,16 @@
 //! Invariants:
 //! - A new topic never finds committed offsets of an older topic with the same name.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::codec::OffsetValue;
-use super::ends::Moved;
+use super::ends::{Moved, Uncompared};
 use super::expiry::{Expired, expired};
 use super::offsets::Change;
 use super::replay::GroupOffsets;
 use super::{GroupCell, Groups, MemberNo, OFFSETS_TOPIC};
 use crate::error::{Result, each};
-use crate::log::{OpenedLog, PartitionReport};
+use crate::log::PartitionReport;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 
@@ -33,12 +32,9 @@ pub(super) struct Upkeep {
     pub(super) next_no: MemberNo,
     /// Offsets that were beyond the end of their partition. Each stays here until its new value is durable.
     pub(super) moved: Vec<Arc<Moved>>,
-    /// Opened logs that could not be compared with the committed offsets, by the partition of the offsets
-    /// topic that could not be read.
-    pub(super) unread: BTreeMap<i32, Vec<OpenedLog>>,
-    /// Offsets that were moved back because a partition was reopened while in use, for the caller that
-    /// reopened it.
-    pub(super) told: Vec<PartitionReport>,
+    pub(super) uncompared: Uncompared,
+    /// Offsets that were moved back, for the report of `Store::open` or `Store::recover`.
+    pub(super) unreported: Vec<PartitionReport>,
 }
 
 impl Upkeep {
@@ -48,8 +44,8 @@ impl Upkeep {
             checked_at: now,
             next_no: 0,
             moved: Vec::new(),
-            unread: BTreeMap::new(),
-            told: Vec::new(),
+            uncompared: Uncompared::default(),
+            unreported: Vec::new(),
         }
     }
 }
@@ -180,7 +176,8 @@ impl Groups {
     /// Deletes the committed offsets of a topic that was deleted or is about to be created.
     pub(crate) fn forget_topic(&self, topic: &str) -> Result<()> {
         self.context.upkeep.opened.forget(topic);
-        self.upkeep.lock().unread.values_mut().for_each(|logs| logs.retain(|log| *log.topic != *topic));
+        self.upkeep.lock().uncompared.forget(topic);
+        self.upkeep.lock().unreported.retain(|report| report.topic != topic);
         if topic == OFFSETS_TOPIC || !self.has_offsets() {
             return Ok(());
         }

@@ -139,6 +139,7 @@ pub(super) fn parse_short(bytes: &[u8], need: usize) -> Result<BatchHeader, Inva
 
 /// Parses the header of a batch that has its offset and length, but zeros from its format on. A crash can leave such a
 /// batch. Kafka's tools show it as a damaged message of format 0 with an empty key and an empty value.
+#[cfg(feature = "cli")]
 pub(crate) fn parse_zeroed(bytes: &[u8]) -> Option<BatchHeader> {
     let mut empty: [u8; size_of_fields(0)] = get(bytes, 0)?;
     let batch_length = i32::from_be_bytes(get(bytes, at::LENGTH)?);

@@ -45,7 +45,9 @@ pub use control::ControlType;
 pub(crate) use control::EndMarker;
 pub(crate) use header::{BatchHeader, decrement_sequence, increment_sequence};
 pub(crate) use iter::RecordIter;
-pub(crate) use legacy::{parse_zeroed, unpack, wrapper_offset};
+#[cfg(feature = "cli")]
+pub(crate) use legacy::parse_zeroed;
+pub(crate) use legacy::{unpack, wrapper_offset};
 pub(crate) use moved::move_to_another_cluster;
 pub(crate) use record::RawRecord;
 pub use record::{HeaderIter, Headers};

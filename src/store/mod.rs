@@ -275,7 +275,7 @@ impl Store {
             opened.report.forget_transactions(&ended);
         }
         let groups = Arc::new(Groups::new(&context, &topics, options.offsets_retention));
-        opened.report.add(groups.move_back(None));
+        opened.report.add(groups.begin());
         let offset_files = OffsetFiles { saved: opened.saved_offsets, written_at: context.clock.monotonic() };
         let shared = Arc::new(Shared {
             context,
@@ -383,11 +383,9 @@ impl Store {
         }
         quota.gave_back(before);
         quota.took(bytes());
-        // Groups may have read records that are lost now. The comparison uses the end found by the recovery,
-        // because records appended since then are not those that the groups read.
-        let (found, end) = recovered?;
         let mut report = RecoveryReport::default();
-        report.add(found.into_iter().chain(self.shared().groups.move_back(Some((topic, partition, end)))));
+        // Groups may have read records that are lost now.
+        report.add(recovered?.into_iter().chain(self.shared().groups.moved_back(topic, partition)));
         Ok(report.partitions.pop())
     }
 
@@ -630,14 +628,15 @@ mod tests {
         };
         append(100);
         store.group("g").commit_offsets([("t", 0, 100)]).unwrap();
-        let (nothing, end) = topic.inner.recover(0).unwrap();
-        assert_eq!((nothing, end), (None, 100));
+        let opened = &store.shared().context.upkeep.opened;
+        assert_eq!((topic.inner.recover(0).unwrap(), opened.end_of("t", 0)), (None, Some(100)));
         // Other records are appended before the groups are compared.
         append(20);
         let groups = &store.shared().groups;
-        assert_eq!(groups.move_back(Some(("t", 0, end))), []);
+        assert_eq!(groups.moved_back("t", 0), []);
         // As if the last ten records had been lost.
-        assert_eq!(groups.move_back(Some(("t", 0, 90))).len(), 1);
+        opened.note("t".into(), 0, 90);
+        assert_eq!(groups.moved_back("t", 0).len(), 1);
         assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 90);
     }
 }

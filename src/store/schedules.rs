@@ -107,6 +107,29 @@ fn a_reader_that_sleeps_is_woken_by_what_is_committed() {
 }
 
 #[test]
+fn opening_a_partition_never_moves_back_an_offset_that_is_committed_afterwards() {
+    for reopen in [false, true] {
+        check(move || {
+            let (store, topic, _disk) = store(Durability::PageCache);
+            let other = store.clone();
+            let opener = shuttle::thread::spawn(move || match reopen {
+                true => assert_eq!(other.recover("t", 0).unwrap(), None),
+                false => drop(other.topic("t").unwrap().partition(0).unwrap()),
+            });
+            // Both calls fail if they meet the partition while it is closed.
+            let appended =
+                topic.partition(0).and_then(|p| p.append([Record::to(&topic).value("v")], None, Acks::All));
+            let committed = appended.and_then(|_| store.group("g").commit_offsets([("t", 0, 1)]));
+            opener.join().unwrap();
+            match committed {
+                Ok(()) => assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 1),
+                Err(error) => assert!(reopen, "{error}"),
+            }
+        });
+    }
+}
+
+#[test]
 fn members_that_sleep_are_woken_by_each_other_and_by_records() {
     check(|| {
         let (store, _, _disk) = store(Durability::PageCache);

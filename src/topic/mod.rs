@@ -28,7 +28,7 @@ use crate::metrics::span;
 use crate::storage::read_small;
 use crate::sync::{Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Weak};
 use crate::time::Clock;
-use crate::types::{Compression, Offset, TopicName};
+use crate::types::{Compression, TopicName};
 
 use appender::Codec;
 use catalog::{Catalog, CatalogEntry, TopicId, TopicState};
@@ -457,8 +457,8 @@ impl TopicInner {
     }
 
     /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery
-    /// found, and the end of the log before any new append.
-    pub(crate) fn recover(&self, partition: i32) -> Result<(Option<PartitionReport>, Offset)> {
+    /// found.
+    pub(crate) fn recover(&self, partition: i32) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
         let open = match &*slot.state.read() {
             State::Open(log) => Some(Arc::clone(log)),
@@ -492,8 +492,7 @@ impl TopicInner {
             }
             State::Open(_) | State::NotOpened(_) | State::Absent | State::Closed(_) | State::Deleted => {}
         }
-        let (log, report) = self.open_in(slot, &mut state, partition)?;
-        Ok((report, log.log_end()))
+        self.open_in(slot, &mut state, partition).map(|(_, report)| report)
     }
 
     /// Returns the log of a partition for the search for data to delete. If the log is not open yet, it is

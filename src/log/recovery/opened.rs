@@ -71,7 +71,7 @@ impl Opened {
     }
 
     /// Returns what was noted and not handled yet, and a number for [`Opened::settled`]. Several threads may
-    /// handle the same logs; the result is the same.
+    /// get the same logs.
     pub(crate) fn fresh(&self) -> (Vec<OpenedLog>, usize) {
         let fresh = self.fresh.lock();
         (fresh.logs.clone(), fresh.before + fresh.logs.len())
