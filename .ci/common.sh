@@ -11,7 +11,8 @@ shared=$(cd .. && pwd)/shared
 oracle=$shared/tools/kafka/oracle.sh
 host=$(rustc -vV | sed -n 's/^host: //p')
 work=$(mktemp -d "${TMPDIR:-/tmp}/logstead-ci.XXXXXX")
-trap 'rm -rf "$work"' EXIT
+background=
+trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null || true; rm -rf "$work"' EXIT
 
 passed=0 failed=0 skipped=0 summary=
 
@@ -30,6 +31,15 @@ step() {
   esac
   summary+=$(printf '%-8s %5d s  %s' "$word" $((SECONDS - began)) "$name")$'\n'
   printf '==== %s: %s after %d s\n' "$name" "$word" $((SECONDS - began))
+}
+
+# in_background FUNCTION: runs the function beside the following steps, with the lowest priority and without output.
+in_background() {
+  # A process group of its own lets the trap end it together with its children.
+  set -m
+  (renice -n 19 -p "$BASHPID" && "$1") </dev/null >/dev/null 2>&1 &
+  background=$!
+  set +m
 }
 
 skip() {
@@ -126,7 +136,7 @@ records_only() {
 
 # Runs the code that synchronizes threads under many schedules, each of which can be repeated.
 schedules() {
-  checked logstead_shuttle --features testing schedules
+  checked logstead_shuttle --features testing schedules "$@"
 }
 
 # checked CFG ARGUMENT…: runs tests of the library with a tool that only this cfg adds, because the tool takes long to
@@ -142,15 +152,20 @@ newest() {
   echo "${found#* }"
 }
 
-# fuzz_all SECONDS: runs every target of fuzz/ for that time, two at once. fuzz/README.md explains the flags.
-fuzz_all() {
-  [ -d fuzz/fuzz_targets ] || skip "fuzz/ does not exist"
-  need c++ g++
+# Builds the targets of fuzz/. fuzz/README.md explains the flags.
+build_fuzz() {
   local flags="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares --cfg fuzzing -Cdebug-assertions=yes"
   RUSTC_BOOTSTRAP=1 RUSTFLAGS=$flags CARGO_TARGET_DIR=$target/fuzz \
     cargo build --release --manifest-path fuzz/Cargo.toml --target "$host" --bins
+}
+
+# fuzz_all SECONDS: runs every target of fuzz/ for that time, two at once.
+fuzz_all() {
+  [ -d fuzz/fuzz_targets ] || skip "fuzz/ does not exist"
+  need c++ g++
+  build_fuzz
   local programs=$target/fuzz/$host/release
   export -f fuzz_one
   printf '%s\n' fuzz/fuzz_targets/*.rs | xargs -P 2 -I{} bash -euo pipefail -c 'fuzz_one "$@"' - {} "$programs" "$1" ||
