@@ -123,8 +123,8 @@ impl Groups {
         self.upkeep.lock().unreported.extract_if(.., is_it).collect()
     }
 
-    /// Notes the offsets that are beyond the ends of the first `up_to` logs that were opened. `opened` has the last ones
-    /// of these logs.
+    /// Notes the offsets that are beyond the ends of the first `up_to` logs that were opened. `opened` has the last
+    /// ones of these logs.
     fn compare(&self, opened: &[OpenedLog], up_to: usize) {
         let topic = self.offsets_topic().ok().flatten();
         let partitions =
