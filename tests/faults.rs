@@ -288,6 +288,33 @@ fn after_recover_old_deliveries_do_not_report_offsets_of_new_records() {
 }
 
 #[test]
+fn a_failed_sync_cuts_off_exactly_what_is_not_committed() {
+    // The records that are not committed fill a part of one segment, or several segments.
+    for (committed, uncommitted) in [(0, 1), (5, 1), (0, 40), (5, 40)] {
+        let run = Run::new(seed());
+        let store = run.made(Durability::Disk);
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        let append = |number, acks| {
+            partition.append([Record::to("t").value(&value(run.seed, number, 500))], None, acks).map(drop)
+        };
+        (0..committed).for_each(|number| append(number, Acks::All).unwrap());
+        let bytes = partition.size_bytes();
+        (committed..committed + uncommitted).for_each(|number| append(number, Acks::Leader).unwrap());
+        run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+        assert!(is_poisoned(&append(committed + uncommitted, Acks::All).unwrap_err()));
+
+        let file = |base| run.disk.read_file(std::path::Path::new(&format!("{DIR}/t-0/{base:020}.log")));
+        let lens: Vec<u64> = (0..50).flat_map(file).map(|bytes| bytes.len() as u64).collect();
+        assert_eq!((lens.iter().sum::<u64>(), lens.len() > 1), (bytes, uncommitted > 1), "{lens:?}");
+        let kept: Vec<u64> = (0..committed).collect();
+        assert_eq!(numbers(&partition, run.seed).unwrap(), kept);
+        store.recover("t", 0).unwrap();
+        assert_eq!(numbers(&store.topic("t").unwrap().partition(0).unwrap(), run.seed).unwrap(), kept);
+        append_one(&store, "t", kept.len(), b"next");
+    }
+}
+
+#[test]
 fn recovering_a_healthy_partition_loses_nothing() {
     let run = Run::new(8);
     let store = run.made(Durability::Disk);

@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use super::{Log, callback, committed::Committed, completions::Completions};
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::segment::Segment;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering};
 use crate::types::Offset;
@@ -213,7 +213,7 @@ impl Log {
         let began = work.then(Instant::now);
         if let Err(error) = covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync()) {
             if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
-                return Err(self.poison(&error));
+                return Err(self.sync_failed(&error));
             }
             self.unsynced.put_back(covered);
             return Err(error);
@@ -248,6 +248,25 @@ impl Log {
             self.bells.ring();
         }
         Ok((active, position, end))
+    }
+
+    /// Poisons the log, and cuts off what is not committed. On some versions of Linux, reading a block fails after
+    /// writing it has failed, and then the log could not be opened again. Recovery must not cut such a block, because
+    /// it does not know exactly where the committed records end.
+    #[cold]
+    fn sync_failed(&self, error: &Error) -> Error {
+        let poisoned = self.fail(error);
+        // After other errors, the files may belong to another program.
+        if matches!(error.kind(), ErrorKind::Io { .. }) {
+            // Waits for a running append. Later ones see the failure.
+            drop(self.tail.lock());
+            for segment in self.segments.all() {
+                // If this fails, recovery checks these bytes as it does after a crash.
+                let _ = segment.cut_uncommitted();
+            }
+        }
+        self.tell_failure();
+        poisoned
     }
 
     /// Syncs and writes `logstead-committed`. From now on that file tells readers in other processes what is

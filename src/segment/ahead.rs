@@ -113,6 +113,12 @@ impl Segment {
         Ok(())
     }
 
+    /// Removes the bytes that are neither synced nor visible to readers. The segment must not be written again.
+    pub(crate) fn cut_uncommitted(&self) -> Result<()> {
+        let end = self.visible().max(self.synced.load(Ordering::Acquire));
+        if end < self.written() { self.cut_file(self.file(Open::Write)?.as_ref(), end) } else { Ok(()) }
+    }
+
     /// Removes the zeros after the data. No append may be in progress.
     pub(crate) fn cut_zeros(&self) -> Result<()> {
         let written = self.written();
