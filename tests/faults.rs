@@ -13,8 +13,8 @@ use common::{
     topic_config, value,
 };
 use logstead::{
-    Acks, Consumer, Durability, Error, ErrorKind, FaultKind, FaultOp, ManualClock, Partition, Record,
-    SimDisk, Store,
+    Acks, Consumer, Durability, Error, ErrorKind, FaultKind, FaultOp, IsolationLevel, ManualClock, Partition,
+    ProducerConfig, Record, SimDisk, Store, TopicConfig,
 };
 
 const DIR: &str = "/data";
@@ -303,7 +303,7 @@ fn a_failed_sync_cuts_off_exactly_what_is_not_committed() {
         run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
         assert!(is_poisoned(&append(committed + uncommitted, Acks::All).unwrap_err()));
 
-        let file = |base| run.disk.read_file(std::path::Path::new(&format!("{DIR}/t-0/{base:020}.log")));
+        let file = |base| run.disk.read_file(format!("{DIR}/t-0/{base:020}.log"));
         let lens: Vec<u64> = (0..50).flat_map(file).map(|bytes| bytes.len() as u64).collect();
         assert_eq!((lens.iter().sum::<u64>(), lens.len() > 1), (bytes, uncommitted > 1), "{lens:?}");
         let kept: Vec<u64> = (0..committed).collect();
@@ -311,6 +311,46 @@ fn a_failed_sync_cuts_off_exactly_what_is_not_committed() {
         store.recover("t", 0).unwrap();
         assert_eq!(numbers(&store.topic("t").unwrap().partition(0).unwrap(), run.seed).unwrap(), kept);
         append_one(&store, "t", kept.len(), b"next");
+    }
+}
+
+#[test]
+fn recovery_replaces_hints_that_cannot_be_read_and_never_cuts_such_a_log() {
+    let run = Run::new(seed());
+    let store = run.open(&run.disk).unwrap();
+    store.create_topic("t", TopicConfig::default().index_interval_bytes(1)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().producer_name("p")).unwrap();
+    for commits in [true, false, true] {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to("t").value(if commits { "kept" } else { "aborted" })).unwrap().wait().unwrap();
+        if commits { txn.commit() } else { txn.abort() }.unwrap();
+    }
+    store.close().unwrap();
+    // The store is killed while it is open again, so it has all kinds of files and needs a recovery.
+    let _store = run.open(&run.disk).unwrap();
+    for kind in ["logstead-committed", ".index", ".timeindex", ".txnindex", ".snapshot", ".log"] {
+        let disk = run.disk.kill();
+        let is_it = |path: &str| path.contains("/t-0/") && path.ends_with(kind);
+        let path = disk.files().into_iter().find(|path| is_it(path.to_str().unwrap())).unwrap();
+        let before = disk.read_file(&path).unwrap();
+        assert!(!before.is_empty(), "{kind}");
+        disk.make_unreadable(&path).unwrap();
+        // The second time, the store was closed in order.
+        for count in [2, 3] {
+            let store = run.open(&disk).unwrap();
+            let partition = store.topic("t").unwrap().partition(0);
+            if kind == ".log" {
+                assert!(matches!(partition.unwrap_err().kind(), ErrorKind::Damaged { .. }));
+                assert_eq!(disk.read_file(&path).unwrap(), before);
+                continue;
+            }
+            let partition = partition.unwrap().isolation_level(IsolationLevel::ReadCommitted);
+            let records = partition.read(0, 1 << 20).unwrap();
+            let values: Vec<_> = records.iter().map(|record| record.value().unwrap()).collect();
+            assert_eq!(values, vec![b"kept"; count], "{kind}");
+            partition.append([Record::to("t").value("kept")], None, Acks::All).unwrap();
+            store.close().unwrap();
+        }
     }
 }
 

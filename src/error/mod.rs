@@ -88,6 +88,12 @@ impl Error {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::AlreadyExists, .. })
     }
 
+    /// Returns true if the device could not read a file (EIO). That can be the result of a failed write.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        let eio = rustix::io::Errno::IO.raw_os_error();
+        matches!(self.kind(), ErrorKind::Io { op: "read", code, .. } if *code == Some(eio))
+    }
+
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::NotFound, .. })
     }

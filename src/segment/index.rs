@@ -473,7 +473,10 @@ impl Segment {
         clean: bool,
         read_only: bool,
     ) -> Result<(u64, Offset)> {
-        let read = |name: String| storage::read_small(self.storage.as_ref(), &self.dir.join(name));
+        let read = |name: String| match storage::read_small(self.storage.as_ref(), &self.dir.join(name)) {
+            Err(error) if error.is_unreadable() => Ok(None),
+            bytes => bytes,
+        };
         let offsets = read(name::offset_index(self.base))?;
         let times = read(name::time_index(self.base))?;
         if !read_only {

@@ -175,9 +175,10 @@ impl Segment {
     /// Replaces the entries by those that were found in the log.
     pub(crate) fn set_aborted(&self, found: &[AbortedTxn]) -> Result<()> {
         let bytes = encoded(found);
-        let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)))? {
-            None if bytes.is_empty() => Some(0),
-            Some(there) if bytes.starts_with(&there) => Some(there.len()),
+        let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base))) {
+            Ok(None) if bytes.is_empty() => Some(0),
+            Ok(Some(there)) if bytes.starts_with(&there) => Some(there.len()),
+            Err(error) if !error.is_unreadable() => return Err(error),
             _ => None,
         };
         self.aborted_is_due.store(in_file != Some(bytes.len()), Ordering::Release);

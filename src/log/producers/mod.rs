@@ -181,7 +181,7 @@ impl Producers {
         for at in candidates {
             let path = self.dir.join(name::snapshot(at));
             let bytes = match read_small(self.context.storage.as_ref(), &path) {
-                Err(error) if error.is_corrupt() => None,
+                Err(error) if error.is_corrupt() || error.is_unreadable() => None,
                 bytes => bytes?,
             };
             if let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, at)) {

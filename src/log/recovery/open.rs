@@ -111,7 +111,14 @@ impl<'c> Opening<'c> {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
-        let slot = Committed::read(context.storage.as_ref(), &dir)?.filter(|_| hints.contiguous);
+        let slot = match Committed::read(context.storage.as_ref(), &dir) {
+            Err(error) if error.is_unreadable() && !context.read_only => {
+                // A block that cannot be read cannot be changed in place either.
+                context.storage.open(&dir.join(committed::FILE_NAME), Open::Truncate)?;
+                None
+            }
+            slot => slot?.filter(|_| hints.contiguous),
+        };
         let point = hints.recovery_point;
         let is_closed = hints.clean || (context.read_only && is_marked_clean(context)?);
         let stop = match is_closed && hints.contiguous {

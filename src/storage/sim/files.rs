@@ -195,6 +195,9 @@ impl File for SimFile {
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let mut inner = self.disk.lock();
         inner.begin_or_fail(FaultOp::Read, &self.path, "read")?;
+        if inner.state.files.get(&self.id).is_some_and(|file| file.unreadable) {
+            return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
+        }
         Ok(inner.image(self.id).map_or(0, |image| image.read(into, position)))
     }
 

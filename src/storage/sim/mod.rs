@@ -178,6 +178,15 @@ impl SimDisk {
         Ok(())
     }
 
+    /// Makes reads of a file fail with EIO until it is emptied, as on some versions of Linux after a failed write.
+    pub fn make_unreadable(&self, path: impl AsRef<Path>) -> Result<()> {
+        let mut inner = self.0.lock();
+        let id = inner.find_file(path.as_ref(), "make unreadable")?;
+        let file = inner.state.file(id);
+        file.unreadable = file.now.len() > 0;
+        Ok(())
+    }
+
     /// Returns the paths of all files, sorted.
     pub fn files(&self) -> Vec<PathBuf> {
         let inner = self.0.lock();

@@ -45,6 +45,8 @@ pub(super) struct FileNode {
     /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them
     /// durable, unless the cache is dropped or the file is cut to that byte or below.
     pub(super) lost: BTreeMap<u64, u64>,
+    /// Whether reads fail.
+    pub(super) unreadable: bool,
     pub(super) links: u64,
     pub(super) handles: u32,
     pub(super) modified_ms: i64,
@@ -77,6 +79,7 @@ impl FileNode {
             FileOp::Write { position, bytes } => self.now.write(&bytes, position),
             FileOp::SetLen(len) => {
                 self.now.set_len(len);
+                self.unreadable &= len > 0;
                 self.lost.retain(|page, first| page * PAGE as u64 + *first < len);
             }
         }
