@@ -424,6 +424,8 @@ impl tracing::Subscriber for Spans {
 #[test]
 fn opening_recovering_rolling_and_deleting_are_spans() {
     let (disk, clock, spans) = (SimDisk::new(1), ManualClock::new(0), Spans::default());
+    // With only one subscriber, `tracing` disables a span for all threads if another test reaches it first.
+    let _second = tracing::Dispatch::new(Spans::default());
     tracing::subscriber::with_default(spans.clone(), || {
         let store = store(&disk, &clock);
         let topic = store.create_topic("t", TopicConfig::default().segment_bytes(1_000)).unwrap();
