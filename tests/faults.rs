@@ -355,6 +355,28 @@ fn recovery_replaces_hints_that_cannot_be_read_and_never_cuts_such_a_log() {
 }
 
 #[test]
+fn a_committed_transaction_stays_whole_when_the_sync_of_a_marker_fails() {
+    let run = Run::new(seed());
+    let store = run.made(Durability::Disk);
+    let producer = store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    for topic in ["t", "other"] {
+        drop(txn.send(Record::to(topic).value("v")).unwrap());
+    }
+    txn.commit().unwrap();
+    run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    assert!(is_poisoned(&producer.send(Record::to("t").value("x")).unwrap().wait().unwrap_err()));
+    drop(producer);
+    let _ = store.close();
+    let store = run.open(&run.disk).unwrap();
+    for topic in ["t", "other"] {
+        let partition = store.topic(topic).unwrap().partition(0).unwrap();
+        let records = partition.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20).unwrap();
+        assert_eq!(records.iter().count(), 1, "{topic}");
+    }
+}
+
+#[test]
 fn recovering_a_healthy_partition_loses_nothing() {
     let run = Run::new(8);
     let store = run.made(Durability::Disk);

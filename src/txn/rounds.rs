@@ -53,6 +53,8 @@ impl Coordinator {
             *waiting = others;
             drop(waiting);
             self.decide(&round);
+            // Dropping the last reference to a slot takes a lock.
+            drop(round);
             waiting = undecided.lock();
             decided.notify_all();
         }

@@ -565,6 +565,10 @@ impl Part {
             self.marker = Some(0);
             return Ok(());
         };
+        if self.marker.is_some() && Arc::ptr_eq(&log, &self.log) {
+            // The log has failed or is being closed. Whether the marker survives is known when it is opened again.
+            return Ok(());
+        }
         // What a log has when it is opened is synced.
         let is_there = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
         self.marker = Some(if is_there { 0 } else { log.append_markers(&[producer], kind, 0)? });
