@@ -135,7 +135,9 @@ impl Coordinator {
         let end = |(place, log): &(Place, Arc<Log>)| {
             let verdict = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
-                if live.contains(&id) { None } else { verdict(id, entry, state, place, known.is_damaged) }
+                // A producer may have taken a new id since the first list was made.
+                let is_live = live.contains(&id) || self.live().contains(&id);
+                if is_live { None } else { verdict(id, entry, state, place, known.is_damaged) }
             };
             match end_in(log, verdict) {
                 Ok(mut here) => ended.lock().append(&mut here),
