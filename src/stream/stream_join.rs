@@ -71,12 +71,14 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         join: Join<V::Inner, V2::Inner, R>,
     ) -> Stream<'b, K, R> {
         let app = self.app;
-        let (left, _) = self.by_key(alone[0]);
+        // As in Kafka Streams, a left join gets the records without a key from both sides. They advance its time.
+        let keep_all = alone.contains(&true);
+        let (left, _) = self.by_key(keep_all);
         // A stream that is joined with itself goes through one internal topic, not two.
         let itself = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
         let right = match same_edge(&left.out).filter(|_| itself) {
             Some(out) => Stream::new(app, left.step, out, false),
-            None => other.by_key(alone[1]).0,
+            None => other.by_key(keep_all).0,
         };
         let JoinWithin { before, after, grace } = within;
         let retention = before + after + grace;
