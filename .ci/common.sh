@@ -14,23 +14,29 @@ work=$(mktemp -d "${TMPDIR:-/tmp}/logstead-ci.XXXXXX")
 background=
 trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null || true; rm -rf "$work"' EXIT
 
-passed=0 failed=0 skipped=0 summary=
+passed=0 failed=0 skipped=0 summary= failures=
 
 # step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command.
 step() {
   local name=$1 began=$SECONDS status word
   printf '\n==== %s\n' "$name"
   set +e
-  (set -euo pipefail; "${@:2}")
-  status=$?
+  (set -euo pipefail; "${@:2}") 2>&1 | tee "$work/step.log"
+  status=${PIPESTATUS[0]}
   set -e
   case $status in
     0) word=passed; passed=$((passed + 1)) ;;
     77) word=skipped; skipped=$((skipped + 1)) ;;
-    *) word=FAILED; failed=$((failed + 1)) ;;
+    *) word=FAILED; failed=$((failed + 1)); failures+="-- $name"$'\n'$(causes "$work/step.log")$'\n' ;;
   esac
   summary+=$(printf '%-8s %5d s  %s' "$word" $((SECONDS - began)) "$name")$'\n'
   printf '==== %s: %s after %d s\n' "$name" "$word" $((SECONDS - began))
+}
+
+# causes LOG: prints the lines of a failed step that most likely tell why it failed, and how to repeat it.
+causes() {
+  { grep -aE -A2 'panicked at|^error|^failed:|LOGSTEAD_SEED|"same":false|Exception' "$1" || tail -n 10 "$1"; } |
+    tail -n 20 | cut -c1-200
 }
 
 # in_background FUNCTION: runs the function beside the following steps, with the lowest priority and without output.
@@ -52,9 +58,9 @@ fail() {
   exit 1
 }
 
-# finish: prints the summary. Fails if any step failed.
+# finish: prints the summary and the causes of failures. Fails if any step failed.
 finish() {
-  printf '\n%s\nsteps: %d passed, %d failed, %d skipped\n' "$summary" "$passed" "$failed" "$skipped"
+  printf '\n%s\n%ssteps: %d passed, %d failed, %d skipped\n' "$summary" "$failures" "$passed" "$failed" "$skipped"
   [ "$failed" -eq 0 ]
 }
 
