@@ -57,7 +57,7 @@ impl Log {
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
     ) -> Result<usize> {
-        self.producers.prepare()?;
+        self.producers.prepare_to_write()?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
         let now_ms = self.context.clock.now_ms();
@@ -255,7 +255,7 @@ impl Log {
     pub(super) fn roll_active_if(self: &Arc<Self>, wanted: impl Fn(Offset) -> bool) -> Result<bool> {
         // Loads the state of the producers: its snapshot is written with the next segment, and the segments
         // that it is read from may be removed soon.
-        self.producers.prepare()?;
+        self.producers.prepare_to_write()?;
         let now_ms = self.context.clock.now_ms();
         let tail = self.wait_for_roll(self.tail.lock());
         self.check_writable()?;

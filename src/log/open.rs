@@ -49,7 +49,7 @@ impl Log {
         let log_start = opening.log_start(&segments);
         let leader_epoch = opening.leader_epoch();
         let producers = opening.producers(&segments, log_start, next_offset)?;
-        let Opening { dir, hints, events, slot, cleaned, proven, .. } = opening;
+        let Opening { dir, hints, events, slot, cleaned, proven, has_markers, .. } = opening;
         let Some(active) = segments.last().map(Arc::clone) else {
             return Err(ErrorKind::Damaged {
                 topic: topic.to_string(),
@@ -110,6 +110,9 @@ impl Log {
                 .then(|| Box::new(Encryption::new(&context.keyring, topic, partition))),
             dir,
         });
+        if has_markers && !hints.clean && !context.read_only {
+            log.producers.recover_aborted()?;
+        }
         if config.durability == Durability::Disk && !context.read_only {
             log.open_committed_file();
             // Written at once, for readers in other processes.

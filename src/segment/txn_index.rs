@@ -10,7 +10,7 @@
 
 use super::{Segment, name};
 use crate::error::Result;
-use crate::storage::{Open, read_small};
+use crate::storage::{Open, read_small, replace};
 use crate::sync::Ordering;
 use crate::types::Offset;
 
@@ -63,7 +63,8 @@ pub(crate) fn encoded(entries: &[AbortedTxn]) -> Vec<u8> {
 
 /// Returns the entries before the first one that cannot be right in a segment with this base.
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
-    let mut before = base.saturating_sub(1);
+    // A marker follows a record, so an entry of zeros is wrong in the first segment, too.
+    let mut before = base.saturating_sub(1).max(0);
     let good = bytes.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|bytes| {
         let entry = AbortedTxn::decode(bytes);
         let rising = entry.last_offset > before;
@@ -184,6 +185,24 @@ impl Segment {
         self.aborted_is_due.store(in_file != Some(bytes.len()), Ordering::Release);
         *self.aborted.write() = Aborted::Known { bytes, in_file };
         Ok(())
+    }
+
+    /// Makes the file right and durable after a recovery. Entries that it shows may be only in the page cache, and
+    /// after a failed sync another sync would not save them. So the file is replaced.
+    pub(crate) fn rewrite_aborted(&self) -> Result<()> {
+        let bytes = self.with_aborted(<[u8]>::to_vec)?;
+        if !bytes.is_empty() {
+            let in_file =
+                match replace(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)), &bytes) {
+                    Ok(()) => Some(bytes.len()),
+                    // Without space for a second file, this one is emptied and written again.
+                    Err(error) if error.is_full() => None,
+                    Err(error) => return Err(error),
+                };
+            *self.aborted.write() = Aborted::Known { bytes, in_file };
+            self.aborted_is_due.store(in_file.is_none(), Ordering::Release);
+        }
+        self.flush_aborted(true)
     }
 
     /// Writes entries that are only in memory to the file. If `sync` is false, a crash may lose them.

@@ -48,6 +48,8 @@ pub(crate) struct Producers {
     /// Whether the state was loaded. Never set in a read-only store, where the state is updated whenever it
     /// is needed.
     ready: AtomicBool,
+    /// Set if recovery had no space for the active segment's index of aborted transactions.
+    lacks_aborted: AtomicBool,
 }
 
 /// What is known about a log's producers.
@@ -102,6 +104,7 @@ impl Producers {
             known: Mutex::ranked(Rank::LogProducers, known),
             presumed: Mutex::default(),
             ready: AtomicBool::new(false),
+            lacks_aborted: AtomicBool::new(false),
         }
     }
 
@@ -113,6 +116,39 @@ impl Producers {
     /// Loads the state, if necessary. Must be called before the tail is locked.
     pub(super) fn prepare(&self) -> Result<()> {
         if self.ready.load(Ordering::Acquire) { Ok(()) } else { self.with(|_| ()) }
+    }
+
+    /// Does the same before an append or a roll, and writes what recovery had no space for.
+    pub(super) fn prepare_to_write(&self) -> Result<()> {
+        if self.lacks_aborted.load(Ordering::Acquire) {
+            let _one_thread = self.known.lock();
+            if self.lacks_aborted.load(Ordering::Acquire) {
+                self.segments.last().map_or(Ok(()), |active| active.rewrite_aborted())?;
+                self.lacks_aborted.store(false, Ordering::Release);
+            }
+        }
+        self.prepare()
+    }
+
+    /// Rebuilds the indexes of aborted transactions of the recovered segments, durably. This must happen before the
+    /// recovered end is written down as synced, because the next recovery trusts the indexes below that end.
+    pub(super) fn recover_aborted(&self) -> Result<()> {
+        self.prepare()?;
+        let unproven = self.known.lock().unproven;
+        for segment in self.segments.all().iter().filter(|segment| segment.base() >= unproven) {
+            if segment.written() == 0 {
+                // The index is synced first, so it may list markers that were lost.
+                segment.set_aborted(&[])?;
+            }
+            match segment.rewrite_aborted() {
+                // The log can be read. The next recovery rebuilds this index, as long as no segment follows.
+                Err(error) if error.is_full() && !segment.is_sealed() => {
+                    self.lacks_aborted.store(true, Ordering::Release)
+                }
+                written => written?,
+            }
+        }
+        Ok(())
     }
 
     fn with<T>(&self, ask: impl FnOnce(&mut ProducerState) -> T) -> Result<T> {

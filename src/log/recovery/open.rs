@@ -91,6 +91,8 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) epochs: Option<Vec<(i32, Offset)>>,
     /// The highest leader epoch of the batches that were read.
     pub(in crate::log) seen_epoch: i32,
+    /// Whether a marker of a transaction was read, or an index of aborted transactions exists.
+    pub(in crate::log) has_markers: bool,
     /// The segments whose `.log` is shared with another store: a checkpoint, or the source of this one.
     pub(in crate::log) shared: BTreeSet<Offset>,
     /// The offsets of the producer snapshots in the directory.
@@ -156,6 +158,7 @@ impl<'c> Opening<'c> {
             own_start: None,
             epochs: None,
             seen_epoch: 0,
+            has_markers: false,
             shared: BTreeSet::new(),
             snapshots: BTreeSet::new(),
             indexes: BTreeMap::new(),
@@ -440,6 +443,7 @@ impl<'c> Opening<'c> {
                     segment.note(position, &header);
                     (expected, in_place) = (header.next_offset(), true);
                     self.seen_epoch = self.seen_epoch.max(header.leader_epoch);
+                    self.has_markers |= header.is_control();
                 }
                 Found::Damage { position, why } => {
                     if last_whole.is_none_or(|last: Whole| last.end <= position) {

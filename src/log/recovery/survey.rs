@@ -102,6 +102,7 @@ impl Opening<'_> {
                     indexes.push((base, entry.name.clone()));
                     let index = [".index", ".timeindex"].iter().any(|suffix| entry.name.ends_with(suffix));
                     *self.indexes.entry(base).or_default() += u8::from(index);
+                    self.has_markers |= entry.name.ends_with(".txnindex");
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
