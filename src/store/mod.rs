@@ -269,9 +269,9 @@ impl Store {
         let mut opened = open::open(&context)?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&context, &topics);
-        if let Some(look) = opened.transactions {
+        if opened.may_have_transactions {
             // What fails is tried again, so a full disk does not prevent opening the store.
-            let ended = coordinator.recover(look).unwrap_or_default();
+            let ended = coordinator.recover().unwrap_or_default();
             opened.report.forget_transactions(&ended);
         }
         let groups = Arc::new(Groups::new(&context, &topics, options.offsets_retention));

@@ -22,7 +22,6 @@ use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
-use crate::txn::Look;
 use crate::types::TopicName;
 
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
@@ -42,8 +41,8 @@ pub(super) struct Opened {
     /// The store was closed cleanly, and no other process can have opened it since.
     clean: bool,
     pub(super) report: RecoveryReport,
-    /// Where transactions may be open that an earlier process has left.
-    pub(super) transactions: Option<Look<'static>>,
+    /// Whether an earlier process may have left transactions open.
+    pub(super) may_have_transactions: bool,
 }
 
 pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
@@ -103,12 +102,8 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
         saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned },
         clean: clean && !context.read_only,
         report,
-        transactions: match () {
-            () if context.read_only => None,
-            () if looks => Some(Look::Everywhere),
-            // A copy has the transactions that were open when it was made.
-            () => marker.is_some().then_some(Look::Nowhere),
-        },
+        // A copy has the transactions that were open when it was made.
+        may_have_transactions: !context.read_only && (looks || marker.is_some()),
     };
     if lacks_catalog(storage, root, &entries) {
         opened.report.unreadable_files.push(root.join(catalog::FILE_NAME));

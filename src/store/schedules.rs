@@ -9,7 +9,7 @@ use std::time::Duration;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 
 use super::{Maintenance, Store};
-use crate::config::{AutoOffsetReset, ConsumerConfig, ProducerConfig, TopicConfig};
+use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig};
 use crate::consumer::{Consumer, Waker};
 use crate::storage::SimDisk;
 use crate::sync::{AtomicUsize, Ordering};
@@ -18,7 +18,11 @@ use crate::topic::{Record, Topic};
 use crate::types::{Acks, Durability};
 
 fn check(test: impl Fn() + Send + Sync + 'static) {
-    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 5_000 } else { 500 };
+    check_some(500, test);
+}
+
+fn check_some(schedules: usize, test: impl Fn() + Send + Sync + 'static) {
+    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 10 * schedules } else { schedules };
     let test = std::sync::Arc::new(test);
     for chance in [true, false] {
         let test = std::sync::Arc::clone(&test);
@@ -35,10 +39,13 @@ fn check(test: impl Fn() + Send + Sync + 'static) {
     }
 }
 
+fn open(disk: &SimDisk, dir: &str) -> Store {
+    Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1)).disk(disk).open(dir).unwrap()
+}
+
 fn store(durability: Durability) -> (Store, Topic, SimDisk) {
     let disk = SimDisk::new(1);
-    let options = Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(1));
-    let store = options.disk(&disk).open("/s").unwrap();
+    let store = open(&disk, "/s");
     let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
     (store, topic, disk)
 }
@@ -127,6 +134,58 @@ fn opening_a_partition_never_moves_back_an_offset_that_is_committed_afterwards()
             }
         });
     }
+}
+
+/// Sends a record to both partitions of `u`, and commits or aborts. Returns false unless it is known to be committed.
+fn transact(store: &Store, value: &str, commits: bool) -> bool {
+    let run = || {
+        let txn = store.producer()?.begin()?;
+        for p in 0..2 {
+            txn.send(Record::to("u").partition(p).value(value))?.wait()?;
+        }
+        if commits { txn.commit() } else { txn.abort() }
+    };
+    run().is_ok() && commits
+}
+
+/// Returns the committed values of `u`. Both partitions must have the same ones, and no open transaction.
+fn whole_transactions(store: &Store) -> Vec<String> {
+    assert_eq!(store.transactions().unwrap(), []);
+    let [first, second] = [0, 1].map(|p| {
+        let partition = store.topic("u").unwrap().partition(p).unwrap();
+        let records = partition.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20).unwrap();
+        records.iter().map(|r| String::from_utf8_lossy(r.value().unwrap()).into_owned()).collect::<Vec<_>>()
+    });
+    assert_eq!(first, second);
+    first
+}
+
+#[test]
+fn recovering_a_partition_does_not_change_the_outcome_of_running_transactions() {
+    check_some(100, || {
+        let (store, _, disk) = store(Durability::Disk);
+        store.create_topic("u", TopicConfig::default().partitions(2)).unwrap();
+        let other = store.clone();
+        let recovery =
+            shuttle::thread::spawn(move || (0..3).for_each(|_| drop(other.recover("u", 0).unwrap())));
+        let done: Vec<_> = ["no", "yes"].into_iter().filter(|v| transact(&store, v, *v == "yes")).collect();
+        recovery.join().unwrap();
+        store.close().unwrap();
+        assert_eq!(whole_transactions(&open(&disk, "/s")), done);
+    });
+}
+
+#[test]
+fn a_checkpoint_has_no_part_of_the_first_transaction_or_of_an_aborted_one() {
+    check_some(100, || {
+        let (store, _, disk) = store(Durability::Disk);
+        store.create_topic("u", TopicConfig::default().partitions(2)).unwrap();
+        let other = store.clone();
+        let copier = shuttle::thread::spawn(move || other.checkpoint("/copy").unwrap());
+        assert!(transact(&store, "yes", true) && !transact(&store, "no", false));
+        copier.join().unwrap();
+        assert!(whole_transactions(&open(&disk, "/copy")).iter().all(|value| value == "yes"));
+    });
 }
 
 #[test]

@@ -7,8 +7,9 @@
 //! Invariants:
 //! - A transaction is committed from the moment when its record `PrepareCommit` is synced. Recovery then writes the
 //!   missing markers. Every other transaction of this crate that recovery finds is aborted.
-//! - An id is given to one owner at a time, with a new epoch. Epochs are not synced, so after a crash it gets a new
-//!   producer id.
+//! - An id is given to one owner at a time, with a new epoch. Epochs are not synced, so it gets a new producer id each
+//!   time the store is opened.
+//! - The producer id tells who ends a transaction: its slot if this process made the id, and otherwise the recovery.
 
 mod codec;
 mod follow;
@@ -17,17 +18,18 @@ mod rounds;
 mod slot;
 mod states;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::{Context, Identity, Log};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, RwLock};
+use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
 use crate::topic::Topics;
 
 pub(crate) use codec::{StateValue, Status};
 use follow::Followed;
-pub(crate) use recover::{Ended, Look};
+pub(crate) use recover::Ended;
+use recover::Look;
 use rounds::Rounds;
 pub(crate) use slot::Slot;
 pub(crate) use states::STATE_TOPIC;
@@ -38,6 +40,9 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// How long markers may stay unsynced. Until then, readers in other processes do not see the transaction.
 const MARKER_SYNC: Duration = Duration::from_millis(10);
+
+/// The markers of aborted transactions are synced when this many ids wait for that.
+const ABORTED_MAX: usize = 16;
 
 /// The beginning of the ids of producers without a name. No name of a producer contains `#`.
 const UNNAMED: &str = "logstead";
@@ -51,10 +56,10 @@ pub(crate) struct Coordinator {
     followed: Followed,
     /// Locked for reading while transactions are decided and marked.
     decisions: RwLock<()>,
-    /// The store was not closed, so the last epochs in the log may be lost. Every id gets a new producer id.
-    lost_epochs: AtomicBool,
-    /// Transactions of earlier processes are still open.
+    /// A recovery has failed, so transactions of earlier processes may still be open.
     has_left: AtomicBool,
+    /// How many recoveries are running.
+    recoveries: AtomicUsize,
     /// When something was last tried again, on the monotonic clock.
     tried_at: Mutex<Duration>,
     closed: AtomicBool,
@@ -62,17 +67,14 @@ pub(crate) struct Coordinator {
 
 #[derive(Default)]
 struct Ids {
-    /// The last producer id and epoch of each transactional id, and whether its last transaction is complete. `None`
-    /// until it is needed.
-    known: Option<BTreeMap<String, Last>>,
+    /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until it is
+    /// needed.
+    reserved: Option<HashSet<String>>,
     taken: BTreeMap<String, Arc<Slot>>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Last {
-    producer_id: i64,
-    epoch: i16,
-    is_complete: bool,
+    /// The producer id and the last epoch of each id that was given back.
+    last: BTreeMap<String, (i64, i16)>,
+    /// The producer ids that this process has made.
+    own: HashSet<i64>,
 }
 
 /// A transaction that is not complete.
@@ -92,8 +94,8 @@ impl Coordinator {
             rounds: Rounds::default(),
             followed: Followed::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),
-            lost_epochs: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
+            recoveries: AtomicUsize::new(0),
             tried_at: Mutex::default(),
             closed: AtomicBool::new(false),
         }
@@ -114,17 +116,7 @@ impl Coordinator {
     pub(crate) fn claim(&self, owner: Option<(Arc<str>, Identity)>, timeout: Duration) -> Result<Arc<Slot>> {
         let log = self.states.log_to_write()?;
         self.take_back();
-        if self.ids.lock().known.is_none() {
-            let read = self.states.read()?;
-            let is_lost = self.lost_epochs.load(Ordering::SeqCst);
-            let last = |state: &StateValue| Last {
-                producer_id: state.producer_id,
-                epoch: if is_lost { i16::MAX } else { state.epoch },
-                is_complete: !state.status.is_open(),
-            };
-            let known = read.by_id.iter().map(|(id, (_, state))| (id.clone(), last(state))).collect();
-            self.ids.lock().known.get_or_insert(known);
-        }
+        self.reserve_incomplete()?;
         let slot = {
             let mut ids = self.ids.lock();
             // Checked with the ids locked: `close` sets this before it looks at them.
@@ -134,9 +126,8 @@ impl Coordinator {
             let mut candidates = name.map(str::to_owned).into_iter().chain((1..u32::MAX).map(numbered));
             let is_free = |id: &String| ids.is_free(id) && self.states.is_here(id, &log);
             let id = candidates.find(is_free).unwrap_or_default();
-            let last = ids.known.as_ref().and_then(|known| known.get(&id));
-            let last = last.map(|last| (last.producer_id, last.epoch));
-            let identity = self.context.producer_names.for_transactions(last)?;
+            let identity = self.context.producer_names.for_transactions(ids.last.get(&id).copied())?;
+            ids.own.insert(identity.id);
             let slot = Arc::new(Slot::new(&self.states, id.clone(), identity, owner, timeout));
             ids.taken.insert(id, Arc::clone(&slot));
             slot
@@ -148,13 +139,39 @@ impl Coordinator {
         introduced.map(|()| slot)
     }
 
+    /// Finds out which ids must not be given out, because the recovery may still write their states.
+    fn reserve_incomplete(&self) -> Result<()> {
+        if self.ids.lock().reserved.is_none() {
+            let states = self.states.read()?.by_id.into_iter();
+            let open = states.filter(|(_, (_, state))| state.status.is_open()).map(|(id, _)| id).collect();
+            self.ids.lock().reserved.get_or_insert(open);
+        }
+        Ok(())
+    }
+
+    fn is_own(&self, producer_id: i64) -> bool {
+        self.ids.lock().own.contains(&producer_id)
+    }
+
     /// Makes the ids of dropped producers and of aborted transactions available.
     fn take_back(&self) {
-        for slot in self.slots() {
+        let slots = self.slots();
+        let aborted = slots.iter().filter(|slot| slot.aborted().is_some() && !slot.unsynced().is_empty());
+        if aborted.clone().count() >= ABORTED_MAX {
+            self.sync_markers(aborted);
+        }
+        for slot in slots {
             if slot.is_over() || slot.is_released() && slot.is_ready().unwrap_or(false) {
                 self.ids.lock().give_back(&slot);
             }
         }
+    }
+
+    /// If a sync fails, its partition reports that to those who use it, and the slot keeps waiting.
+    fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<Slot>>) {
+        let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
+        let logs = logs.collect::<BTreeMap<_, _>>().into_values().collect();
+        let _ = self.context.helpers.for_each(logs, |log: &Arc<Log>| log.sync_all());
     }
 
     fn slots(&self) -> Vec<Arc<Slot>> {
@@ -201,12 +218,8 @@ impl Coordinator {
             slot.resolve()?;
             slot.advance()
         }));
-        let left = if self.has_left.load(Ordering::Relaxed) {
-            self.recover(Look::Everywhere)
-        } else {
-            Ok(Vec::new())
-        };
-        ended.and(left.map(drop))
+        let has_left = self.has_left.load(Ordering::Relaxed);
+        ended.and(if has_left { self.recover_again(Look::Everywhere) } else { Ok(()) })
     }
 
     /// Called when the log of a partition was opened again, because it may have lost markers, or decisions.
@@ -215,7 +228,7 @@ impl Coordinator {
             slot.resolve()?;
             slot.advance()
         }));
-        ended.and(self.recover(Look::In(log)).map(drop))
+        ended.and(self.recover_again(Look::In(log)))
     }
 
     /// Aborts the open transaction of this id. Returns false if there is none here.
@@ -255,31 +268,26 @@ impl Coordinator {
             slot.wait_for_outcome();
             let _ = slot.resolve().and_then(|()| slot.advance());
         }
-        let mut unsynced = BTreeMap::new();
-        for log in slots.iter().flat_map(|slot| slot.unsynced()) {
-            unsynced.insert(log.instance(), log);
-        }
-        let _ =
-            self.context.helpers.for_each(unsynced.into_values().collect(), |log: &Arc<Log>| log.sync_all());
+        self.sync_markers(slots.iter());
         for slot in &slots {
             // Writes that the transaction is complete. Closing the log of the states syncs that.
             let _ = slot.is_ready();
         }
-        !self.has_left.load(Ordering::SeqCst) && slots.iter().all(|slot| slot.is_settled())
+        self.recoveries.load(Ordering::SeqCst) == 0
+            && !self.has_left.load(Ordering::SeqCst)
+            && slots.iter().all(|slot| slot.is_settled())
     }
 }
 
 impl Ids {
     fn is_free(&self, id: &str) -> bool {
-        let is_complete = |known: &BTreeMap<String, Last>| known.get(id).is_none_or(|last| last.is_complete);
-        !self.taken.contains_key(id) && self.known.as_ref().is_none_or(is_complete)
+        !self.taken.contains_key(id) && !self.reserved.as_ref().is_some_and(|reserved| reserved.contains(id))
     }
 
     fn give_back(&mut self, slot: &Arc<Slot>) {
         if self.taken.get(&slot.id).is_some_and(|taken| Arc::ptr_eq(taken, slot)) {
             self.taken.remove(&slot.id);
-            let last = Last { producer_id: slot.identity.id, epoch: slot.epoch(), is_complete: true };
-            self.known.get_or_insert_default().insert(slot.id.clone(), last);
+            self.last.insert(slot.id.clone(), (slot.identity.id, slot.epoch()));
         }
     }
 }

@@ -10,7 +10,7 @@
 //! - A broker's transaction is ended only if the broker had decided it. Others stay open until somebody aborts them.
 //! - The record that a transaction is complete is written when all its markers are synced.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::codec::{StateValue, Status};
@@ -25,10 +25,9 @@ use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
 /// Where to look for open transactions, besides the partitions that unfinished ones name.
 #[derive(Clone, Copy)]
-pub(crate) enum Look<'l> {
+pub(super) enum Look<'l> {
     Everywhere,
     In(&'l Arc<Log>),
-    Nowhere,
 }
 
 /// A transaction of an earlier process that was ended in a partition.
@@ -45,11 +44,34 @@ type Place = (String, i32);
 impl Coordinator {
     /// Ends what earlier processes have left, as far as its outcome is known. What fails now is tried again by
     /// [`Coordinator::tick`], or when the partition is opened again.
-    pub(crate) fn recover(&self, look: Look<'_>) -> Result<Vec<Ended>> {
+    pub(crate) fn recover(&self) -> Result<Vec<Ended>> {
+        self.attempt(Look::Everywhere, || self.end_left(Look::Everywhere))
+    }
+
+    /// Does the same while the store is in use, so that ids may be given out at the same time.
+    pub(super) fn recover_again(&self, look: Look<'_>) -> Result<()> {
+        self.attempt(look, || self.reserve_incomplete().and_then(|()| self.end_left(look))).map(drop)
+    }
+
+    /// Runs a recovery, and notes whether maintenance has to repeat it.
+    fn attempt(&self, look: Look<'_>, recover: impl FnOnce() -> Result<Vec<Ended>>) -> Result<Vec<Ended>> {
         if !self.states.topics.contains(STATE_TOPIC) {
             return Ok(Vec::new());
         }
-        self.has_left.store(true, Ordering::SeqCst);
+        self.recoveries.fetch_add(1, Ordering::SeqCst);
+        if matches!(look, Look::Everywhere) {
+            self.has_left.store(false, Ordering::SeqCst);
+        }
+        let ended = recover();
+        if ended.is_err() {
+            self.has_left.store(true, Ordering::SeqCst);
+            self.states.retry_later();
+        }
+        self.recoveries.fetch_sub(1, Ordering::SeqCst);
+        ended
+    }
+
+    fn end_left(&self, look: Look<'_>) -> Result<Vec<Ended>> {
         let known = self.states.read()?;
         let unfinished = self.unfinished(&known);
         let mut logs: BTreeMap<Place, Arc<Log>> = BTreeMap::new();
@@ -66,29 +88,18 @@ impl Coordinator {
             }
         }
         match look {
-            Look::Everywhere => {
-                self.lost_epochs.store(true, Ordering::SeqCst);
-                logs.extend(self.all_logs());
-            }
+            Look::Everywhere => logs.extend(self.all_logs()),
             Look::In(log) => drop(logs.insert((log.topic().to_owned(), log.partition()), Arc::clone(log))),
-            Look::Nowhere => {}
         }
         let (ended, failed) = self.end_all(&known, logs);
         let failure = failed.values().next().cloned();
         missing.extend(failed.into_keys());
         self.complete(&unfinished, &missing)?;
-        match failure {
-            Some(failure) => Err(failure),
-            None => {
-                self.has_left.store(false, Ordering::SeqCst);
-                Ok(ended)
-            }
-        }
+        failure.map_or(Ok(ended), Err)
     }
 
     /// Returns the transactions of earlier processes that can be ended and are not complete.
     fn unfinished(&self, known: &Known) -> BTreeMap<String, (i32, StateValue)> {
-        let live = self.live();
         let is_unfinished = |state: &StateValue| match state.status {
             Status::Ongoing => is_for_transactions(state.producer_id) && !known.is_damaged,
             status => status.is_open(),
@@ -96,13 +107,8 @@ impl Coordinator {
         let unfinished = known
             .by_id
             .iter()
-            .filter(|(_, (_, state))| is_unfinished(state) && !live.contains(&state.producer_id));
+            .filter(|(_, (_, state))| is_unfinished(state) && !self.is_own(state.producer_id));
         unfinished.map(|(id, state)| (id.clone(), state.clone())).collect()
-    }
-
-    /// The ids with which this process writes transactions.
-    fn live(&self) -> HashSet<i64> {
-        self.slots().iter().map(|slot| slot.identity.id).collect()
     }
 
     fn log_of(&self, (topic, partition): &Place) -> Result<Option<Arc<Log>>> {
@@ -129,15 +135,13 @@ impl Coordinator {
         known: &Known,
         logs: BTreeMap<Place, Arc<Log>>,
     ) -> (Vec<Ended>, BTreeMap<Place, Error>) {
-        let (live, states) = (self.live(), by_producer(known));
+        let states = by_producer(known);
         let (ended, failed): (Mutex<Vec<Ended>>, Mutex<BTreeMap<Place, Error>>) = Default::default();
         let logs: Vec<_> = logs.into_iter().collect();
         let end = |(place, log): &(Place, Arc<Log>)| {
             let verdict = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
-                // A producer may have taken a new id since the first list was made.
-                let is_live = live.contains(&id) || self.live().contains(&id);
-                if is_live { None } else { verdict(id, entry, state, place, known.is_damaged) }
+                if self.is_own(id) { None } else { verdict(id, entry, state, place, known.is_damaged) }
             };
             match end_in(log, verdict) {
                 Ok(mut here) => ended.lock().append(&mut here),
@@ -189,13 +193,13 @@ impl Coordinator {
     /// Returns the open transactions of earlier processes, which nobody can end any more.
     pub(crate) fn list_left(&self) -> Result<Vec<Listed>> {
         let known = self.states.read()?;
-        let (live, states) = (self.live(), by_producer(&known));
+        let states = by_producer(&known);
         let ids: BTreeMap<i64, &String> =
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.context.clock.now_ms();
         let mut left: BTreeMap<i64, Listed> = BTreeMap::new();
         for ((topic, partition), log) in self.all_logs() {
-            for (producer_id, entry) in open_in(&log)?.into_iter().filter(|(id, _)| !live.contains(id)) {
+            for (producer_id, entry) in open_in(&log)?.into_iter().filter(|(id, _)| !self.is_own(*id)) {
                 let known = states.get(&producer_id).filter(|state| state.status.is_open());
                 let listed = left.entry(producer_id).or_insert_with(|| {
                     let started_ms = known.map_or(entry.last_timestamp, |state| state.started_ms);

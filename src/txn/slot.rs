@@ -5,6 +5,8 @@
 //! - Either the owner ends the transaction, or somebody else aborts it. While the owner commits, nobody else can.
 //! - Markers of an abort have a higher epoch than the records. So a partition refuses what is appended after them.
 //! - A marker that cannot be written is tried again. The outcome does not change any more.
+//! - A slot keeps its id until its markers are synced, and writes them again if a partition loses them. Otherwise the
+//!   next commit under this id would also commit the records of an aborted transaction.
 //! - `CompleteCommit` is written only when every marker is synced. Otherwise the next commit could make it durable
 //!   first, and a power cut would lose a committed transaction. The id takes its next transaction when that record
 //!   is synced. Otherwise recovery could take records of the next transaction for those of the committed one.
@@ -58,7 +60,7 @@ enum Phase {
     Aborted,
     /// `CompleteCommit` ends there in the log with this number.
     Complete(u64, Offset),
-    /// The last transaction was aborted, and nothing is left to do.
+    /// The last transaction was aborted, and everything is written. The markers may not be synced yet.
     Over,
 }
 
@@ -294,11 +296,20 @@ impl Slot {
 
     /// Writes the missing markers of an ended transaction. An aborted one is then over.
     pub(super) fn advance(&self) -> Result<()> {
+        let marked = self.write_markers();
+        if self.is_stuck() {
+            self.states.retry_later();
+        }
+        marked
+    }
+
+    fn write_markers(&self) -> Result<()> {
         let (kind, epoch, mut parts) = {
             let mut state = self.state.lock();
             let kind = match state.phase {
                 Phase::Committed => ControlType::Commit,
                 Phase::Aborted => ControlType::Abort,
+                Phase::Over if state.may_lack_markers() => ControlType::Abort,
                 _ => return Ok(()),
             };
             if std::mem::replace(&mut state.is_busy, true) {
@@ -345,10 +356,11 @@ impl Slot {
         let states = self.states.log()?;
         let now_ms = self.states.context.clock.now_ms();
         self.change(&states, |state| {
-            let value = self.value(state, Status::CompleteAbort, now_ms);
-            self.states.write_quietly(&states, &self.id, &value)?;
-            state.phase = Phase::Over;
-            state.parts.clear();
+            if state.phase == Phase::Aborted {
+                let value = self.value(state, Status::CompleteAbort, now_ms);
+                self.states.write_quietly(&states, &self.id, &value)?;
+                state.phase = Phase::Over;
+            }
             Ok(())
         })
     }
@@ -400,8 +412,7 @@ impl Slot {
                 // The log was opened again and may have lost the record.
                 Phase::Complete(..) => false,
                 Phase::Committed if state.is_busy => return Ok(false),
-                Phase::Committed if state.parts.iter().all(Part::is_synced) => false,
-                Phase::Committed => state.parts.iter().any(|part| !part.log.is_in_use()),
+                Phase::Committed => state.parts.iter().any(|part| !part.log.is_in_use() && !part.is_synced()),
                 _ => return Ok(false),
             }
         };
@@ -447,12 +458,13 @@ impl Slot {
 
     /// Returns true if the last transaction was aborted completely, so that the id can be given to another owner.
     pub(super) fn is_over(&self) -> bool {
-        self.state.lock().phase == Phase::Over
+        let state = self.state.lock();
+        state.phase == Phase::Over && state.has_synced_markers()
     }
 
     /// Returns true if nothing is left to do for this id, apart from syncing its last record.
     pub(super) fn is_settled(&self) -> bool {
-        matches!(self.state.lock().phase, Phase::Free | Phase::Complete(..) | Phase::Over)
+        self.is_over() || matches!(self.state.lock().phase, Phase::Free | Phase::Complete(..))
     }
 
     /// Returns true if maintenance has to try something again.
@@ -460,7 +472,7 @@ impl Slot {
         let state = self.state.lock();
         match state.phase {
             Phase::InDoubt(..) | Phase::Aborted => !state.is_busy,
-            Phase::Committed => !state.is_busy && state.parts.iter().any(|part| part.marker.is_none()),
+            Phase::Committed | Phase::Over => !state.is_busy && state.may_lack_markers(),
             _ => false,
         }
     }
@@ -541,10 +553,18 @@ impl State {
         self.parts.iter().any(|part| Arc::ptr_eq(&part.log, log))
     }
 
+    fn may_lack_markers(&self) -> bool {
+        self.parts.iter().any(Part::may_lack_marker)
+    }
+
+    fn has_synced_markers(&self) -> bool {
+        !self.is_busy && self.parts.iter().all(Part::is_synced)
+    }
+
     /// Returns true if the transaction is committed, and no crash can remove a marker.
     fn is_marked_durably(&self) -> bool {
         match self.phase {
-            Phase::Committed => !self.is_busy && self.parts.iter().all(Part::is_synced),
+            Phase::Committed => self.has_synced_markers(),
             Phase::Complete(..) => true,
             _ => false,
         }
@@ -556,9 +576,14 @@ impl Part {
         self.marker.is_some_and(|end| self.log.is_synced(end))
     }
 
+    /// Returns true if the marker was not written, or if its log failed or was closed before it was synced.
+    fn may_lack_marker(&self) -> bool {
+        self.marker.is_none() || !self.log.is_in_use() && !self.is_synced()
+    }
+
     /// Writes the marker, unless the log has it.
     fn mark(&mut self, topics: &Topics, producer: (i64, i16), kind: ControlType) -> Result<()> {
-        if self.marker.is_some() && self.log.is_in_use() {
+        if !self.may_lack_marker() {
             return Ok(());
         }
         let Some(log) = self.current_log(topics)? else {

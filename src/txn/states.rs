@@ -61,6 +61,12 @@ impl States {
         let _ = self.make_topic.set(Box::new(make));
     }
 
+    /// Wakes the maintenance when it is time to repeat something that has failed.
+    pub(super) fn retry_later(&self) {
+        let now = self.context.clock.monotonic();
+        self.context.wake.wake_by(now, now + super::RETRY);
+    }
+
     fn topic(&self) -> Result<Option<Arc<TopicInner>>> {
         match self.topics.get(STATE_TOPIC) {
             Ok(topic) => Ok(Some(topic)),

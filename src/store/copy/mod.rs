@@ -229,8 +229,11 @@ impl Shared {
         let mut left = if self.context.read_only { COPY_ATTEMPTS } else { 1 };
         let done = loop {
             left -= 1;
+            let had_transactions = self.has_transactions_now();
             match Target::open(storage, &root, &meta).and_then(|target| self.fill(target, meta.clone())) {
                 Err(error) if left > 0 && matches!(error.kind(), ErrorKind::TransactionsInCopy { .. }) => {}
+                // The store's first transaction has begun meanwhile, and the copy may have only a part of it.
+                Ok(_) if !had_transactions && self.has_transactions_now() => left += 1,
                 done => break done,
             }
         };
@@ -285,6 +288,14 @@ impl Shared {
             // A topic is removed from this list before its directories are removed or reused.
             false => !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic)),
         }
+    }
+
+    fn has_transactions_now(&self) -> bool {
+        if self.context.read_only {
+            // After an error the topics that are known decide.
+            let _ = self.follow_topics(None);
+        }
+        self.topics.contains(STATE_TOPIC)
     }
 
     fn fill(&self, target: Target<'_>, meta: Vec<u8>) -> Result<Checkpoint> {
@@ -388,8 +399,8 @@ impl Shared {
     }
 
     /// Notes the ends of all partitions, while no transaction is decided. So the copy has each transaction
-    /// completely, or with no decision. The topic with the decisions comes last: it names every partition in
-    /// which the copy has an open transaction.
+    /// completely, or with no decision. The topic with the decisions comes last, so that it names the
+    /// partitions of the transactions that are still open then.
     fn note_ends(&self, source: &Source) -> CopyEnds {
         let (states, mut others): (Vec<_>, Vec<_>) =
             source.topics.iter().cloned().partition(|topic| topic.name.as_str() == STATE_TOPIC);
