@@ -13,8 +13,9 @@ use crate::output;
 /// Print the batches of a segment file as kafka-dump-log does
 ///
 /// It takes .log, .index and .timeindex files, of a store or of a broker. The exit code is 1 when a batch is
-/// damaged. Where Kafka's tool ends with an exception, this command says what it cannot read and continues. Of
-/// message formats 0 and 1 only the batches are shown.
+/// incomplete or its checksum is wrong. The checksum does not cover the offset, the leader epoch and the format of a
+/// batch; `logstead verify` checks more. Records that cannot be read are reported, and the output ends at a header
+/// without a valid size. Of message formats 0 and 1 only the batches are shown.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead dump-log data/orders-0/00000000000000000000.log
