@@ -568,3 +568,29 @@ fn a_full_disk_fails_appends_and_nothing_else() {
     }
     store.close().unwrap();
 }
+
+#[test]
+fn what_a_failed_write_has_left_does_not_come_back_in_a_closed_segment() {
+    for (written, before) in [(1, 1), (30, 1), (100, 1), (30, 5)] {
+        let run = Run::new(seed());
+        let store = run.open(&run.disk).unwrap();
+        store.create_topic("t", TopicConfig::default().segment_bytes(1_024)).unwrap();
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        let append = |len| partition.append([Record::to("t").value(&vec![1; len])], None, Acks::All);
+        for _ in 0..before {
+            append(50).unwrap();
+        }
+        run.disk.fail_write_short(1, FaultKind::NoSpace, written);
+        run.disk.fail_nth(FaultOp::Write, 2, FaultKind::NoSpace, true);
+        append(100).unwrap_err();
+        run.disk.clear_faults();
+        append(900).unwrap();
+        for crash in 0..100 {
+            let disk = run.disk.crash(crash);
+            let store = run.open(&disk).unwrap();
+            assert_eq!(store.topic("t").unwrap().partition(0).unwrap().high_watermark(), before + 1);
+            store.close().unwrap();
+            assert!(Store::options().disk(&disk).verify(DIR).unwrap().is_sound(), "crash {crash}");
+        }
+    }
+}

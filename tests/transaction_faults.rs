@@ -96,7 +96,7 @@ impl Run {
     }
 
     fn step(&mut self, store: &Store, producer: &Producer) {
-        match self.random.below(16) {
+        match self.random.below(17) {
             0..4 => self.transact(store, producer, true),
             4..8 => self.transact(store, producer, false),
             8..10 => {
@@ -112,6 +112,7 @@ impl Run {
             }
             12 => self.recover_one(store),
             13 => self.maintain(store),
+            14 => self.disk.fail_write_short(1 + self.random.below(6), FaultKind::NoSpace, 30),
             _ => {
                 self.disk.clear_faults();
                 let first = self.random.below(4) as usize;

@@ -15,7 +15,7 @@ use super::{Segment, WriteFailed};
 use crate::error::{ErrorKind, Result};
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::storage::{File, Open};
-use crate::sync::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use crate::sync::{AtomicU32, AtomicU64, Ordering};
 
 /// The largest number of zeros that are written at once.
 const AHEAD_BYTES_MAX: u64 = 64 * 1024;
@@ -37,23 +37,25 @@ pub(super) struct Ahead {
     file_end: AtomicU64,
     /// How many small syncs there were since the last larger one.
     small_syncs: AtomicU32,
-    /// Whether the file was truncated and not synced since.
-    cut: AtomicBool,
+    /// How often the file was truncated and not synced since. A crash can bring back what was cut off, and in a sealed
+    /// segment recovery would take that for the end of the log.
+    cuts: AtomicU64,
 }
 
 impl Ahead {
-    /// Notes how much new data a sync has covered.
-    pub(super) fn note_sync(&self, bytes: u64) {
-        self.cut.store(false, Ordering::Release);
+    /// Notes how much new data, and how many truncations, a sync has covered.
+    pub(super) fn note_sync(&self, bytes: u64, cuts: u64) {
+        // The closure never refuses.
+        let _ =
+            self.cuts.fetch_update(Ordering::AcqRel, Ordering::Acquire, |all| Some(all.saturating_sub(cuts)));
         match bytes <= SMALL_SYNC_BYTES {
             true => self.small_syncs.fetch_add(1, Ordering::Relaxed),
             false => self.small_syncs.swap(0, Ordering::Relaxed),
         };
     }
 
-    /// Returns true if the file was truncated and not synced since.
-    pub(super) fn is_cut(&self) -> bool {
-        self.cut.load(Ordering::Acquire)
+    pub(super) fn unsynced_cuts(&self) -> u64 {
+        self.cuts.load(Ordering::Acquire)
     }
 
     /// Returns the zeros to write after an append that ends at `end`. They reach to the end of a block, and
@@ -109,6 +111,7 @@ impl Segment {
 
     fn cut_file(&self, file: &dyn File, end: u64) -> Result<()> {
         file.set_len(end)?;
+        self.ahead.cuts.fetch_add(1, Ordering::AcqRel);
         self.ahead.file_end.store(0, Ordering::Relaxed);
         Ok(())
     }
@@ -124,7 +127,6 @@ impl Segment {
         let written = self.written();
         if self.ahead.file_end.load(Ordering::Relaxed) > written {
             self.cut_file(self.file(Open::Write)?.as_ref(), written)?;
-            self.ahead.cut.store(true, Ordering::Release);
         }
         Ok(())
     }
