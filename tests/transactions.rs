@@ -246,6 +246,37 @@ fn an_abort_that_a_full_disk_prevents_is_completed_later() {
 }
 
 #[test]
+fn a_commit_counts_everywhere_when_there_is_no_space_for_its_lost_markers() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(NOW_MS));
+    let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
+    store.create_topic("in", TopicConfig::default()).unwrap();
+    let producer = store.producer().unwrap();
+    producer.send_all([Record::to("in").value("order")]).unwrap();
+    let mut consumer = member(&store);
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
+    let txn = producer.begin().unwrap();
+    (0..2).for_each(|p| send(&txn, "t", p, "v"));
+    txn.commit_offsets(&consumer).unwrap();
+    txn.commit().unwrap();
+    // This syncs one of the three markers. The first state after a crash has nothing that was not synced.
+    producer.send_all([Record::to("t").partition(0).value("plain")]).unwrap();
+    disk.record_states(true);
+    let full = disk.crash_points().pop().unwrap().states(1, 0).next().unwrap();
+    full.set_capacity(Some(0));
+    let store = manual(&clock).disk(&full).open(DIR).unwrap();
+    for unfinished in [1, 0] {
+        assert_eq!(store.transactions().unwrap().len(), unfinished);
+        assert_eq!(committed(&store, "t"), [vec!["v", "plain"], vec!["v"]]);
+        assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 1);
+        full.set_capacity(None);
+        assert!(!store.abort_transaction("logstead#1").unwrap());
+        clock.advance(Duration::from_secs(2));
+        store.maintain().unwrap();
+    }
+}
+
+#[test]
 fn a_decision_that_cannot_be_synced_is_in_doubt_until_its_partition_is_recovered() {
     let (mut kept, mut lost) = (0, 0);
     for seed in 0..40 {

@@ -387,7 +387,12 @@ impl Groups {
             let mut replay = replay.lock();
             match looked {
                 Some(looked) => replay.end_transactions(|id, epoch| looked.is_committed(log, id, epoch)),
-                None => replay.catch_up(log)?,
+                None => {
+                    replay.catch_up(log)?;
+                    replay.end_transactions(|id, epoch| self.context.outcomes.is_committed(id, epoch));
+                    // A commit is forgotten when its marker is synced, which may have happened in between.
+                    replay.catch_up(log)?;
+                }
             }
             replay.is_damaged()
         };

@@ -81,7 +81,7 @@ pub(crate) use figures::LogFigures;
 pub(crate) use follow::lookout::Lookout;
 pub(crate) use helpers::{Help, Helpers};
 pub(crate) use keys::{IndexMemory, Wanted};
-pub(crate) use outcomes::{Decided, Decision, Decisions, show, stable_ends};
+pub(crate) use outcomes::{Decided, Decision, Decisions, show, show_commits, stable_ends};
 pub(crate) use producers::Markers;
 pub(crate) use producers::names::Identity;
 pub(crate) use read::{Place, ReadOptions};

@@ -1,7 +1,8 @@
 //! Where readers of committed records stop: before the first transaction whose outcome is not shown yet.
 //!
 //! In a writable store, the outcome of a transaction is shown in all its partitions at one moment: [`show`]. A reader
-//! of several partitions can ask for all their ends at one moment, too: [`stable_ends`].
+//! of several partitions can ask for all their ends at one moment, too: [`stable_ends`]. A commit counts even
+//! where its marker is missing, for example because the disk is full: [`show_commits`].
 //!
 //! A read-only store reads the markers that another process has written. If that process was killed, some may be
 //! missing. So the store also asks which transactions are decided, and does not wait for their markers. If no process
@@ -9,14 +10,14 @@
 //! partitions, the order of the decisions is the common order: everything that was decided before the partitions were
 //! looked at is shown in all of them, and everything that was decided later in none.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 
 use super::producers::Markers;
 use super::producers::names::is_for_transactions;
 use super::{Context, Log};
 use crate::error::{Result, each};
-use crate::sync::{Arc, AtomicU64, OnceLock, Ordering, Rank, RwLock};
+use crate::sync::{Arc, AtomicU64, Mutex, OnceLock, Ordering, Rank, RwLock};
 use crate::types::Offset;
 
 /// Lets all logs of a store show the outcome of a transaction at the same moment.
@@ -25,6 +26,8 @@ pub(crate) struct Outcomes {
     moment: RwLock<()>,
     /// How often outcomes were shown.
     shown: AtomicU64,
+    /// The ids and epochs of the producers whose last transaction is committed, but may lack markers.
+    commits: Mutex<HashSet<(i64, i16)>>,
     /// The decisions of the writer. Set in a read-only store.
     decisions: OnceLock<Box<dyn Decisions>>,
 }
@@ -92,7 +95,7 @@ pub(crate) struct Looked {
 impl Default for Outcomes {
     fn default() -> Self {
         let moment = RwLock::ranked(Rank::Outcomes, ());
-        Outcomes { moment, shown: AtomicU64::new(0), decisions: OnceLock::new() }
+        Outcomes { moment, shown: AtomicU64::new(0), commits: Mutex::default(), decisions: OnceLock::new() }
     }
 }
 
@@ -106,6 +109,16 @@ impl Outcomes {
     /// Returns a number that changes whenever outcomes of transactions are shown.
     pub(crate) fn shown(&self) -> u64 {
         self.shown.load(Ordering::SeqCst)
+    }
+
+    /// In a writable store: returns true if the open transaction of this producer is committed.
+    pub(crate) fn is_committed(&self, producer_id: i64, epoch: i16) -> bool {
+        self.commits.lock().contains(&(producer_id, epoch))
+    }
+
+    /// Must be called after the markers of a commit are synced, and before its producer begins another transaction.
+    pub(crate) fn forget_commit(&self, producer_id: i64, epoch: i16) {
+        self.commits.lock().remove(&(producer_id, epoch));
     }
 
     /// Sets where to find the decisions of another process.
@@ -155,11 +168,21 @@ impl Looked {
 /// Lets readers see the outcomes of the transactions to which these markers belong, in all partitions at one moment.
 /// The outcomes must be final, although a crash may still remove the markers.
 pub(crate) fn show(markers: &[Markers]) {
-    let Some(first) = markers.first() else { return };
+    if let Some(first) = markers.first() {
+        show_commits(&first.log.context, [], markers);
+    }
+}
+
+/// Does the same, and shows the transactions of these producers (ids and epochs) as committed in all their partitions.
+pub(crate) fn show_commits(
+    context: &Context,
+    producers: impl IntoIterator<Item = (i64, i16)>,
+    markers: &[Markers],
+) {
     {
-        let context = &first.log.context;
         let _still = context.hold_clock();
         let _moment = context.outcomes.moment.write();
+        context.outcomes.commits.lock().extend(producers);
         context.outcomes.shown.fetch_add(1, Ordering::SeqCst);
         markers.iter().for_each(|markers| markers.log.producers.show(&markers.offsets));
     }
@@ -219,7 +242,9 @@ impl Log {
             self.producers
                 .presume_aborted(end, |id, epoch, first| outcome(id, epoch, first) == Outcome::Aborted)?;
         }
-        let is_decided = |id, epoch, first| outcome(id, epoch, first) != Outcome::Unknown;
+        let is_decided = |id, epoch, first| {
+            outcome(id, epoch, first) != Outcome::Unknown || self.context.outcomes.is_committed(id, epoch)
+        };
         let first = self.producers.first_unstable(is_decided)?;
         Ok(first.map_or(end, |first| first.min(end)))
     }

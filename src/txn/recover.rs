@@ -17,9 +17,9 @@ use super::codec::{StateValue, Status};
 use super::states::{Known, STATE_TOPIC};
 use super::{Coordinator, Listed};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Log;
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::ProducerEntry;
+use crate::log::{Log, show_commits};
 use crate::record::ControlType;
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
@@ -74,6 +74,11 @@ impl Coordinator {
     fn end_left(&self, look: Look<'_>) -> Result<Vec<Ended>> {
         let known = self.states.read()?;
         let unfinished = self.unfinished(&known);
+        let is_our_commit = |state: &&StateValue| {
+            state.status == Status::PrepareCommit && is_for_transactions(state.producer_id)
+        };
+        let commits = unfinished.values().map(|(_, state)| state).filter(is_our_commit);
+        show_commits(&self.context, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         let mut logs: BTreeMap<Place, Arc<Log>> = BTreeMap::new();
         let mut missing = BTreeSet::new();
         let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
@@ -229,9 +234,10 @@ impl Coordinator {
     }
 
     /// Aborts a transaction that [`Coordinator::list_left`] returns with this id, or that has this producer id.
-    /// Returns false if there is none.
+    /// Returns false if there is none, or if it is committed.
     pub(crate) fn abort_left(&self, id: &str) -> Result<bool> {
-        let left = self.list_left()?;
+        let mut left = self.list_left()?;
+        left.retain(|listed| listed.state.status != Status::PrepareCommit);
         let by_producer = |listed: &&Listed| listed.state.producer_id.to_string() == id;
         let found = left.iter().find(|listed| listed.id == id).or_else(|| left.iter().find(by_producer));
         let Some(Listed { id, state, .. }) = found else { return Ok(false) };

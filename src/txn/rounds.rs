@@ -1,5 +1,5 @@
 //! Decides transactions. The partitions of a transaction are synced in rounds that all waiting threads share
-//! ([`Context::sync_together`](crate::log::Context::sync_together)). The transactions of a round are then decided
+//! ([`Context::sync_together`]). The transactions of a round are then decided
 //! together, with one write and one sync, while the next round syncs its partitions.
 //!
 //! Invariants:
@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::slot::Slot;
 use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Goal, Log, Markers, show};
+use crate::log::{Context, Goal, Log, Markers, show_commits};
 use crate::record::ControlType;
 use crate::sync::{Arc, Condvar, Mutex, OnceLock};
 use crate::types::Offset;
@@ -100,7 +100,7 @@ impl Coordinator {
             return;
         }
         match states.wait_committed(written.end, None) {
-            Ok(_) => mark(decided),
+            Ok(_) => mark(&self.context, decided),
             Err(error) => decided.iter().for_each(|commit| commit.doubt(&states, written.end, &error)),
         }
     }
@@ -110,7 +110,7 @@ impl Coordinator {
 type Producers = Vec<(i64, i16)>;
 
 /// Writes the markers of committed transactions, with one write per partition, and shows the outcomes to readers.
-fn mark(commits: &[&Arc<Commit>]) {
+fn mark(context: &Context, commits: &[&Arc<Commit>]) {
     let mut parts: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
@@ -123,7 +123,8 @@ fn mark(commits: &[&Arc<Commit>]) {
         .into_values()
         .filter_map(|(log, producers)| log.write_markers(&producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
-    show(&written);
+    let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
+    show_commits(context, producers, &written);
     let mut ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
         // A marker that is missing is written by `Slot::advance`.

@@ -433,6 +433,7 @@ impl Slot {
             }
             let value = self.value(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_quietly(states, &self.id, &value)?;
+            self.states.context.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
             state.parts.clear();
             Ok(())
