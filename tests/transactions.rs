@@ -263,6 +263,15 @@ fn a_commit_counts_everywhere_when_there_is_no_space_for_its_lost_markers() {
     producer.send_all([Record::to("t").partition(0).value("plain")]).unwrap();
     disk.record_states(true);
     let full = disk.crash_points().pop().unwrap().states(1, 0).next().unwrap();
+    // If not even the decision can be read, the group gets an error instead of its old offset.
+    for op in [FaultOp::Write, FaultOp::Open, FaultOp::Read] {
+        for nth in 1..150 {
+            let disk = full.kill();
+            disk.fail_nth(op, nth, FaultKind::NoSpace, false);
+            let offsets = manual(&clock).disk(&disk).open(DIR).and_then(|store| store.group("g").committed());
+            assert!(offsets.ok().is_none_or(|offsets| offsets.len() == 1), "{op:?} {nth}");
+        }
+    }
     full.set_capacity(Some(0));
     let store = manual(&clock).disk(&full).open(DIR).unwrap();
     for unfinished in [1, 0] {

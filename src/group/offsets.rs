@@ -410,7 +410,13 @@ impl Groups {
     fn settled(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         self.write_moved(Some(&cell.id))?;
         cell.wait_for_transactions()?;
-        self.as_written(cell, log)
+        let readable = self.context.outcomes.check_readable();
+        let replay = self.as_written(cell, log)?;
+        if readable.is_err() && replay.lock().has_open_transactions() {
+            // Their offsets may be committed. With older ones, records would be processed twice.
+            readable?;
+        }
+        Ok(replay)
     }
 
     fn as_written(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {

@@ -234,6 +234,10 @@ impl Replay {
         }
     }
 
+    pub(super) fn has_open_transactions(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Takes over what the transactions of these producers (ids and epochs) have written, because they are committed.
     pub(super) fn end_transactions(&mut self, is_committed: impl Fn(i64, i16) -> bool) {
         let committed = self.pending.extract_if(|(id, epoch), _| is_committed(*id, *epoch));

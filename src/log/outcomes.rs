@@ -16,7 +16,7 @@ use std::fmt;
 use super::producers::Markers;
 use super::producers::names::is_for_transactions;
 use super::{Context, Log};
-use crate::error::{Result, each};
+use crate::error::{Error, Result, each};
 use crate::sync::{Arc, AtomicU64, Mutex, OnceLock, Ordering, Rank, RwLock};
 use crate::types::Offset;
 
@@ -28,6 +28,8 @@ pub(crate) struct Outcomes {
     shown: AtomicU64,
     /// The ids and epochs of the producers whose last transaction is committed, but may lack markers.
     commits: Mutex<HashSet<(i64, i16)>>,
+    /// Why the recovery could not read which transactions of earlier processes are committed.
+    unreadable: Mutex<Option<Error>>,
     /// The decisions of the writer. Set in a read-only store.
     decisions: OnceLock<Box<dyn Decisions>>,
 }
@@ -95,7 +97,13 @@ pub(crate) struct Looked {
 impl Default for Outcomes {
     fn default() -> Self {
         let moment = RwLock::ranked(Rank::Outcomes, ());
-        Outcomes { moment, shown: AtomicU64::new(0), commits: Mutex::default(), decisions: OnceLock::new() }
+        Outcomes {
+            moment,
+            shown: AtomicU64::new(0),
+            commits: Mutex::default(),
+            unreadable: Mutex::default(),
+            decisions: OnceLock::new(),
+        }
     }
 }
 
@@ -119,6 +127,15 @@ impl Outcomes {
     /// Must be called after the markers of a commit are synced, and before its producer begins another transaction.
     pub(crate) fn forget_commit(&self, producer_id: i64, epoch: i16) {
         self.commits.lock().remove(&(producer_id, epoch));
+    }
+
+    pub(crate) fn set_unreadable(&self, why: Option<Error>) {
+        *self.unreadable.lock() = why;
+    }
+
+    /// Returns an error if [`Outcomes::is_committed`] may not know about a commit.
+    pub(crate) fn check_readable(&self) -> Result<()> {
+        self.unreadable.lock().clone().map_or(Ok(()), Err)
     }
 
     /// Sets where to find the decisions of another process.

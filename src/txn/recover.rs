@@ -72,13 +72,15 @@ impl Coordinator {
     }
 
     fn end_left(&self, look: Look<'_>) -> Result<Vec<Ended>> {
-        let known = self.states.read()?;
+        let outcomes = &self.context.outcomes;
+        let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let is_our_commit = |state: &&StateValue| {
             state.status == Status::PrepareCommit && is_for_transactions(state.producer_id)
         };
         let commits = unfinished.values().map(|(_, state)| state).filter(is_our_commit);
         show_commits(&self.context, commits.map(|state| (state.producer_id, state.epoch)), &[]);
+        outcomes.set_unreadable(None);
         let mut logs: BTreeMap<Place, Arc<Log>> = BTreeMap::new();
         let mut missing = BTreeSet::new();
         let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
