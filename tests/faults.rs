@@ -594,3 +594,15 @@ fn what_a_failed_write_has_left_does_not_come_back_in_a_closed_segment() {
         }
     }
 }
+
+#[test]
+fn a_partition_that_cannot_be_opened_does_not_look_empty() {
+    let run = Run::new(1);
+    let store = run.made(Durability::Disk);
+    append_one(&store, "t", 0, b"v");
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
+    store.recover("t", 0).unwrap_err();
+    assert_eq!(partition.scan(0).map(|records| records.is_err()).collect::<Vec<_>>(), [true]);
+    assert!(matches!(partition.last(1).unwrap_err().kind(), ErrorKind::Damaged { .. }));
+}

@@ -253,7 +253,8 @@ impl Partition {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
-        Scan { partition: self.clone(), next: from, end: self.read_end() }
+        let (end, failure) = self.read_end().map_or_else(|error| (from, Some(error)), |end| (end, None));
+        Scan { partition: self.clone(), next: from, end, failure }
     }
 
     /// Returns the last `count` records, or all if there are fewer.
@@ -261,7 +262,7 @@ impl Partition {
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
-        let (start, end) = (self.log_start_offset(), self.read_end());
+        let (start, end) = (self.log_start_offset(), self.read_end()?);
         let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
             let from = end.saturating_sub(back).max(start);
@@ -324,10 +325,10 @@ impl Partition {
         self.log()?.read_end(IsolationLevel::ReadCommitted)
     }
 
-    /// Returns the offset at which reading ends. Ignores errors, because the read itself returns them.
-    fn read_end(&self) -> Offset {
-        let end = self.log().and_then(|log| log.read_end(self.isolation_level));
-        end.unwrap_or_else(|_| self.high_watermark())
+    /// Returns the offset at which reading ends. Fails only if there is no log; the read itself returns other errors.
+    fn read_end(&self) -> Result<Offset> {
+        let log = self.log()?;
+        Ok(log.read_end(self.isolation_level).unwrap_or_else(|_| log.high_watermark()))
     }
 
     /// Returns one past the last record that was written, committed or not. Returns -1 if the store is
@@ -348,6 +349,8 @@ pub struct Scan {
     partition: Partition,
     next: Offset,
     end: Offset,
+    /// Why the partition could not be opened.
+    failure: Option<Error>,
 }
 
 impl Iterator for Scan {
@@ -355,6 +358,9 @@ impl Iterator for Scan {
 
     /// After an error about damaged records, the next call continues after the damage.
     fn next(&mut self) -> Option<Result<Records>> {
+        if let Some(failure) = self.failure.take() {
+            return Some(Err(failure));
+        }
         while self.next < self.end {
             let records = match self.partition.read(self.next, SCAN_BYTES) {
                 Ok(records) => records,
