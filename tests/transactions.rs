@@ -286,6 +286,28 @@ fn a_commit_counts_everywhere_when_there_is_no_space_for_its_lost_markers() {
 }
 
 #[test]
+fn open_transactions_are_aborted_in_a_partition_that_could_not_be_opened_at_first() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(NOW_MS));
+    let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+    store
+        .create_topic("t", TopicConfig::default().durability(Durability::PageCache).segment_bytes(200))
+        .unwrap();
+    let producer = store.producer().unwrap();
+    write(&producer.begin().unwrap(), "t", 0, "aborted");
+    let open = producer.begin().unwrap();
+    write(&open, "t", 0, "open");
+    producer.send_all([Record::to("t").value("plain")]).unwrap();
+    let full = disk.kill();
+    full.set_capacity(Some(0));
+    let store = manual(&clock).disk(&full).open(DIR).unwrap();
+    assert!(store.topic("t").unwrap().partition(0).unwrap_err().is_retriable());
+    full.set_capacity(None);
+    clock.advance(Duration::from_secs(2));
+    store.maintain().unwrap();
+    assert_eq!(committed(&store, "t"), [["plain"]]);
+}
+
+#[test]
 fn a_decision_that_cannot_be_synced_is_in_doubt_until_its_partition_is_recovered() {
     let (mut kept, mut lost) = (0, 0);
     for seed in 0..40 {

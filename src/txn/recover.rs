@@ -86,20 +86,26 @@ impl Coordinator {
         let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
         let named =
             named.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
-        for place in named {
+        let mut places: BTreeSet<Place> = named.collect();
+        match look {
+            Look::Everywhere => places.extend(self.all_places()),
+            Look::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
+        }
+        let mut failure = None;
+        for place in places {
             match self.log_of(&place) {
                 Ok(Some(log)) => drop(logs.insert(place, log)),
                 // The topic was deleted.
                 Ok(None) => {}
-                Err(_) => drop(missing.insert(place)),
+                Err(error) => {
+                    // A damaged partition is looked at when `Store::recover` opens it. Any call may open the others.
+                    failure = failure.or(Some(error).filter(Error::is_retriable));
+                    missing.insert(place);
+                }
             }
         }
-        match look {
-            Look::Everywhere => logs.extend(self.all_logs()),
-            Look::In(log) => drop(logs.insert((log.topic().to_owned(), log.partition()), Arc::clone(log))),
-        }
         let (ended, failed) = self.end_all(&known, logs);
-        let failure = failed.values().next().cloned();
+        let failure = failure.or_else(|| failed.values().next().cloned());
         missing.extend(failed.into_keys());
         self.complete(&unfinished, &missing)?;
         failure.map_or(Ok(ended), Err)
@@ -126,14 +132,10 @@ impl Coordinator {
         }
     }
 
-    /// Returns the logs of all partitions that can be used.
-    fn all_logs(&self) -> impl Iterator<Item = (Place, Arc<Log>)> {
+    fn all_places(&self) -> impl Iterator<Item = Place> {
         self.states.topics.sorted().into_iter().flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
-            partitions.filter_map(move |partition| {
-                let log = topic.log_as_it_is(partition).ok()?;
-                Some(((topic.name.to_string(), partition), log))
-            })
+            partitions.map(move |partition| (topic.name.to_string(), partition))
         })
     }
 
@@ -205,7 +207,8 @@ impl Coordinator {
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.context.clock.now_ms();
         let mut left: BTreeMap<i64, Listed> = BTreeMap::new();
-        for ((topic, partition), log) in self.all_logs() {
+        for (topic, partition) in self.all_places() {
+            let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
             for (producer_id, entry) in open_in(&log)?.into_iter().filter(|(id, _)| !self.is_own(*id)) {
                 let known = states.get(&producer_id).filter(|state| state.status.is_open());
                 let listed = left.entry(producer_id).or_insert_with(|| {
