@@ -35,7 +35,7 @@ step() {
 
 # causes LOG: prints the lines of a failed step that most likely tell why it failed, and how to repeat it.
 causes() {
-  { grep -aE -A2 'panicked at|^error|^failed:|LOGSTEAD_SEED|"same":false|Exception' "$1" || tail -n 10 "$1"; } |
+  { grep -aE -A2 'panicked at|^error|^failed:|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
     tail -n 20 | cut -c1-200
 }
 

@@ -258,8 +258,10 @@ impl Groups {
     /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
     /// block.
     pub(super) fn is_there(&self, (topic, partition, log): &Place) -> bool {
-        self.topics.known(topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, topic))
-            && topic.opened_log(*partition).is_some_and(|now| Arc::ptr_eq(&now, log))
+        // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
+        let is_same =
+            || log.is_in_use() || topic.opened_log(*partition).is_some_and(|now| Arc::ptr_eq(&now, log));
+        self.topics.known(topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, topic)) && is_same()
     }
 
     /// Checks that an offset is valid for its partition, and waits until the records below it are committed.

@@ -136,6 +136,17 @@ fn opening_a_partition_never_moves_back_an_offset_that_is_committed_afterwards()
     }
 }
 
+#[test]
+fn a_commit_does_not_repeat_itself_while_another_thread_asks_to_open_its_partition() {
+    check_some(100, || {
+        let (store, _, _disk) = store(Durability::PageCache);
+        let topic = store.shared().topics.get("t").unwrap();
+        let opener = shuttle::thread::spawn(move || (0..200).for_each(|_| drop(topic.open(0).unwrap())));
+        store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
+        opener.join().unwrap();
+    });
+}
+
 /// Sends a record to both partitions of `u`, and commits or aborts. Returns false unless it is known to be committed.
 fn transact(store: &Store, value: &str, commits: bool) -> bool {
     let run = || {
