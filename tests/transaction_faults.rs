@@ -17,7 +17,8 @@ use logstead::{
 const TOPICS: [&str; 2] = ["a", "b"];
 const ALL_TOPICS: [&str; 4] = ["a", "b", "__transaction_state", "__consumer_offsets"];
 
-/// What the program knows about a transaction. Its number is the value of its records, and its offset of the group.
+/// What the program knows about a transaction. Transaction `n` writes records with the value `n`, and commits the
+/// offset `n` for the group.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Outcome {
     Committed,

@@ -415,7 +415,7 @@ impl Groups {
         let readable = self.context.outcomes.check_readable();
         let replay = self.as_written(cell, log)?;
         if readable.is_err() && replay.lock().has_open_transactions() {
-            // Their offsets may be committed. With older ones, records would be processed twice.
+            // These transactions may be committed. With its older offsets, the group would process records twice.
             readable?;
         }
         Ok(replay)

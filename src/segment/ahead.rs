@@ -45,7 +45,7 @@ pub(super) struct Ahead {
 impl Ahead {
     /// Notes how much new data, and how many truncations, a sync has covered.
     pub(super) fn note_sync(&self, bytes: u64, cuts: u64) {
-        // The closure never refuses.
+        // This cannot fail, because the closure always returns a value.
         let _ =
             self.cuts.fetch_update(Ordering::AcqRel, Ordering::Acquire, |all| Some(all.saturating_sub(cuts)));
         match bytes <= SMALL_SYNC_BYTES {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use crate::log::producers::names::is_for_transactions;
 use crate::record::fields::{Malformed, Reader, Writer};
 use crate::types::Offset;
 
@@ -67,6 +68,11 @@ pub(crate) fn decode_key(bytes: &[u8]) -> Result<String> {
 }
 
 impl StateValue {
+    /// Returns true if this is the decision to commit a transaction of this crate, and not one of a broker.
+    pub(super) fn is_our_commit(&self) -> bool {
+        self.status == Status::PrepareCommit && is_for_transactions(self.producer_id)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
         writer.i16(0);

@@ -8,9 +8,8 @@
 use std::time::Duration;
 
 use super::states::read_states;
-use super::{Coordinator, STATE_TOPIC, StateValue, Status};
+use super::{Coordinator, STATE_TOPIC, StateValue};
 use crate::error::Result;
-use crate::log::producers::names::is_for_transactions;
 use crate::log::{Decided, Decision, Log};
 use crate::storage::{Entry, LOCK_FILE};
 use crate::sync::{Arc, Mutex, Rank};
@@ -127,9 +126,9 @@ impl Coordinator {
 
 /// Returns the id of the producer, and the decision, if this state says that a transaction of this crate is committed.
 fn decision(at: Offset, state: StateValue) -> Option<(i64, Decision)> {
+    let is_commit = state.is_our_commit();
     let StateValue { producer_id, epoch, partitions, first_offsets, .. } = state;
-    (state.status == Status::PrepareCommit && is_for_transactions(producer_id))
-        .then_some((producer_id, Decision { epoch, partitions, first_offsets, at }))
+    is_commit.then_some((producer_id, Decision { epoch, partitions, first_offsets, at }))
 }
 
 impl State {

@@ -48,7 +48,7 @@ impl Coordinator {
         self.attempt(Look::Everywhere, || self.end_left(Look::Everywhere))
     }
 
-    /// Does the same while the store is in use, so that ids may be given out at the same time.
+    /// Does the same while the store is in use. It first reserves the ids whose states it may write.
     pub(super) fn recover_again(&self, look: Look<'_>) -> Result<()> {
         self.attempt(look, || self.reserve_incomplete().and_then(|()| self.end_left(look))).map(drop)
     }
@@ -75,10 +75,7 @@ impl Coordinator {
         let outcomes = &self.context.outcomes;
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
-        let is_our_commit = |state: &&StateValue| {
-            state.status == Status::PrepareCommit && is_for_transactions(state.producer_id)
-        };
-        let commits = unfinished.values().map(|(_, state)| state).filter(is_our_commit);
+        let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
         show_commits(&self.context, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
         let mut logs: BTreeMap<Place, Arc<Log>> = BTreeMap::new();
@@ -98,7 +95,7 @@ impl Coordinator {
                 // The topic was deleted.
                 Ok(None) => {}
                 Err(error) => {
-                    // A damaged partition is looked at when `Store::recover` opens it. Any call may open the others.
+                    // Maintenance retries after a temporary error. A damaged partition waits for `Store::recover`.
                     failure = failure.or(Some(error).filter(Error::is_retriable));
                     missing.insert(place);
                 }

@@ -412,7 +412,7 @@ impl Slot {
                 // The log was opened again and may have lost the record.
                 Phase::Complete(..) => false,
                 Phase::Committed if state.is_busy => return Ok(false),
-                Phase::Committed => state.parts.iter().any(|part| !part.log.is_in_use() && !part.is_synced()),
+                Phase::Committed => state.parts.iter().any(Part::is_unsynced_in_old_log),
                 _ => return Ok(false),
             }
         };
@@ -577,9 +577,13 @@ impl Part {
         self.marker.is_some_and(|end| self.log.is_synced(end))
     }
 
-    /// Returns true if the marker was not written, or if its log failed or was closed before it was synced.
+    /// Returns true if the log failed or was closed before the marker was synced.
+    fn is_unsynced_in_old_log(&self) -> bool {
+        !self.log.is_in_use() && !self.is_synced()
+    }
+
     fn may_lack_marker(&self) -> bool {
-        self.marker.is_none() || !self.log.is_in_use() && !self.is_synced()
+        self.marker.is_none() || self.is_unsynced_in_old_log()
     }
 
     /// Writes the marker, unless the log has it.

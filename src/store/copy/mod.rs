@@ -292,7 +292,7 @@ impl Shared {
 
     fn has_transactions_now(&self) -> bool {
         if self.context.read_only {
-            // After an error the topics that are known decide.
+            // If this fails, the last known list of topics is used.
             let _ = self.follow_topics(None);
         }
         self.topics.contains(STATE_TOPIC)
