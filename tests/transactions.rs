@@ -95,6 +95,46 @@ fn many_transactions_in_a_row_use_few_ids() {
     assert!(known.len() < 10, "{known:?}");
 }
 
+/// Commits `rounds` times `open` transactions, and returns how many ids they have used. The rounds write to the
+/// partitions in turn, so markers are synced only when their partition is used again. A new producer takes over after
+/// `lifetime` rounds.
+fn ids_used(rounds: i32, open: usize, partitions: i32, lifetime: i32) -> usize {
+    let store = manual(&ManualClock::new(NOW_MS)).disk(&SimDisk::new(1)).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::default().partitions(partitions as u32)).unwrap();
+    let mut producer = store.producer().unwrap();
+    let mut ids = BTreeSet::new();
+    for round in 1..=rounds {
+        let all: Vec<_> = (0..open).map(|_| producer.begin().unwrap()).collect();
+        for txn in all {
+            // The text contains the id and nothing else that differs.
+            ids.insert(format!("{txn:?}"));
+            send(&txn, "t", round % partitions, "v");
+            txn.commit().unwrap();
+        }
+        if round % lifetime == 0 {
+            producer = store.producer().unwrap();
+        }
+    }
+    assert_eq!(committed(&store, "t").concat().len(), rounds as usize * open);
+    ids.len()
+}
+
+#[test]
+fn the_number_of_ids_does_not_grow_with_the_number_of_transactions() {
+    assert_eq!(ids_used(400, 1, 1, i32::MAX), 3);
+    for (open, partitions) in [(1, 1), (1, 5), (6, 1), (3, 3)] {
+        for lifetime in [1, 7, i32::MAX] {
+            let [short, long] = [50, 300].map(|rounds| ids_used(rounds, open, partitions, lifetime));
+            assert_eq!(short, long, "{open} open, {partitions} partitions, lifetime {lifetime}");
+        }
+    }
+}
+
+#[test]
+fn a_producer_has_a_limited_number_of_ids_even_if_nothing_else_syncs_its_markers() {
+    assert_eq!(ids_used(300, 1, 300, i32::MAX), 256);
+}
+
 #[test]
 fn offsets_count_if_and_only_if_the_transaction_is_committed() {
     let store = Store::in_memory().unwrap();

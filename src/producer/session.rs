@@ -1,4 +1,7 @@
 //! What a transaction writes with: lanes under an id of its own. The next transaction takes them over.
+//!
+//! After a commit, an id waits for two syncs ([`Awaits`]). The next two transactions usually do these syncs anyway, so
+//! a thread that commits one transaction after another uses three sessions in turn.
 
 use std::collections::VecDeque;
 
@@ -6,12 +9,13 @@ use super::{Producer, Shared};
 use crate::error::{Error, Result};
 use crate::log::Identity;
 use crate::sync::{Arc, Mutex};
-use crate::txn::Slot;
+use crate::txn::{Awaits, Slot};
 
 /// How many idle sessions a producer may have. Beyond that it waits until an id is ready.
 const IDLE_MAX: usize = 256;
 
-/// How many idle sessions are tried. If the longest idle ones are not ready, the others most likely are not either.
+/// For how many sessions each new transaction checks whether their markers are synced. This is more than one, so that
+/// the queue becomes shorter again after a slow sync.
 const TRIED_MAX: usize = 4;
 
 /// A transactional id, and a producer that writes with it.
@@ -21,9 +25,52 @@ pub(crate) struct Session {
     producer: Producer,
 }
 
-/// The sessions that no transaction uses, longest idle first.
+/// The sessions that no transaction uses.
 #[derive(Debug, Default)]
-pub(super) struct Idle(Mutex<VecDeque<Session>>);
+pub(super) struct Idle(Mutex<Queues>);
+
+#[derive(Debug, Default)]
+struct Queues {
+    /// They wait for the sync of their markers. These are in different logs, so the sessions are checked in turn.
+    committed: VecDeque<Session>,
+    /// They wait for the sync of `CompleteCommit`, or are ready. These records are in one log, so only the first
+    /// session is checked.
+    complete: VecDeque<Session>,
+}
+
+impl Idle {
+    /// Writes `CompleteCommit` for some sessions whose markers are synced.
+    fn complete_some(&self) -> Result<()> {
+        let count = self.0.lock().committed.len();
+        for _ in 0..count.min(TRIED_MAX) {
+            let Some(session) = self.0.lock().committed.pop_front() else { break };
+            match session.slot.prepare_next()? {
+                Awaits::Markers => self.0.lock().committed.push_back(session),
+                Awaits::Completion => self.0.lock().complete.push_back(session),
+                Awaits::Nothing => self.0.lock().complete.push_front(session),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first session if it is ready. If there are too many sessions, this syncs what it waits for.
+    fn take_first(&self) -> Result<Option<Session>> {
+        let mut queues = self.0.lock();
+        let is_full = queues.committed.len() + queues.complete.len() >= IDLE_MAX;
+        let first = queues.complete.pop_front().or_else(|| queues.committed.pop_front());
+        drop(queues);
+        let Some(session) = first else { return Ok(None) };
+        if is_full {
+            session.slot.settle()?;
+        }
+        match session.slot.prepare_next()? {
+            Awaits::Markers => self.0.lock().committed.push_back(session),
+            Awaits::Completion => self.0.lock().complete.push_front(session),
+            Awaits::Nothing => return Ok(Some(session)),
+        }
+        Ok(None)
+    }
+}
 
 impl Session {
     pub(crate) fn new(slot: Arc<Slot>, producer: Producer) -> Self {
@@ -57,24 +104,14 @@ impl Drop for Session {
 impl Producer {
     /// Returns an idle session whose id can take its next transaction.
     pub(crate) fn take_session(&self) -> Result<Option<Session>> {
-        let idle = &self.0.idle.0;
-        let count = idle.lock().len();
-        for tried in 0..count.min(TRIED_MAX) {
-            let Some(session) = idle.lock().pop_front() else { break };
-            if tried == 0 && count >= IDLE_MAX {
-                session.slot.settle()?;
-            }
-            if session.slot.is_ready()? {
-                return Ok(Some(session));
-            }
-            idle.lock().push_back(session);
-        }
-        Ok(None)
+        // This is done even if a session is ready, so that there is one for the next transaction, too.
+        self.0.idle.complete_some()?;
+        self.0.idle.take_first()
     }
 
     /// Keeps a session for the next transaction.
     pub(crate) fn keep_session(&self, session: Session) {
-        self.0.idle.0.lock().push_back(session);
+        self.0.idle.0.lock().committed.push_back(session);
     }
 
     /// Returns the error of all calls, if the producer is closed or fenced.

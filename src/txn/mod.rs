@@ -13,12 +13,13 @@
 
 mod codec;
 mod follow;
+mod ids;
 mod recover;
 mod rounds;
 mod slot;
 mod states;
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result, each};
@@ -28,10 +29,11 @@ use crate::topic::Topics;
 
 pub(crate) use codec::{StateValue, Status};
 use follow::Followed;
+use ids::Ids;
 pub(crate) use recover::Ended;
 use recover::Look;
 use rounds::Rounds;
-pub(crate) use slot::Slot;
+pub(crate) use slot::{Awaits, Slot};
 pub(crate) use states::STATE_TOPIC;
 use states::States;
 
@@ -43,9 +45,6 @@ const MARKER_SYNC: Duration = Duration::from_millis(10);
 
 /// The markers of aborted transactions are synced when this many ids wait for that.
 const ABORTED_MAX: usize = 16;
-
-/// The beginning of the ids of producers without a name. No name of a producer contains `#`.
-const UNNAMED: &str = "logstead";
 
 /// All transactions of a store.
 pub(crate) struct Coordinator {
@@ -63,18 +62,6 @@ pub(crate) struct Coordinator {
     /// When something was last tried again, on the monotonic clock.
     tried_at: Mutex<Duration>,
     closed: AtomicBool,
-}
-
-#[derive(Default)]
-struct Ids {
-    /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until it is
-    /// needed.
-    reserved: Option<HashSet<String>>,
-    taken: BTreeMap<String, Arc<Slot>>,
-    /// The producer id and the last epoch of each id that was given back.
-    last: BTreeMap<String, (i64, i16)>,
-    /// The producer ids that this process has made.
-    own: HashSet<i64>,
 }
 
 /// A transaction that is not complete.
@@ -115,6 +102,7 @@ impl Coordinator {
     /// Returns an unused id in a new epoch. It is made of the owner's name, if there is one.
     pub(crate) fn claim(&self, owner: Option<(Arc<str>, Identity)>, timeout: Duration) -> Result<Arc<Slot>> {
         let log = self.states.log_to_write()?;
+        let is_here = self.states.ids_of(&log)?;
         self.take_back();
         self.reserve_incomplete()?;
         let slot = {
@@ -122,14 +110,10 @@ impl Coordinator {
             // Checked with the ids locked: `close` sets this before it looks at them.
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
-            let numbered = |n: u32| format!("{}#{n}", name.unwrap_or(UNNAMED));
-            let mut candidates = name.map(str::to_owned).into_iter().chain((1..u32::MAX).map(numbered));
-            let is_free = |id: &String| ids.is_free(id) && self.states.is_here(id, &log);
-            let id = candidates.find(is_free).unwrap_or_default();
-            let identity = self.context.producer_names.for_transactions(ids.last.get(&id).copied())?;
-            ids.own.insert(identity.id);
-            let slot = Arc::new(Slot::new(&self.states, id.clone(), identity, owner, timeout));
-            ids.taken.insert(id, Arc::clone(&slot));
+            let id = ids.find_free(name, is_here);
+            let identity = self.context.producer_names.for_transactions(ids.last_use(&id))?;
+            let slot = Arc::new(Slot::new(&self.states, id, identity, owner, timeout));
+            ids.take(&slot);
             slot
         };
         let introduced = slot.introduce(&log);
@@ -150,18 +134,19 @@ impl Coordinator {
     }
 
     fn is_own(&self, producer_id: i64) -> bool {
-        self.ids.lock().own.contains(&producer_id)
+        self.ids.lock().is_own(producer_id)
     }
 
     /// Makes the ids of dropped producers and of aborted transactions available.
     fn take_back(&self) {
-        let slots = self.slots();
+        let is_ending = |slot: &&Arc<Slot>| slot.is_released() || slot.aborted().is_some();
+        let slots: Vec<_> = self.ids.lock().slots().filter(is_ending).cloned().collect();
         let aborted = slots.iter().filter(|slot| slot.aborted().is_some() && !slot.unsynced().is_empty());
         if aborted.clone().count() >= ABORTED_MAX {
             self.sync_markers(aborted);
         }
         for slot in slots {
-            if slot.is_over() || slot.is_released() && slot.is_ready().unwrap_or(false) {
+            if slot.is_over() || slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing)) {
                 self.ids.lock().give_back(&slot);
             }
         }
@@ -175,7 +160,7 @@ impl Coordinator {
     }
 
     fn slots(&self) -> Vec<Arc<Slot>> {
-        self.ids.lock().taken.values().cloned().collect()
+        self.ids.lock().slots().cloned().collect()
     }
 
     // ───────── aborts by others than the owner
@@ -233,7 +218,7 @@ impl Coordinator {
 
     /// Aborts the open transaction of this id. Returns false if there is none here.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
-        let slot = self.ids.lock().taken.get(id).cloned();
+        let slot = self.ids.lock().slot(id).cloned();
         let now = (self.context.clock.monotonic(), self.context.clock.now_ms());
         let Some(slot) = slot.filter(|slot| slot.describe(now.0, now.1).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
@@ -271,23 +256,10 @@ impl Coordinator {
         self.sync_markers(slots.iter());
         for slot in &slots {
             // Writes that the transaction is complete. Closing the log of the states syncs that.
-            let _ = slot.is_ready();
+            let _ = slot.prepare_next();
         }
         self.recoveries.load(Ordering::SeqCst) == 0
             && !self.has_left.load(Ordering::SeqCst)
             && slots.iter().all(|slot| slot.is_settled())
-    }
-}
-
-impl Ids {
-    fn is_free(&self, id: &str) -> bool {
-        !self.taken.contains_key(id) && !self.reserved.as_ref().is_some_and(|reserved| reserved.contains(id))
-    }
-
-    fn give_back(&mut self, slot: &Arc<Slot>) {
-        if self.taken.get(&slot.id).is_some_and(|taken| Arc::ptr_eq(taken, slot)) {
-            self.taken.remove(&slot.id);
-            self.last.insert(slot.id.clone(), (slot.identity.id, slot.epoch()));
-        }
     }
 }

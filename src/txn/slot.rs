@@ -64,6 +64,16 @@ enum Phase {
     Over,
 }
 
+/// What has to be synced before an id can take its next transaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Awaits {
+    /// The markers of the last transaction. Some may not be written yet.
+    Markers,
+    /// The record `CompleteCommit`.
+    Completion,
+    Nothing,
+}
+
 struct State {
     phase: Phase,
     /// The epoch for the markers.
@@ -146,7 +156,7 @@ impl Slot {
 
     // ───────── the owner
 
-    /// Begins a transaction. [`Slot::is_ready`] has returned true.
+    /// Begins a transaction. [`Slot::prepare_next`] has returned [`Awaits::Nothing`].
     pub(crate) fn begin(&self) {
         let mut state = self.state.lock();
         debug_assert_eq!(state.phase, Phase::Free);
@@ -394,56 +404,54 @@ impl Slot {
         self.advance()
     }
 
-    /// Returns true if the id can take its next transaction. If only the record about the end of the last one is
-    /// missing, this writes it, and the answer is false until that record is synced.
-    pub(crate) fn is_ready(&self) -> Result<bool> {
+    /// Writes `CompleteCommit` if the markers of the last transaction are synced. Returns what the id still waits for.
+    pub(crate) fn prepare_next(&self) -> Result<Awaits> {
         let states = self.states.log()?;
         let is_replaced = {
             let mut state = self.state.lock();
             match state.phase {
-                Phase::Free => return Ok(true),
+                Phase::Free => return Ok(Awaits::Nothing),
                 Phase::Complete(instance, end) if instance == states.instance() => {
-                    let is_synced = states.high_watermark() >= end;
-                    if is_synced {
-                        state.phase = Phase::Free;
+                    if states.high_watermark() < end {
+                        return Ok(Awaits::Completion);
                     }
-                    return Ok(is_synced);
+                    state.phase = Phase::Free;
+                    return Ok(Awaits::Nothing);
                 }
                 // The log was opened again and may have lost the record.
                 Phase::Complete(..) => false,
-                Phase::Committed if state.is_busy => return Ok(false),
-                Phase::Committed => state.parts.iter().any(Part::is_unsynced_in_old_log),
-                _ => return Ok(false),
+                Phase::Committed if !state.is_busy => state.parts.iter().any(Part::is_unsynced_in_old_log),
+                _ => return Ok(Awaits::Markers),
             }
         };
         if is_replaced {
             // The partition was opened again and may have lost the marker.
             self.advance()?;
-            return Ok(false);
+            return Ok(Awaits::Markers);
         }
         let is_complete = self.state.lock().is_marked_durably();
-        if is_complete { self.complete_commit(&states).map(|()| false) } else { Ok(false) }
+        if is_complete { self.complete_commit(&states) } else { Ok(Awaits::Markers) }
     }
 
-    fn complete_commit(&self, states: &Arc<Log>) -> Result<()> {
+    fn complete_commit(&self, states: &Arc<Log>) -> Result<Awaits> {
         let now_ms = self.states.context.clock.now_ms();
         self.change(states, |state| {
             if !state.is_marked_durably() {
-                return Ok(());
+                return Ok(Awaits::Markers);
             }
             let value = self.value(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_quietly(states, &self.id, &value)?;
             self.states.context.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
             state.parts.clear();
-            Ok(())
+            Ok(Awaits::Completion)
         })
     }
 
     /// Syncs everything that the id waits for before its next transaction.
     pub(crate) fn settle(&self) -> Result<()> {
         self.unsynced().iter().try_for_each(|log| log.sync_all())?;
-        if !self.is_ready()? {
+        if self.prepare_next()? != Awaits::Nothing {
             let states = self.states.log()?;
             states.wait_committed(states.log_end(), None)?;
         }

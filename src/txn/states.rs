@@ -101,12 +101,10 @@ impl States {
         self.log()
     }
 
-    /// Returns true if the state of this id belongs to the partition of `log`.
-    pub(super) fn is_here(&self, id: &str, log: &Log) -> bool {
-        self.topic()
-            .ok()
-            .flatten()
-            .is_some_and(|topic| partition_of(id, topic.partitions()) == log.partition())
+    /// Returns a function that tells whether the state of an id belongs to the partition of `log`.
+    pub(super) fn ids_of(&self, log: &Log) -> Result<impl Fn(&str) -> bool> {
+        let partitions = self.topics.get(STATE_TOPIC)?.partitions();
+        Ok(move |id: &str| partition_of(id, partitions) == log.partition())
     }
 
     /// Returns the logs of all partitions in the directory.

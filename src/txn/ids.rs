@@ -1,0 +1,78 @@
+//! Which transactional ids are in use, and which one is given out next.
+//!
+//! The ids of a producer with the name `billing` are `billing`, `billing#1`, `billing#2` and so on. Producers without a
+//! name share `logstead#1`, `logstead#2` and so on. No name of a producer contains `#`.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use super::slot::Slot;
+use crate::sync::Arc;
+
+/// The beginning of the ids of producers without a name.
+const UNNAMED: &str = "logstead";
+
+#[derive(Default)]
+pub(super) struct Ids {
+    /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until it is
+    /// needed.
+    pub(super) reserved: Option<HashSet<String>>,
+    taken: BTreeMap<String, Arc<Slot>>,
+    /// The ids that were given back and not taken again, each with its producer id and its last epoch.
+    returned: BTreeMap<String, (i64, i16)>,
+    /// The highest number that was tried after each prefix.
+    numbers: HashMap<String, u64>,
+    /// The producer ids that this process has made.
+    own: HashSet<i64>,
+}
+
+impl Ids {
+    /// Returns a free id that `fits` accepts. It has a new number only if no earlier id of this name is free.
+    pub(super) fn find_free(&mut self, name: Option<&str>, fits: impl Fn(&str) -> bool) -> String {
+        let is_reserved = |id: &str| self.reserved.as_ref().is_some_and(|reserved| reserved.contains(id));
+        let is_free = |id: &str| !self.taken.contains_key(id) && !is_reserved(id) && fits(id);
+        let prefix = format!("{}#", name.unwrap_or(UNNAMED));
+        let returned = self.returned.range(prefix.clone()..).map(|(id, _)| id.as_str());
+        let mut earlier = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
+        if let Some(id) = earlier.find(|id| is_free(id)) {
+            return id.to_owned();
+        }
+        let number = self.numbers.entry(prefix.clone()).or_default();
+        loop {
+            *number += 1;
+            let id = format!("{prefix}{number}");
+            if is_free(&id) {
+                return id;
+            }
+        }
+    }
+
+    /// Returns the producer id and the last epoch of a free id, if this process has used it before.
+    pub(super) fn last_use(&self, id: &str) -> Option<(i64, i16)> {
+        self.returned.get(id).copied()
+    }
+
+    pub(super) fn take(&mut self, slot: &Arc<Slot>) {
+        self.returned.remove(&slot.id);
+        self.own.insert(slot.identity.id);
+        self.taken.insert(slot.id.clone(), Arc::clone(slot));
+    }
+
+    pub(super) fn give_back(&mut self, slot: &Arc<Slot>) {
+        if self.slot(&slot.id).is_some_and(|taken| Arc::ptr_eq(taken, slot)) {
+            self.taken.remove(&slot.id);
+            self.returned.insert(slot.id.clone(), (slot.identity.id, slot.epoch()));
+        }
+    }
+
+    pub(super) fn slot(&self, id: &str) -> Option<&Arc<Slot>> {
+        self.taken.get(id)
+    }
+
+    pub(super) fn slots(&self) -> impl Iterator<Item = &Arc<Slot>> {
+        self.taken.values()
+    }
+
+    pub(super) fn is_own(&self, producer_id: i64) -> bool {
+        self.own.contains(&producer_id)
+    }
+}
