@@ -70,18 +70,14 @@ impl Goal {
     }
 
     /// Returns true if nothing is left to wait for. This does not change any more.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(super) fn is_over(&self) -> bool {
         if self.failed.get().is_none() && self.parts.iter().all(Part::is_reached) {
             let _ = self.failed.set(Arc::default());
         }
         self.failed.get().is_some()
     }
 
-    /// Returns the first error of these logs.
-    pub(crate) fn failure(&self) -> Option<&Error> {
-        self.parts.iter().find_map(|part| self.failure_of(&part.log))
-    }
-
+    /// Returns the error if this log could not be synced.
     pub(crate) fn failure_of(&self, log: &Log) -> Option<&Error> {
         self.failed.get()?.get(&log.instance())
     }

@@ -1041,7 +1041,7 @@ fn one_thread_syncs_for_all_who_wait_for_several_logs() {
     };
     let wait = |goal: Arc<Goal>| {
         assert!(context.sync_together(&goal, None));
-        assert!(goal.is_over() && goal.failure().is_none());
+        assert!(goal.is_over() && goal.failure_of(&log).is_none());
     };
     // The first thread has to wait for this one. Meanwhile others come.
     let lead = log.try_lead().unwrap();

@@ -187,6 +187,32 @@ fn recovering_a_partition_does_not_change_the_outcome_of_running_transactions() 
 }
 
 #[test]
+fn a_failed_sync_aborts_only_the_transactions_of_its_partition() {
+    check_some(100, || {
+        let (store, _, disk) = store(Durability::Disk);
+        store.create_topic("u", TopicConfig::default().partitions(4)).unwrap();
+        let producer = store.producer().unwrap();
+        let open = [0, 1, 2, 3].map(|p| {
+            producer.send_all([Record::to("u").partition(p).value("plain")]).unwrap();
+            let txn = producer.begin().unwrap();
+            txn.send(Record::to("u").partition(p).value("v")).unwrap();
+            txn
+        });
+        // No decision is synced before a partition.
+        disk.fail_nth(crate::storage::FaultOp::SyncData, 1, crate::storage::FaultKind::Io, false);
+        let threads = open.map(|txn| shuttle::thread::spawn(move || txn.commit().is_ok()));
+        let committed = threads.map(|thread| usize::from(thread.join().unwrap()));
+        assert_eq!(committed.iter().sum::<usize>(), 3);
+        for (p, committed) in (0..).zip(committed) {
+            store.recover("u", p).unwrap();
+            let partition = store.topic("u").unwrap().partition(p).unwrap();
+            let records = partition.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20).unwrap();
+            assert_eq!(records.iter().count(), 1 + committed);
+        }
+    });
+}
+
+#[test]
 fn a_checkpoint_has_no_part_of_the_first_transaction_or_of_an_aborted_one() {
     check_some(100, || {
         let (store, _, disk) = store(Durability::Disk);

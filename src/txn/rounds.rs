@@ -1,6 +1,6 @@
-//! Decides transactions. The partitions of a transaction are synced in rounds that all waiting threads share
-//! ([`Context::sync_together`]). The transactions of a round are then decided
-//! together, with one write and one sync, while the next round syncs its partitions.
+//! Decides transactions in rounds. The first thread of a round leads it: it syncs the partitions of all transactions
+//! of the round ([`Context::sync_together`]), and then decides them with one write and one sync. Meanwhile the next
+//! round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
 //!
 //! Invariants:
 //! - A decision is written after everything that the transaction has written is synced, whatever the durability of
@@ -15,22 +15,53 @@ use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Context, Goal, Log, Markers, show_commits};
 use crate::record::ControlType;
-use crate::sync::{Arc, Condvar, Mutex, OnceLock};
+use crate::sync::{Arc, Condvar, Mutex};
 use crate::types::Offset;
 
 #[derive(Default)]
 pub(super) struct Rounds {
-    /// The transactions that no thread decides yet. The partitions of some may not be synced.
-    undecided: Mutex<Vec<Arc<Commit>>>,
-    decided: Condvar,
+    queue: Mutex<Queue>,
+    /// The leader of the next round waits here.
+    synced: Condvar,
+}
+
+#[derive(Default)]
+struct Queue {
+    /// The transactions of the next round.
+    waiting: Vec<Arc<Commit>>,
+    /// A leader syncs the partitions of its round.
+    is_syncing: bool,
 }
 
 /// A transaction that is to be committed, and the result.
 struct Commit {
     slot: Arc<Slot>,
-    /// All its partitions are synced.
-    data: Arc<Goal>,
-    outcome: OnceLock<Result<()>>,
+    /// Its partitions.
+    logs: Vec<Arc<Log>>,
+    outcome: Mutex<Option<Result<()>>>,
+    ended: Condvar,
+}
+
+impl Rounds {
+    /// Adds a transaction to the next round. If it is the first, this waits until the round before has synced its
+    /// partitions, and returns the round that the caller has to lead.
+    fn join(&self, commit: &Arc<Commit>) -> Option<Vec<Arc<Commit>>> {
+        let mut queue = self.queue.lock();
+        queue.waiting.push(Arc::clone(commit));
+        if queue.waiting.len() > 1 {
+            return None;
+        }
+        while queue.is_syncing {
+            self.synced.wait(&mut queue);
+        }
+        queue.is_syncing = true;
+        Some(std::mem::take(&mut queue.waiting))
+    }
+
+    fn let_next_begin(&self) {
+        self.queue.lock().is_syncing = false;
+        self.synced.notify_all();
+    }
 }
 
 impl Coordinator {
@@ -40,44 +71,33 @@ impl Coordinator {
         if slot.end_if_empty() {
             return Ok(());
         }
-        let (slot, data, outcome) = (Arc::clone(slot), Goal::durable(slot.logs()), OnceLock::new());
-        let commit = Arc::new(Commit { slot, data, outcome });
-        let Rounds { undecided, decided } = &self.rounds;
-        undecided.lock().push(Arc::clone(&commit));
-        self.context.sync_together(&commit.data, None);
-        let mut waiting = undecided.lock();
-        if waiting.iter().any(|other| Arc::ptr_eq(other, &commit)) {
-            // This is the first thread of its round that comes here, so it decides for the others, too.
-            let all = std::mem::take(&mut *waiting);
-            let (round, others): (Vec<_>, Vec<_>) = all.into_iter().partition(|other| other.data.is_over());
-            *waiting = others;
-            drop(waiting);
-            self.decide(&round);
-            // Dropping the last reference to a slot takes a lock.
-            drop(round);
-            waiting = undecided.lock();
-            decided.notify_all();
+        let (slot, logs) = (Arc::clone(slot), slot.logs());
+        let commit = Arc::new(Commit { slot, logs, outcome: Mutex::default(), ended: Condvar::new() });
+        if let Some(round) = self.rounds.join(&commit) {
+            self.lead(&round);
         }
-        loop {
-            if let Some(outcome) = commit.outcome.get() {
-                return outcome.clone();
-            }
-            decided.wait(&mut waiting);
-        }
+        commit.wait()
     }
 
-    fn decide(&self, round: &[Arc<Commit>]) {
-        let (lost, synced): (Vec<_>, Vec<_>) =
-            round.iter().partition(|commit| commit.data.failure().is_some());
-        for commit in lost {
-            commit.fail(commit.data.failure().cloned().unwrap_or_else(|| ErrorKind::Closed.into()));
+    /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
+    /// that have written to it.
+    fn lead(&self, round: &[Arc<Commit>]) {
+        let data = Goal::durable(round.iter().flat_map(|commit| &commit.logs).cloned());
+        self.context.sync_together(&data, None);
+        self.rounds.let_next_begin();
+        let mut synced = Vec::with_capacity(round.len());
+        for commit in round {
+            match commit.logs.iter().find_map(|log| data.failure_of(log)) {
+                Some(error) => commit.fail(error.clone()),
+                None => synced.push(commit),
+            }
         }
         if !synced.is_empty() {
-            self.decide_synced(&synced);
+            self.decide(&synced);
         }
     }
 
-    fn decide_synced(&self, commits: &[&Arc<Commit>]) {
+    fn decide(&self, commits: &[&Arc<Commit>]) {
         let states = match self.states.log() {
             Ok(states) => states,
             Err(error) => return commits.iter().for_each(|commit| commit.fail(error.clone())),
@@ -114,8 +134,9 @@ fn mark(context: &Context, commits: &[&Arc<Commit>]) {
     let mut parts: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
-        for log in commit.slot.logs().into_iter().filter(|log| log.is_in_use()) {
-            let (_, producers) = parts.entry(log.instance()).or_insert_with(|| (log, Producers::new()));
+        for log in commit.logs.iter().filter(|log| log.is_in_use()) {
+            let (_, producers) =
+                parts.entry(log.instance()).or_insert_with(|| (Arc::clone(log), Producers::new()));
             producers.push((identity.id, identity.epoch));
         }
     }
@@ -140,9 +161,19 @@ fn mark(context: &Context, commits: &[&Arc<Commit>]) {
 }
 
 impl Commit {
+    fn wait(&self) -> Result<()> {
+        let mut outcome = self.outcome.lock();
+        loop {
+            match outcome.take() {
+                Some(outcome) => return outcome,
+                None => self.ended.wait(&mut outcome),
+            }
+        }
+    }
+
     fn end(&self, outcome: Result<()>) {
-        // This is called once for each commit of a round.
-        let _ = self.outcome.set(outcome);
+        *self.outcome.lock() = Some(outcome);
+        self.ended.notify_all();
     }
 
     /// The owner aborts the transaction.
