@@ -382,6 +382,31 @@ fn a_decision_that_cannot_be_synced_is_in_doubt_until_its_partition_is_recovered
 }
 
 #[test]
+fn the_decisions_are_not_read_again_for_each_transaction_in_doubt() {
+    let [few, many] = [2, 30].map(|count| {
+        let disk = SimDisk::new(1);
+        let store = manual(&ManualClock::new(NOW_MS)).disk(&disk).open(DIR).unwrap();
+        store.create_topic("t", TopicConfig::default()).unwrap();
+        let producer = store.producer().unwrap();
+        let mut open: Vec<_> = (0..32).map(|_| producer.begin().unwrap()).collect();
+        open.iter().for_each(|txn| write(txn, "t", 0, "v"));
+        open.pop().unwrap().commit().unwrap();
+        producer.send_all([Record::to("t").value("plain")]).unwrap();
+        disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+        for txn in open.drain(..count) {
+            let doubt = txn.commit().unwrap_err();
+            assert!(matches!(doubt.kind(), ErrorKind::TransactionInDoubt { .. }), "{doubt}");
+        }
+        let before = disk.counts().reads;
+        store.recover("__transaction_state", 0).unwrap();
+        let reads = disk.counts().reads - before;
+        assert_eq!(store.transactions().unwrap().len(), open.len());
+        reads
+    });
+    assert!(many < 2 * few, "{many} reads instead of {few}");
+}
+
+#[test]
 fn a_partition_that_is_opened_again_keeps_the_outcome_of_transactions() {
     for seed in 0..20 {
         let (disk, clock) = (SimDisk::new(seed), ManualClock::new(NOW_MS));

@@ -35,7 +35,7 @@ use recover::Look;
 use rounds::Rounds;
 pub(crate) use slot::{Awaits, Slot};
 pub(crate) use states::STATE_TOPIC;
-use states::States;
+use states::{Reread, States};
 
 /// How long to wait before something that has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -196,11 +196,12 @@ impl Coordinator {
     pub(crate) fn tick(&self) -> Result<()> {
         let now = self.context.clock.monotonic();
         *self.tried_at.lock() = now;
+        let mut reread = Reread::default();
         let ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 slot.abort(&slot.timed_out(), false)?;
             }
-            slot.resolve()?;
+            slot.resolve(&mut reread)?;
             slot.advance()
         }));
         let has_left = self.has_left.load(Ordering::Relaxed);
@@ -209,8 +210,9 @@ impl Coordinator {
 
     /// Called when the log of a partition was opened again, because it may have lost markers, or decisions.
     pub(crate) fn reopened(&self, log: &Arc<Log>) -> Result<()> {
+        let mut reread = Reread::default();
         let ended = each(self.slots().iter().map(|slot| {
-            slot.resolve()?;
+            slot.resolve(&mut reread)?;
             slot.advance()
         }));
         ended.and(self.recover_again(Look::In(log)))
@@ -248,10 +250,11 @@ impl Coordinator {
         self.closed.store(true, Ordering::SeqCst);
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
+        let mut reread = Reread::default();
         for slot in &slots {
             let _ = slot.abort(&closed, false);
             slot.wait_for_outcome();
-            let _ = slot.resolve().and_then(|()| slot.advance());
+            let _ = slot.resolve(&mut reread).and_then(|()| slot.advance());
         }
         self.sync_markers(slots.iter());
         for slot in &slots {

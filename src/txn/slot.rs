@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::codec::{StateValue, Status, by_topic};
-use super::states::States;
+use super::states::{Reread, States};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::{Identity, Log, callback};
 use crate::record::ControlType;
@@ -376,14 +376,14 @@ impl Slot {
     }
 
     /// Finds out what became of a decision that could not be synced.
-    pub(super) fn resolve(&self) -> Result<()> {
+    pub(super) fn resolve(&self, reread: &mut Reread) -> Result<()> {
         let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
         let is_committed = if log.instance() == instance {
             log.wait_committed(end, None)?
         } else {
             // The log was opened again. It contains what the device has.
-            let known = self.states.read()?.by_id.remove(&self.id);
+            let known = reread.since_opening(&log, &self.states)?.by_id.get(&self.id);
             known.is_some_and(|(_, state)| {
                 (state.status, state.producer_id, state.epoch)
                     == (Status::PrepareCommit, self.identity.id, self.identity.epoch)

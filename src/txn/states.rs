@@ -40,6 +40,17 @@ pub(super) struct Known {
     pub(super) is_damaged: bool,
 }
 
+/// Keeps what [`States::read`] has returned, so that many transactions in doubt need only one read.
+#[derive(Default)]
+pub(super) struct Reread(BTreeMap<u64, Result<Known>>);
+
+impl Reread {
+    /// Returns states that were read after `log` was opened.
+    pub(super) fn since_opening(&mut self, log: &Log, states: &States) -> Result<&Known> {
+        self.0.entry(log.instance()).or_insert_with(|| states.read()).as_ref().map_err(Error::clone)
+    }
+}
+
 /// How far [`States::write`] came.
 pub(super) struct Written {
     /// The number of records that were appended.
