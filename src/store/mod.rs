@@ -364,7 +364,9 @@ impl Store {
     /// ([`ErrorKind::Poisoned`]), or after the files of a damaged partition ([`ErrorKind::Damaged`]) were
     /// repaired.
     ///
-    /// Records that were not committed may be lost. The result tells what was found.
+    /// Records that were not committed may be lost. The result tells what was found. Calls that use the
+    /// partition at the same time can return [`ErrorKind::Closed`], although the store stays open. A transaction
+    /// that fails in this way is aborted, and the same producer can begin the next one.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Damaged`] if the partition is still damaged, and [`ErrorKind::Full`] if there is
