@@ -440,13 +440,19 @@ fn a_checkpoint_has_whole_transactions_only() {
     // Another process can make the copies, too.
     let beside = Store::options().disk(&disk).open_read_only(DIR).unwrap();
     let (stop, commits) = (AtomicBool::new(false), AtomicUsize::new(0));
+    // Without a limit the store would grow exponentially, because a larger one takes longer to check.
+    let limit = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for thread in 0..2 {
-            let (store, stop, commits) = (&store, &stop, &commits);
+            let (store, stop, commits, limit) = (&store, &stop, &commits, &limit);
             scope.spawn(move || {
                 let mut random = Random(seed + thread);
                 let producer = store.producer().unwrap();
                 while !stop.load(Ordering::SeqCst) {
+                    if commits.load(Ordering::SeqCst) >= limit.load(Ordering::SeqCst) {
+                        std::thread::yield_now();
+                        continue;
+                    }
                     let txn = producer.begin().unwrap();
                     let value = random.next().to_string();
                     for p in 0..4 {
@@ -470,6 +476,7 @@ fn a_checkpoint_has_whole_transactions_only() {
         let mut before = 0;
         for i in 0..if soak() { 200 } else { 8 } {
             let until = commits.load(Ordering::SeqCst) + 5;
+            limit.store(until + 500, Ordering::SeqCst);
             while commits.load(Ordering::SeqCst) < until {
                 std::thread::yield_now();
             }
