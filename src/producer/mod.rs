@@ -558,7 +558,9 @@ impl Shared {
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
     fn builder(&self, batch_size: usize) -> BatchBuilder {
-        self.spare.1.try_recv().map_or_else(|_| BatchBuilder::new(batch_size), BatchBuilder::from_buffer)
+        // There can be many transactions, and most are small. So their buffers grow with the records.
+        let capacity = if self.slot.is_some() { 0 } else { batch_size };
+        self.spare.1.try_recv().map_or_else(|_| BatchBuilder::new(capacity), BatchBuilder::from_buffer)
     }
 
     /// Keeps the buffer of an appended batch for reuse, unless it is too large or enough buffers are kept.
