@@ -14,8 +14,8 @@ use crate::txn::{Awaits, Slot};
 /// How many idle sessions a producer may have. Beyond that it waits until an id is ready.
 const IDLE_MAX: usize = 256;
 
-/// For how many sessions each new transaction checks whether their markers are synced. This is more than one, so that
-/// the queue becomes shorter again after a slow sync.
+/// Each new transaction checks the markers of at most this many idle sessions. It checks more than one, so that the
+/// queue becomes shorter again after a slow sync.
 const TRIED_MAX: usize = 4;
 
 /// A transactional id, and a producer that writes with it.
@@ -31,10 +31,10 @@ pub(super) struct Idle(Mutex<Queues>);
 
 #[derive(Debug, Default)]
 struct Queues {
-    /// They wait for the sync of their markers. These are in different logs, so the sessions are checked in turn.
+    /// These sessions wait for the sync of their markers. Logs are synced in any order, so each one is checked in turn.
     committed: VecDeque<Session>,
-    /// They wait for the sync of `CompleteCommit`, or are ready. These records are in one log, so only the first
-    /// session is checked.
+    /// These sessions wait for the sync of `CompleteCommit`, or are ready. The records are in one log, so only the
+    /// first session is checked.
     complete: VecDeque<Session>,
 }
 

@@ -1,4 +1,4 @@
-//! Which transactional ids are in use, and which one is given out next.
+//! This module tracks the transactional ids that are in use, and chooses free ones.
 //!
 //! The ids of a producer with the name `billing` are `billing`, `billing#1`, `billing#2` and so on. Producers without a
 //! name share `logstead#1`, `logstead#2` and so on. No name of a producer contains `#`.

@@ -64,7 +64,8 @@ enum Phase {
     Over,
 }
 
-/// What has to be synced before an id can take its next transaction.
+/// A transactional id can be reused only after the markers of its last commit and then its `CompleteCommit` record are
+/// synced. This value says which of the two syncs is due next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Awaits {
     /// The markers of the last transaction. Some may not be written yet.
@@ -375,7 +376,7 @@ impl Slot {
         })
     }
 
-    /// Finds out what became of a decision that could not be synced.
+    /// Finds out what became of a decision that could not be synced. The caller then calls [`Slot::advance`].
     pub(super) fn resolve(&self, reread: &mut Reread) -> Result<()> {
         let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
@@ -389,19 +390,17 @@ impl Slot {
                     == (Status::PrepareCommit, self.identity.id, self.identity.epoch)
             })
         };
-        {
-            let mut state = self.state.lock();
-            if state.phase != Phase::InDoubt(instance, end) {
-                return Ok(());
-            }
-            if is_committed {
-                state.phase = Phase::Committed;
-            } else {
-                state.phase = Phase::Aborted;
-                state.epoch += 1;
-            }
+        let mut state = self.state.lock();
+        if state.phase != Phase::InDoubt(instance, end) {
+            return Ok(());
         }
-        self.advance()
+        if is_committed {
+            state.phase = Phase::Committed;
+        } else {
+            state.phase = Phase::Aborted;
+            state.epoch += 1;
+        }
+        Ok(())
     }
 
     /// Writes `CompleteCommit` if the markers of the last transaction are synced. Returns what the id still waits for.
