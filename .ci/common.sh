@@ -35,6 +35,8 @@ step() {
 
 # causes LOG: prints the lines of a failed step that most likely tell why it failed, and how to repeat it.
 causes() {
+  # Tests that pass print seeds too, so the first panics come separately, with the lines before them.
+  { grep -a -m2 -B5 -A3 'panicked at' "$1" || true; } | cut -c1-200
   { grep -aE -A2 'panicked at|^error|^failed:|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
     tail -n 20 | cut -c1-200
 }
