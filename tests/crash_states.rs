@@ -13,7 +13,10 @@ use common::{
     Random, append_one, check, check_polled, different_states, in_parallel, manual, producer_config, seed,
     soak, telling, topic_config, value,
 };
-use logstead::{Acks, CrashPoint, Durability, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::{
+    Acks, CrashPoint, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Record, SimDisk, Store,
+    TopicConfig,
+};
 
 const RECORDS: u64 = 108;
 const RECORDS_A_COMMIT: u64 = 9;
@@ -149,7 +152,7 @@ impl Run {
     /// Checks everything that must hold for a disk after a crash.
     fn survives(&self, disk: &SimDisk, kept: Option<usize>, random: &mut Random) {
         let files = disk.files();
-        proven_segments_have_whole_indexes(disk);
+        proven_segments_are_complete(disk);
         let shown = if random.one_in(5) { self.shown(disk) } else { 0 };
         let (store, end) = self.opens(disk, kept);
         assert!(shown <= end, "a reader saw {shown} records, the writer found {end}");
@@ -223,10 +226,10 @@ impl Run {
     }
 }
 
-/// After a crash, Kafka rebuilds the time indexes only from the segment that contains the recovery point on,
-/// so those of earlier segments must be complete. (Kafka rebuilds a missing offset index in any segment.) An
-/// empty time index would hide all timestamps of its segment.
-fn proven_segments_have_whole_indexes(disk: &SimDisk) {
+/// After a crash, Kafka repairs segments only from the one that contains the recovery point on. So earlier ones must
+/// end with their last batch, and have complete time indexes. (Kafka rebuilds a missing offset index in any segment.)
+/// An empty time index would hide all timestamps of its segment.
+fn proven_segments_are_complete(disk: &SimDisk) {
     let Ok(points) = disk.read_file(format!("{DIR}/recovery-point-offset-checkpoint")) else { return };
     let text = String::from_utf8(points).unwrap();
     let proven = text.lines().skip(2).find_map(|line| line.strip_prefix("t 0 "));
@@ -241,10 +244,11 @@ fn proven_segments_have_whole_indexes(disk: &SimDisk) {
         let file = |suffix: &str| disk.read_file(format!("{DIR}/t-0/{:020}.{suffix}", pair[0]));
         let log = file("log").unwrap();
         let (mut at, mut youngest) = (0, -1);
-        while at + 61 <= log.len() {
+        while at + 61 <= log.len() && log[at + 16] == 2 {
             youngest = youngest.max(i64::from_be_bytes(log[at + 35..at + 43].try_into().unwrap()));
             at += 12 + u32::from_be_bytes(log[at + 8..at + 12].try_into().unwrap()) as usize;
         }
+        assert_eq!(at, log.len(), "bytes follow the batches of segment {} below {proven}", pair[0]);
         if file("index").is_ok() {
             let times = file("timeindex").unwrap();
             let last = times.chunks_exact(12).last().map(|entry| entry[..8].try_into().unwrap());
@@ -361,7 +365,7 @@ fn kill_everywhere(durability: Durability) {
             || format!("seed {seed}, killed after operation {}", point.op()),
             || {
                 let disk = point.killed(seed);
-                proven_segments_have_whole_indexes(&disk);
+                proven_segments_are_complete(&disk);
                 let acked = run.acked_at(point.op());
                 let shown = run.shown(&disk);
                 assert!(shown >= acked.unwrap_or(0), "a reader saw {shown} of {acked:?}");
@@ -411,5 +415,61 @@ fn a_roll_behind_a_remembered_sync_leaves_whole_indexes() {
     let points = disk.read_file(format!("{DIR}/recovery-point-offset-checkpoint")).unwrap();
     assert_eq!(points, b"0\n1\nt 0 1\n");
     assert!(disk.files().iter().any(|file| file.ends_with("00000000000000000001.log")));
-    proven_segments_have_whole_indexes(&disk);
+    proven_segments_are_complete(&disk);
+}
+
+/// Returns a store with six committed records and a saved recovery point after them. Their segment ends with zeros, or
+/// with a failed write that was cut off. That cut is not synced.
+fn synced_with_bytes_to_cut(run: &mut Run, failed_write: bool) -> Store {
+    let store = run.options(&run.disk).open(DIR).unwrap();
+    store.create_topic("t", run.config.clone().segment_bytes(2_000)).unwrap();
+    for i in 0..6 {
+        run.sent.push(value(run.seed, i as u64, 50));
+        append_one(&store, "t", i, &run.sent[i]);
+    }
+    run.clock.advance(std::time::Duration::from_secs(300));
+    store.maintain().unwrap();
+    let read = |name: &str| run.disk.read_file(format!("{DIR}/{name}")).unwrap();
+    assert_eq!(read("recovery-point-offset-checkpoint"), b"0\n1\nt 0 6\n");
+    assert!(read("t-0/00000000000000000000.log").ends_with(&[0; 500]));
+    if failed_write {
+        run.disk.fail_write_short(1, FaultKind::Io, 30);
+        append(&store, b"fails").unwrap_err();
+    }
+    // This record does not fit into the segment.
+    run.sent.push(value(run.seed, 6, 1_500));
+    store
+}
+
+fn append(store: &Store, value: &[u8]) -> logstead::Result<()> {
+    let topic = store.topic("t")?;
+    topic.partition(0)?.append([Record::to(&topic).value(value)], None, Acks::Leader).map(drop)
+}
+
+#[test]
+fn no_crash_brings_back_bytes_that_were_cut_from_a_segment_below_the_recovery_point() {
+    for failed_write in [false, true] {
+        let mut run = Run::new(seed(), Durability::Disk);
+        let store = synced_with_bytes_to_cut(&mut run, failed_write);
+        run.disk.record_states(true);
+        append(&store, &run.sent[6]).unwrap();
+        for point in run.disk.crash_points() {
+            for disk in point.states(100, run.seed) {
+                proven_segments_are_complete(&disk);
+                run.opens(&disk, Some(6));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_failed_sync_of_the_cut_before_a_new_segment_poisons_the_partition() {
+    let mut run = Run::new(seed(), Durability::Disk);
+    let store = synced_with_bytes_to_cut(&mut run, false);
+    run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    for _ in 0..2 {
+        let error = append(&store, &run.sent[6]).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::Poisoned { from: 6, .. }), "{error}");
+    }
+    assert_eq!(run.opens(&run.disk.crash(run.seed), Some(6)).1, 6);
 }

@@ -240,6 +240,8 @@ impl Log {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
             tail.segment_ms = jittered_segment_ms(&config);
+        } else {
+            self.unsynced.remove_unfinished(old.base() + 1..);
         }
         self.rolled.notify_all();
         rolled.map(|_| tail)
@@ -262,7 +264,7 @@ impl Log {
         if tail.active.written() == 0 || !wanted(tail.next_offset) {
             return Ok(tail.active.written() == 0);
         }
-        drop(self.roll_with(tail, now_ms)?);
+        drop(self.roll_with(tail, now_ms).inspect_err(|_| self.tell_failure())?);
         // The sealed segment must be synced even if no append follows.
         self.note_unsynced();
         Ok(true)
@@ -279,13 +281,20 @@ impl Log {
     ) -> Result<Arc<Segment>> {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         old.cut_zeros()?;
-        old.check_name().map_err(|error| self.poison(&error))?;
+        old.check_name().map_err(|error| self.fail(&error))?;
         // These files belong to the existing segments, so they are written before readers see the new one. A
         // crash may lose them.
         if base > old.base() {
             let _ = self.producers.take_snapshot(false);
             let _ = old.flush_aborted(false);
+            // This comes before the check, because another thread's sync can move the recovery point after it.
+            self.unsynced.add_unfinished(base);
+            // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {
+                old.sync().map_err(|error| match error.kind() {
+                    ErrorKind::TooManyOpenFiles { .. } => error,
+                    _ => self.fail(&error),
+                })?;
                 old.settle_index();
             }
         }

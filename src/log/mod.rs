@@ -196,12 +196,11 @@ impl Log {
         self.ends.recovery_point()
     }
 
-    /// The recovery point for the offset file. A broker rebuilds the indexes of the segment that contains it
-    /// and of all later ones, so it is not beyond the first closed segment with incomplete indexes on disk.
+    /// Returns the recovery point for the offset file. A broker repairs only the segment that contains it and
+    /// later ones, so it stays inside a sealed segment until the length and the indexes of that one are durable.
     pub(crate) fn recovery_point_to_remember(&self) -> Offset {
         let proven = self.recovery_point();
-        let Some(oldest) = self.unsynced.oldest_sealed_base() else { return proven };
-        self.segments.next_base(oldest).map_or(proven, |next| proven.min(next - 1))
+        proven - Offset::from(self.unsynced.is_unfinished(proven))
     }
 
     /// Returns true if records are committed when they are synced, and not already when written.

@@ -783,6 +783,30 @@ fn after_a_crash_all_whole_records_are_there_and_synced() {
 }
 
 #[test]
+fn the_saved_recovery_point_stays_in_a_sealed_segment_until_its_sync_has_ended() {
+    let disk = SimDisk::new(1);
+    let shared = Arc::new((OnceLock::<Arc<Log>>::new(), Mutex::new(Vec::new())));
+    let in_hook = Arc::clone(&shared);
+    let hook = Box::new(move || {
+        let Some(log) = in_hook.0.get() else { return };
+        log.roll_active().unwrap();
+        let point = log.recovery_point_to_remember();
+        in_hook.1.lock().push(point);
+    });
+    let (log, _) = Bench::new(Arc::new(Hooked { disk, hook }), None).open(&page_cache());
+    append(&log, 1);
+    log.roll_active().unwrap();
+    append(&log, 2);
+    shared.0.set(Arc::clone(&log)).unwrap();
+    // The segment is sealed during the first sync, so only the second one writes its indexes.
+    log.sync_everything().unwrap();
+    log.sync_everything().unwrap();
+    assert_eq!(segments(&log), [0, 1, 2]);
+    assert_eq!(*shared.1.lock(), [0, 1]);
+    assert_eq!(log.recovery_point_to_remember(), 2);
+}
+
+#[test]
 fn missing_index_files_are_rebuilt() {
     for clean in [false, true] {
         each(|bench| {

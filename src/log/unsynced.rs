@@ -7,6 +7,7 @@
 //! - A log with unsynced data is in the store's list, or the thread that wrote the data is about to add it.
 
 use std::collections::VecDeque;
+use std::ops::RangeBounds;
 use std::time::Duration;
 
 use super::Log;
@@ -28,6 +29,8 @@ pub(super) struct Unsynced {
     /// Sealed segments that are not known to be synced, oldest first, and their number.
     sealed: Mutex<Vec<Arc<Segment>>>,
     sealed_len: AtomicUsize,
+    /// The end offsets of the segments that are being sealed, or whose sync after that has not ended.
+    unfinished_ends: Mutex<Vec<Offset>>,
     /// Whether the log is in the store's list.
     listed: AtomicBool,
 }
@@ -69,8 +72,19 @@ impl Unsynced {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
-    pub(super) fn oldest_sealed_base(&self) -> Option<Offset> {
-        self.sealed.lock().first().map(|segment| segment.base())
+    /// Notes that the active segment is going to be sealed at `end`.
+    pub(super) fn add_unfinished(&self, end: Offset) {
+        self.unfinished_ends.lock().push(end);
+    }
+
+    /// Notes that the segments with these ends are finished, or were not sealed after all.
+    pub(super) fn remove_unfinished(&self, ends: impl RangeBounds<Offset>) {
+        self.unfinished_ends.lock().retain(|end| !ends.contains(end));
+    }
+
+    /// Returns true if a segment ends at this offset, and its length or its indexes may not be durable.
+    pub(super) fn is_unfinished(&self, end: Offset) -> bool {
+        self.unfinished_ends.lock().contains(&end)
     }
 
     /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the

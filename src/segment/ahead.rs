@@ -37,24 +37,28 @@ pub(super) struct Ahead {
     file_end: AtomicU64,
     /// How many small syncs there were since the last larger one.
     small_syncs: AtomicU32,
-    /// How often the file was truncated and not synced since. A crash can bring back what was cut off, and in a sealed
+    /// How often the file was truncated. Until that is synced, a crash can bring back what was cut off, and in a sealed
     /// segment recovery would take that for the end of the log.
     cuts: AtomicU64,
+    /// How many of the `cuts` are synced.
+    synced_cuts: AtomicU64,
 }
 
 impl Ahead {
-    /// Notes how much new data, and how many truncations, a sync has covered.
+    /// Notes how much new data a sync has covered, and how many truncations came before it.
     pub(super) fn note_sync(&self, bytes: u64, cuts: u64) {
-        // This cannot fail, because the closure always returns a value.
-        let _ =
-            self.cuts.fetch_update(Ordering::AcqRel, Ordering::Acquire, |all| Some(all.saturating_sub(cuts)));
+        self.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
         match bytes <= SMALL_SYNC_BYTES {
             true => self.small_syncs.fetch_add(1, Ordering::Relaxed),
             false => self.small_syncs.swap(0, Ordering::Relaxed),
         };
     }
 
-    pub(super) fn unsynced_cuts(&self) -> u64 {
+    pub(super) fn has_unsynced_cut(&self) -> bool {
+        self.synced_cuts.load(Ordering::Acquire) < self.cuts()
+    }
+
+    pub(super) fn cuts(&self) -> u64 {
         self.cuts.load(Ordering::Acquire)
     }
 

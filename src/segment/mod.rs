@@ -260,7 +260,7 @@ impl Segment {
     pub(crate) fn is_dirty(&self) -> bool {
         self.synced.load(Ordering::Acquire) < self.written()
             || !self.entry_synced.load(Ordering::Acquire)
-            || self.ahead.unsynced_cuts() > 0
+            || self.ahead.has_unsynced_cut()
     }
 
     /// Sets the length that recovery has found. All of it counts as synced.
@@ -362,8 +362,8 @@ impl Segment {
         // Without these entries, readers would see records of aborted transactions.
         self.flush_aborted(true)?;
         let unsynced = written.saturating_sub(self.synced.load(Ordering::Acquire));
-        let cuts = self.ahead.unsynced_cuts();
-        if unsynced > 0 || cuts > 0 {
+        let cuts = self.ahead.cuts();
+        if unsynced > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
             self.synced.fetch_max(written, Ordering::AcqRel);
             self.ahead.note_sync(unsynced, cuts);
