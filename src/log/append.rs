@@ -241,7 +241,7 @@ impl Log {
             tail.fill = new.fill();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {
-            self.unsynced.remove_unfinished(old.base() + 1..);
+            self.unsynced.remove_unfinished(&old);
         }
         self.rolled.notify_all();
         rolled.map(|_| tail)
@@ -288,7 +288,7 @@ impl Log {
             let _ = self.producers.take_snapshot(false);
             let _ = old.flush_aborted(false);
             // This comes before the check, because another thread's sync can move the recovery point after it.
-            self.unsynced.add_unfinished(base);
+            self.unsynced.add_unfinished(old.base()..base);
             // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {
                 old.sync().map_err(|error| match error.kind() {

@@ -225,8 +225,10 @@ impl Log {
         }
         // Errors do not matter here: a missing index is rebuilt, and that of the active segment is only a
         // hint.
-        covered.sealed.iter().for_each(|segment| segment.close_index());
-        self.unsynced.remove_unfinished(..=active.base());
+        for segment in &covered.sealed {
+            segment.close_index();
+            self.unsynced.remove_unfinished(segment);
+        }
         also.into_iter().for_each(|active| drop(active.flush_index(false)));
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();

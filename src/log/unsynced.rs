@@ -7,7 +7,7 @@
 //! - A log with unsynced data is in the store's list, or the thread that wrote the data is about to add it.
 
 use std::collections::VecDeque;
-use std::ops::RangeBounds;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::Log;
@@ -29,8 +29,8 @@ pub(super) struct Unsynced {
     /// Sealed segments that are not known to be synced, oldest first, and their number.
     sealed: Mutex<Vec<Arc<Segment>>>,
     sealed_len: AtomicUsize,
-    /// The end offsets of the segments that are being sealed, or whose sync after that has not ended.
-    unfinished_ends: Mutex<Vec<Offset>>,
+    /// The offsets of the segments that are being sealed, or whose sync after that has not ended.
+    unfinished: Mutex<Vec<Range<Offset>>>,
     /// Whether the log is in the store's list.
     listed: AtomicBool,
 }
@@ -72,19 +72,19 @@ impl Unsynced {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
-    /// Notes that the active segment is going to be sealed at `end`.
-    pub(super) fn add_unfinished(&self, end: Offset) {
-        self.unfinished_ends.lock().push(end);
+    /// Notes that the active segment, which has these offsets, is going to be sealed.
+    pub(super) fn add_unfinished(&self, offsets: Range<Offset>) {
+        self.unfinished.lock().push(offsets);
     }
 
-    /// Notes that the segments with these ends are finished, or were not sealed after all.
-    pub(super) fn remove_unfinished(&self, ends: impl RangeBounds<Offset>) {
-        self.unfinished_ends.lock().retain(|end| !ends.contains(end));
+    /// Notes that this segment is finished, or was not sealed after all.
+    pub(super) fn remove_unfinished(&self, segment: &Segment) {
+        self.unfinished.lock().retain(|offsets| offsets.start != segment.base());
     }
 
     /// Returns true if a segment ends at this offset, and its length or its indexes may not be durable.
     pub(super) fn is_unfinished(&self, end: Offset) -> bool {
-        self.unfinished_ends.lock().contains(&end)
+        self.unfinished.lock().iter().any(|offsets| offsets.end == end)
     }
 
     /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the
