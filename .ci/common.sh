@@ -37,7 +37,7 @@ step() {
 causes() {
   # Tests that pass print seeds too, so the first panics come separately, with the lines before them.
   { grep -a -m2 -B5 -A3 'panicked at' "$1" || true; } | cut -c1-200
-  { grep -aE -A2 'panicked at|^error|^failed:|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
+  { grep -aE -A2 '^error|^failed:|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
     tail -n 20 | cut -c1-200
 }
 

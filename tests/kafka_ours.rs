@@ -20,7 +20,6 @@ mod oracle;
 mod stories;
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -31,7 +30,7 @@ use serde_json::{Value, json};
 use stories::{KINDS, State, Story, tell};
 
 /// The position of the checksum in a batch.
-const CHECKSUM_POSITION: u64 = 17;
+const CHECKSUM_POSITION: usize = 17;
 
 #[test]
 fn kafka_accepts_a_few_random_directories_and_reads_the_same() {
@@ -261,15 +260,17 @@ fn avoid_faults_of_kafka(dir: &Path, verdict: &Value) -> bool {
     for partition in verdict["partitions"].as_array().into_iter().flatten() {
         let dir = dir.join(partition["partition"].as_str().unwrap());
         if texts(&partition["problems"]).any(|text| text.starts_with("Kafka cannot load it")) {
-            for base in texts(&partition["notes"]).filter_map(|note| note.strip_suffix(".index: missing")) {
+            let findings = texts(&partition["notes"]).chain(texts(&partition["problems"]));
+            for base in findings.filter_map(|text| text.strip_suffix(".index: missing")) {
                 std::fs::write(dir.join(format!("{base}.index")), []).unwrap();
                 changed = true;
             }
         }
         for (name, position) in texts(&partition["problems"]).filter_map(wrong_base_offset) {
             // With a wrong checksum, Kafka treats the batch like any other torn one.
-            let file = std::fs::File::options().write(true).open(dir.join(name)).unwrap();
-            file.write_all_at(&[0; 4], position + CHECKSUM_POSITION).unwrap();
+            let mut bytes = std::fs::read(dir.join(name)).unwrap();
+            bytes[position + CHECKSUM_POSITION] ^= 1;
+            std::fs::write(dir.join(name), bytes).unwrap();
             changed = true;
         }
     }
@@ -277,7 +278,7 @@ fn avoid_faults_of_kafka(dir: &Path, verdict: &Value) -> bool {
 }
 
 /// Returns the file and the position if the problem is a batch whose base offset is too low.
-fn wrong_base_offset(problem: &str) -> Option<(&str, u64)> {
+fn wrong_base_offset(problem: &str) -> Option<(&str, usize)> {
     let (name, rest) = problem.split_once(" at position ")?;
     let (position, _) = rest.split_once(": base offset ")?;
     Some((name, position.parse().ok()?))
@@ -311,7 +312,7 @@ fn complaint(state: State, verdict: &Value) -> Option<String> {
     if alone && excused { None } else { Some(problems(verdict)) }
 }
 
-/// Whether the problem concerns an index that Kafka rebuilds at its next start. It rebuilds the
+/// Returns true if the problem concerns an index that Kafka rebuilds at its next start. It rebuilds the
 /// indexes from the segment with the recovery point on, but the check expects this only for the last segment.
 fn to_be_rebuilt(partition: &Value, problem: &str) -> bool {
     let index = problem.split_once(".index: ").or(problem.split_once(".timeindex: "));
