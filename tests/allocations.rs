@@ -107,7 +107,6 @@ fn no_allocation_per_record() {
     }
 }
 
-#[cfg(feature = "testing")]
 #[test]
 fn calls_to_the_disk_are_per_batch() {
     use logstead::SimDisk;

@@ -6,8 +6,6 @@
 
 // Each test program uses only a part of this module.
 #![allow(dead_code)]
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-#![allow(clippy::disallowed_methods, reason = "the test copies directories")]
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::Read;
@@ -87,9 +85,7 @@ pub(crate) fn prove(seed: u64, bytes: &[u8]) -> u64 {
 /// A store without background threads, with a clock that only the test moves.
 pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
     let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
-    #[cfg(feature = "encryption")]
-    let options = options.keyring(logstead::encryption::Key::from_bytes([7; 32]));
-    options
+    options.keyring(logstead::encryption::Key::from_bytes([7; 32]))
 }
 
 pub(crate) fn topic_config(durability: Durability) -> TopicConfig {
@@ -170,7 +166,6 @@ pub(crate) fn in_parallel(count: usize, work: impl Fn(usize) + Sync) {
 
 /// For each crash point, the numbers of the disk states that no earlier point with the same `kind` has. They
 /// are found one after the other, so that the result depends only on the seed, not on the speed of threads.
-#[cfg(feature = "testing")]
 pub(crate) fn different_states<K: std::hash::Hash + Eq>(
     points: &[logstead::CrashPoint],
     limit: usize,
@@ -202,11 +197,37 @@ pub(crate) struct Said {
     pub(crate) ended: bool,
 }
 
-/// Starts this test program again with these environment variables, so that it runs its ignored test
-/// `writer`. Kills it with SIGKILL shortly after it has written `bytes` bytes after [`CHILD_BEGINS`].
-pub(crate) fn run_and_kill(variables: &[(&str, String)], bytes: usize, more: Duration) -> Said {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["writer", "--exact", "--ignored", "--nocapture", "--test-threads=1"])
+/// A command that starts this test program again and runs only `test`, even if that is ignored.
+pub(crate) fn only<T: Fn()>(_test: T) -> Command {
+    let (_program, name) = std::any::type_name::<T>().split_once("::").unwrap();
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args([name, "--exact", "--include-ignored", "--nocapture", "--test-threads=1"]);
+    command
+}
+
+/// For a test that measures or changes its whole process: runs `test` in a process of its own, checks that it
+/// passed, and returns `true`. In that process it returns `false`, so the test goes on.
+pub(crate) fn ran_alone(test: impl Fn()) -> bool {
+    const ALONE: &str = "LOGSTEAD_TEST_ALONE";
+    if std::env::var_os(ALONE).is_some() {
+        return false;
+    }
+    let output = only(test).env(ALONE, "1").output().unwrap();
+    let said = String::from_utf8_lossy(&output.stdout);
+    println!("{said}{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && said.contains(" 1 passed;"), "it failed in its own process");
+    true
+}
+
+/// Runs the test `writer` in another process, with these environment variables. Kills it with SIGKILL shortly after
+/// it has written `bytes` bytes after [`CHILD_BEGINS`].
+pub(crate) fn run_and_kill(
+    writer: impl Fn(),
+    variables: &[(&str, String)],
+    bytes: usize,
+    more: Duration,
+) -> Said {
+    let mut child = only(writer)
         .envs(variables.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

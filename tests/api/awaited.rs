@@ -1,0 +1,153 @@
+//! Awaiting deliveries from async code, with the simplest possible executors.
+
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::Thread;
+
+use logstead::{
+    Acks, Delivery, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, ProducerConfig,
+    Record, SimDisk, Store, TopicConfig,
+};
+
+struct Unpark(Thread);
+
+impl Wake for Unpark {
+    fn wake(self: Arc<Self>) {
+        self.0.unpark();
+    }
+}
+
+fn block_on<F: Future>(future: F) -> F::Output {
+    let mut future = pin!(future);
+    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
+    loop {
+        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(done) => return done,
+            Poll::Pending => std::thread::park(),
+        }
+    }
+}
+
+#[derive(Default)]
+struct Count(AtomicUsize);
+
+impl Wake for Count {
+    fn wake(self: Arc<Self>) {
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+fn poll(delivery: &mut Delivery, waker: &Waker) -> Poll<logstead::Result<logstead::Receipt>> {
+    Pin::new(delivery).poll(&mut Context::from_waker(waker))
+}
+
+/// A producer and a topic whose background work does not run during a test.
+fn slow(store: &Store, acks: Acks) -> (logstead::Topic, logstead::Producer) {
+    let topic = store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
+    let config = ProducerConfig::default().acks(acks).linger_ms(60_000).delivery_timeout_ms(120_000);
+    (topic, store.producer_with(config).unwrap())
+}
+
+#[test]
+fn an_awaited_record_is_committed_without_waiting_for_linger_ms_or_flush_ms() {
+    for acks in [Acks::None, Acks::Leader, Acks::All] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(dir.path()).unwrap();
+        let (topic, producer) = slow(&store, acks);
+        for offset in 0..5 {
+            let receipt = block_on(producer.send(Record::to(&topic).value("v")).unwrap()).unwrap();
+            if acks != Acks::None {
+                assert_eq!(receipt.offset, offset);
+            }
+            assert_eq!(receipt.durability == Some(Durability::Disk), acks == Acks::All);
+        }
+        store.close().unwrap();
+    }
+}
+
+#[test]
+fn records_that_many_threads_await_are_all_delivered() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let (topic, producer) = slow(&store, Acks::All);
+    std::thread::scope(|scope| {
+        for thread in 0..4 {
+            let (topic, producer) = (&topic, &producer);
+            scope.spawn(move || {
+                for round in 0..20 {
+                    let sent: Vec<Delivery> = (0..=round % 3)
+                        .map(|_| producer.send(Record::to(topic).value(&[thread][..])).unwrap())
+                        .collect();
+                    let offsets: Vec<i64> =
+                        sent.into_iter().map(|sent| block_on(sent).unwrap().offset).collect();
+                    assert!(offsets.is_sorted());
+                }
+            });
+        }
+    });
+    assert_eq!(topic.partition(0).unwrap().high_watermark(), 4 * 39);
+}
+
+#[test]
+fn without_threads_maintain_delivers_and_wakes_each_task_once() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_000_000));
+    let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(&disk);
+    let store = options.open("/s").unwrap();
+    let (topic, producer) = slow(&store, Acks::All);
+    let mut sent: Vec<Delivery> =
+        (0..3).map(|_| producer.send(Record::to(&topic).value("v")).unwrap()).collect();
+    let counts: Vec<Arc<Count>> = (0..3).map(|_| Arc::default()).collect();
+    for _ in 0..100 {
+        for (delivery, count) in sent.iter_mut().zip(&counts).take(2) {
+            assert!(poll(delivery, &Arc::clone(count).into()).is_pending());
+        }
+    }
+    while topic.partition(0).unwrap().high_watermark() < 3 {
+        store.maintain().unwrap();
+    }
+    let woken: Vec<usize> = counts.iter().map(|count| count.0.load(Ordering::SeqCst)).collect();
+    assert_eq!(woken, [1, 1, 0]);
+    for (offset, delivery) in sent.iter_mut().enumerate() {
+        let Poll::Ready(receipt) = poll(delivery, Waker::noop()) else { panic!("{offset} is not delivered") };
+        assert_eq!(receipt.unwrap().offset, offset as i64);
+    }
+}
+
+#[test]
+fn a_task_is_woken_and_told_when_its_record_cannot_be_written_or_synced() {
+    for op in [FaultOp::Write, FaultOp::SyncData] {
+        let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_000_000));
+        let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(&disk);
+        let store = options.open("/s").unwrap();
+        let (topic, producer) = slow(&store, Acks::All);
+        let mut sent = producer.send(Record::to(&topic).value("v")).unwrap();
+        let count: Arc<Count> = Arc::default();
+        assert!(poll(&mut sent, &Arc::clone(&count).into()).is_pending());
+        disk.fail_nth(op, 1, FaultKind::Io, false);
+        for _ in 0..3 {
+            let _ = store.maintain();
+        }
+        assert_eq!(count.0.load(Ordering::SeqCst), 1, "{op:?}");
+        let Poll::Ready(Err(error)) = poll(&mut sent, Waker::noop()) else { panic!("{op:?}: no error") };
+        assert!(!matches!(error.kind(), ErrorKind::TimedOut { .. }), "{error}");
+    }
+}
+
+#[test]
+fn a_compare_and_append_that_came_too_late_shows_what_was_appended_before_it() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_000_000));
+    let options = Store::options().maintenance(Maintenance::Manual).clock(clock).disk(&disk);
+    let store = options.open("/s").unwrap();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let partition = topic.partition(0).unwrap();
+    partition.append([Record::to(&topic).value("first")], Some(0), Acks::Leader).unwrap();
+    assert_eq!(partition.high_watermark(), 0, "not committed yet");
+    let late = partition.append([Record::to(&topic).value("second")], Some(0), Acks::All).unwrap_err();
+    assert!(matches!(late.kind(), ErrorKind::OffsetMismatch { expected: 0, actual: 1, .. }), "{late}");
+    let new = partition.read(0, 1_000).unwrap();
+    assert_eq!(new.iter().next().and_then(|record| record.value()), Some(&b"first"[..]));
+    partition.append([Record::to(&topic).value("second")], new.next_offset(), Acks::All).unwrap();
+}

@@ -1,0 +1,123 @@
+//! A program may drop the last handle of a store anywhere: in a delivery hook, or in a task that ends when it
+//! is woken. The store must still be closed cleanly, no thread may wait for itself, and the program's objects
+//! must be dropped.
+
+use std::sync::{Arc, Mutex, mpsc};
+use std::task::{Context, Wake, Waker};
+use std::time::{Duration, Instant};
+
+use logstead::{Acks, Consumer, Durability, ErrorKind, ProducerConfig, Record, SimDisk, Store, TopicConfig};
+
+/// Long enough for the slowest machine. Only a hang takes this long.
+const HANG: Duration = Duration::from_secs(60);
+
+/// Opens the store again as soon as it is closed, whichever thread does that. Returns whether it was closed
+/// cleanly.
+fn is_closed_in_order(disk: &SimDisk) -> bool {
+    let start = Instant::now();
+    loop {
+        match Store::options().disk(disk).open("/s") {
+            Ok(store) => return store.recovery_report().clean,
+            Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && start.elapsed() < HANG => {
+                std::thread::yield_now();
+            }
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+#[test]
+fn a_store_whose_last_handle_is_in_a_delivery_hook_is_closed_cleanly() {
+    for (durability, linger_ms, acks) in [
+        (Durability::PageCache, 0, Acks::All),
+        (Durability::PageCache, 5, Acks::Leader),
+        (Durability::Disk, 0, Acks::All),
+        (Durability::Disk, 5, Acks::All),
+    ] {
+        let disk = SimDisk::new(1);
+        let store = Store::options().disk(&disk).open("/s").unwrap();
+        let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
+        let audit = store.producer().unwrap();
+        let config = ProducerConfig::default().linger_ms(linger_ms).acks(acks);
+        let producer = store.producer_with(config).unwrap();
+        producer.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
+        drop(producer.send(Record::to(&topic).value("v")).unwrap());
+        drop((producer, topic, store));
+        assert!(is_closed_in_order(&disk), "{durability:?}, linger.ms {linger_ms}, {acks:?}");
+    }
+}
+
+#[test]
+fn a_wait_ends_although_it_drops_a_hook_that_owns_the_last_handle() {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    // Only a thread that waits for a delivery syncs here.
+    store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
+    let (audit, plain, main) =
+        (store.producer().unwrap(), store.producer().unwrap(), store.producer().unwrap());
+    main.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
+    drop(main.send(Record::to("t").value("v")).unwrap());
+    drop(main);
+    let delivery = plain.send(Record::to("t").value("w")).unwrap();
+    drop((plain, store));
+    let (done, waited) = mpsc::channel();
+    std::thread::spawn(move || done.send(delivery.wait().map(|receipt| receipt.offset)));
+    assert_eq!(waited.recv_timeout(HANG).expect("the wait ends").unwrap(), 1);
+    assert!(is_closed_in_order(&disk));
+}
+
+/// A task that ends when it is woken. So the thread that wakes it drops everything that the task owns.
+struct Task(Mutex<Option<(Consumer, Store)>>);
+
+impl Wake for Task {
+    fn wake(self: Arc<Self>) {
+        drop(self.0.lock().unwrap().take());
+    }
+}
+
+#[test]
+fn a_store_whose_last_handle_is_in_a_task_is_closed_by_the_thread_that_wakes_it() {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    let topic = store.create_topic("t", TopicConfig::default().flush_ms(200)).unwrap();
+    let mut consumer = store.consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer.seek_to_beginning().unwrap();
+    let task = Arc::new(Task(Mutex::default()));
+    let waker = Waker::from(Arc::clone(&task));
+    topic.partition(0).unwrap().append([Record::to(&topic).value("v")], None, Acks::Leader).unwrap();
+    drop(topic);
+    // A background sync may have committed the record already.
+    if consumer.poll_ready(&mut Context::from_waker(&waker)).is_ready() {
+        return;
+    }
+    *task.0.lock().unwrap() = Some((consumer, store));
+    assert!(is_closed_in_order(&disk));
+}
+
+#[test]
+fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_are_kept() {
+    let store = Store::in_memory().unwrap();
+    let (mut kept, mut owned_by_hooks) = (Vec::new(), Vec::new());
+    for delete in [true, false] {
+        store.create_topic("t", TopicConfig::default()).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let (owned, (told, telling)) = (Arc::new(()), mpsc::channel());
+        owned_by_hooks.push(Arc::downgrade(&owned));
+        let hook = move |outcome: &logstead::Result<_>| {
+            let _owned = &owned;
+            told.send(outcome.is_ok()).unwrap();
+        };
+        producer.on_delivery(hook).unwrap();
+        kept.push(producer.send(Record::to("t").value(&[7; 5_000])).unwrap());
+        match delete {
+            true => store.delete_topic("t").unwrap(),
+            false => store.alter_topic("t", TopicConfig::default().max_message_bytes(1_000)).unwrap(),
+        }
+        drop(producer);
+        assert!(!telling.recv_timeout(HANG).unwrap(), "the batch fails, and the hook is told");
+    }
+    let _ = store.close();
+    assert!(owned_by_hooks.iter().all(|owned| owned.strong_count() == 0));
+    assert!(kept.iter().all(|delivery| delivery.try_receipt().unwrap().is_err()));
+}

@@ -1,0 +1,36 @@
+//! What the public API promises: topics, producers, consumers, groups, transactions, retention, compaction,
+//! searches by key, worker pools, checkpoints and read-only stores.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "tests may panic and access files directly"
+)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod awaited;
+mod backup;
+mod bad_input;
+mod broker;
+mod cases;
+mod catalog;
+mod codecs;
+mod compaction;
+mod consumer;
+mod follow;
+mod groups;
+mod keys;
+mod last_handle;
+mod open_transactions;
+mod own_clock;
+mod pool;
+mod producer;
+mod retention;
+mod standby;
+mod threads;
+mod transactions;
+mod upgrade;
+mod walk;

@@ -1,0 +1,6 @@
+//! Encrypted topics and their keys.
+
+mod python;
+mod secrets;
+mod topics;
+mod uses;

@@ -1,0 +1,5 @@
+//! Event stores and their views.
+
+mod load;
+mod store;
+mod views;

@@ -1,0 +1,3 @@
+//! Stream applications on a store.
+
+mod apps;

@@ -1,0 +1,37 @@
+//! Compares logstead with Kafka. Tests that need Kafka's classes print a message and pass where these are not
+//! installed: see `support/oracle.rs`.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "tests may panic and access files directly"
+)]
+
+#[cfg(feature = "cli")]
+#[allow(dead_code, unreachable_pub, reason = "the tests use only a part of the example")]
+#[path = "../../examples/adopt.rs"]
+mod adopt;
+#[path = "../common/mod.rs"]
+mod common;
+#[allow(dead_code, unreachable_pub, reason = "the tests use only a part of the example")]
+#[path = "../../examples/dump.rs"]
+mod dump;
+
+mod assignors;
+#[cfg(feature = "cli")]
+mod brokers;
+mod compaction;
+#[cfg(feature = "cli")]
+mod dump_log;
+mod golden;
+mod groups;
+mod legacy;
+mod mixed;
+mod ours;
+mod producers;
+mod retention;
+mod same;
+mod support;
+mod theirs;
+mod transactions;

@@ -1,0 +1,20 @@
+//! Tests that start or kill processes, or that measure or change a whole process.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "tests may panic and access files directly"
+)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod backup_beside;
+mod follow_kill;
+mod fork;
+mod kill;
+mod memory;
+mod open_files;
+mod power_cut;
+mod settings;

@@ -1,0 +1,116 @@
+//! A store with more partitions than the process may have open files. The test runs in a process of its own,
+//! because the limit applies to the whole process.
+
+use logstead::{Acks, Durability, Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+use crate::common::ran_alone;
+
+const LIMIT: u64 = 200;
+const PARTITIONS: u32 = 500;
+
+fn open_files() -> usize {
+    std::fs::read_dir("/proc/self/fd").unwrap().count()
+}
+
+#[test]
+fn many_partitions_need_few_open_files() {
+    if ran_alone(many_partitions_need_few_open_files) {
+        return;
+    }
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: Some(LIMIT), maximum }).unwrap();
+    for durability in [Durability::Disk, Durability::PageCache] {
+        let home = tempfile::tempdir().unwrap();
+        let before = open_files();
+        let store = Store::open(home.path().join("data")).unwrap();
+        let config = TopicConfig::default().partitions(PARTITIONS).durability(durability);
+        let topic = store.create_topic("t", config).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().acks(Acks::All)).unwrap();
+        for round in 0..3 {
+            for p in 0..PARTITIONS as i32 {
+                producer.send(Record::to(&topic).partition(p).value("v")).unwrap();
+            }
+            producer.flush().unwrap();
+            let open = open_files() - before;
+            // At most half of the limit is open: a quarter for files that need a sync, and the rest for
+            // reads. A few files more can be in use by running calls.
+            assert!(open <= LIMIT as usize / 2 + 16, "{durability}, round {round}: {open} files");
+        }
+        for p in 0..PARTITIONS as i32 {
+            assert_eq!(topic.partition(p).unwrap().high_watermark(), 3);
+            let read = topic.partition(p).unwrap().read(0, 1 << 20).unwrap();
+            assert_eq!(read.len(), 3);
+        }
+        drop(topic);
+        producer.close().unwrap();
+        store.close().unwrap();
+        let store = Store::open(home.path().join("data")).unwrap();
+        assert!(store.recovery_report().clean, "{}", store.recovery_report());
+        assert_eq!(store.topic("t").unwrap().partition(PARTITIONS as i32 - 1).unwrap().high_watermark(), 3);
+    }
+
+    // The producer's buffer is so small that each new batch forces it to write the oldest one, in one
+    // partition after the other.
+    let home = tempfile::tempdir().unwrap();
+    let before = open_files();
+    let store = Store::options().maintenance(Maintenance::Manual).open(home.path().join("data")).unwrap();
+    let topic = store.create_topic("t", TopicConfig::default().partitions(PARTITIONS)).unwrap();
+    let config = ProducerConfig::default().linger_ms(60_000).batch_size(1_000).buffer_memory(20_000);
+    let producer = store.producer_with(config).unwrap();
+    for p in 0..PARTITIONS as i32 {
+        producer.send(Record::to(&topic).partition(p).value("v")).unwrap();
+        let open = open_files() - before;
+        assert!(open <= LIMIT as usize / 2 + 16, "behind partition {p}: {open} files");
+    }
+    producer.close().unwrap();
+    store.close().unwrap();
+
+    // Many stores in one program. Each has more partitions than its share of the file descriptors.
+    let home = tempfile::tempdir().unwrap();
+    let stores: Vec<Store> = (0..30)
+        .map(|i| {
+            let options = Store::options().maintenance(Maintenance::Manual);
+            let store = options.open(home.path().join(format!("data-{i}"))).unwrap();
+            for durability in [Durability::Disk, Durability::PageCache] {
+                let config = TopicConfig::default().partitions(3).durability(durability);
+                store.create_topic(&durability.to_string(), config).unwrap();
+            }
+            store
+        })
+        .collect();
+    for round in 0..2 {
+        for store in &stores {
+            for topic in store.topic_names() {
+                let topic = store.topic(&topic).unwrap();
+                for p in 0..3 {
+                    let partition = topic.partition(p).unwrap();
+                    partition.append([Record::to(&topic).value("v")], None, Acks::All).unwrap();
+                    assert_eq!(partition.read(0, 1 << 20).unwrap().len(), round + 1);
+                }
+            }
+        }
+    }
+    stores.into_iter().for_each(|store| store.close().unwrap());
+
+    // One partition starts a new segment every few records. Only a few closed segments may be open and wait
+    // for their sync.
+    for (durability, acks) in [
+        (Durability::PageCache, Acks::All),
+        (Durability::PageCache, Acks::Leader),
+        (Durability::Disk, Acks::Leader),
+    ] {
+        let home = tempfile::tempdir().unwrap();
+        let before = open_files();
+        let store = Store::options().maintenance(Maintenance::Manual).open(home.path().join("data")).unwrap();
+        let config = TopicConfig::default().durability(durability).segment_bytes(400);
+        let topic = store.create_topic("t", config).unwrap();
+        let partition = topic.partition(0).unwrap();
+        for _ in 0..1_000 {
+            partition.append([Record::to(&topic).value(&[7; 100][..])], None, acks).unwrap();
+        }
+        assert!(open_files() - before <= 100, "{durability}: {}", open_files() - before);
+        assert_eq!(partition.log_end_offset(), 1_000);
+        store.close().unwrap();
+    }
+}

@@ -1,0 +1,117 @@
+//! The programs that `tests/process/power_cut.py` runs. One writes records and stores the number of acknowledged ones
+//! in a file. The other checks the store after a power cut or a failed sync of a real file system.
+
+use std::os::unix::fs::FileExt;
+
+use logstead::{Acks, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
+
+use crate::common::{Random, append_one, check, value};
+
+const DIR: &str = "LOGSTEAD_CUT_DIR";
+const ACK: &str = "LOGSTEAD_CUT_ACK";
+const ACKED: &str = "LOGSTEAD_CUT_ACKED";
+/// `any`, or `blocks`: every batch fills exactly one block of the file system.
+const SIZES: &str = "LOGSTEAD_CUT_SIZES";
+/// Set if the device reported writes that it did not make. Acknowledged records may then be damaged, but the
+/// damage must be reported.
+const LYING: &str = "LOGSTEAD_CUT_LYING";
+
+const BLOCK_BYTES: u64 = 4_096;
+
+/// The number of records that fit into the script's file system.
+const RECORDS: u64 = 60_000;
+
+fn in_blocks() -> bool {
+    std::env::var(SIZES).is_ok_and(|sizes| sizes == "blocks")
+}
+
+fn record(seq: u64) -> Vec<u8> {
+    // The batch header has 61 bytes, the record's own fields 9, and `value` adds 24.
+    let len = if in_blocks() {
+        BLOCK_BYTES as usize - 61 - 9 - 24
+    } else {
+        100 + Random(seq).below(1_500) as usize
+    };
+    value(1, seq, len)
+}
+
+/// Writes until it is killed or a sync fails. After a failed sync it prints that, and nothing more is
+/// acknowledged.
+#[test]
+#[ignore = "power_cut.py runs it"]
+fn writer() {
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let ack = std::fs::OpenOptions::new().write(true).open(std::env::var_os(ACK).unwrap()).unwrap();
+    let store = Store::open(dir).unwrap();
+    // Segments are so large that the failed sync concerns the first one, in whose file the script makes a
+    // hole.
+    let topic = store.create_topic("t", TopicConfig::default().segment_bytes(16 << 20)).unwrap();
+    let rolling = store.create_topic("rolling", TopicConfig::default().segment_bytes(64 << 10)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().acks(Acks::All).batch_size(4_096)).unwrap();
+    let mut seq = 0;
+    while seq < RECORDS {
+        let group: Vec<_> = (0..if in_blocks() { 1 } else { 3 }).map(|i| record(seq + i)).collect();
+        let sent: Vec<_> =
+            group.iter().map(|value| producer.send(Record::to(&topic).value(value)).unwrap()).collect();
+        for delivery in sent {
+            match delivery.wait() {
+                Ok(receipt) => {
+                    assert_eq!(receipt.offset, seq as i64);
+                    seq += 1;
+                }
+                Err(error) if matches!(error.kind(), ErrorKind::Poisoned { .. }) => {
+                    let again = producer.send(Record::to(&topic).value("x")).and_then(|sent| sent.wait());
+                    assert!(again.is_err_and(|error| matches!(error.kind(), ErrorKind::Poisoned { .. })));
+                    eprintln!("POISONED {error}");
+                    return;
+                }
+                Err(error) => panic!("{error}"),
+            }
+        }
+        if in_blocks() {
+            assert_eq!(topic.partition(0).unwrap().size_bytes(), seq * BLOCK_BYTES);
+            ack.write_all_at(&seq.to_le_bytes(), 0).unwrap();
+            continue;
+        }
+        // Writes the same records to a topic that often starts new segments. They count as acknowledged
+        // already, unless their own sync is the one that fails.
+        let other = rolling.partition(0).unwrap();
+        let records = group.iter().map(|value| Record::to(&rolling).value(value));
+        match other.append(records, None, Acks::All) {
+            Ok(_) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::Poisoned { .. }) => {
+                eprintln!("POISONED {error}");
+                return;
+            }
+            Err(error) => panic!("{error}"),
+        }
+        ack.write_all_at(&seq.to_le_bytes(), 0).unwrap();
+    }
+}
+
+/// Opens the store and checks that it has the acknowledged records.
+#[test]
+#[ignore = "power_cut.py runs it"]
+fn checker() {
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let acked: usize = std::env::var(ACKED).unwrap().parse().unwrap();
+    let sent: Vec<_> = (0..acked as u64 + 1_000).map(record).collect();
+    let store = match Store::open(dir) {
+        Ok(store) => store,
+        Err(error) => panic!("does not open: {error}"),
+    };
+    for topic in ["t", "rolling"].into_iter().take(if in_blocks() { 1 } else { 2 }) {
+        let Ok(handle) = store.topic(topic) else {
+            assert_eq!(acked, 0, "topic {topic} is gone");
+            continue;
+        };
+        let end = match check(&handle.partition(0).unwrap(), &sent) {
+            Ok(end) => end,
+            Err(error) if std::env::var_os(LYING).is_some() && error.is_corrupt() => continue,
+            Err(error) => panic!("{topic}: {error}\n{}", store.recovery_report()),
+        };
+        assert!(end >= acked, "{topic}: {end} of {acked}\n{}", store.recovery_report());
+        append_one(&store, topic, end, b"on");
+    }
+    store.close().unwrap();
+}

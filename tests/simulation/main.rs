@@ -1,0 +1,27 @@
+//! Crashes, failing disks, damaged files and random schedules on the simulated disk, compared with plain models.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "tests may panic and access files directly"
+)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod crash_states;
+mod damage;
+mod events_crash;
+mod exactly_once;
+mod faults;
+mod fuzz_seeds;
+mod group_model;
+mod lost_files;
+mod model;
+mod retention_crash;
+mod retention_model;
+mod rot;
+mod streams_crash;
+mod transaction_faults;
+mod window;

@@ -1,0 +1,158 @@
+//! Checks the limit for unsynced bytes in a partition of a `Disk` topic, with all kinds of writers at the
+//! same time. After a power cut, recovery must truncate uncommitted data and not report it as damage.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use logstead::{
+    Acks, ErrorKind, Maintenance, Partition, ProducerConfig, Record, RecoveryEvent, SimDisk, Store, Topic,
+    TopicConfig,
+};
+
+use crate::common::seed;
+
+/// Twice the amount at which a sync starts, and two batches of the largest size.
+const WINDOW: u64 = 2 * (8 << 20) + 2 * 1_048_588;
+
+/// Each writer sends about this many bytes, in records of this size.
+const BYTES_EACH: usize = 16 << 20;
+const RECORD_BYTES: usize = 8_000;
+
+/// The records of one writer. Each begins with its own number and that of the writer.
+fn records(writer: u64) -> impl Iterator<Item = Vec<u8>> {
+    (0..(BYTES_EACH / RECORD_BYTES) as u64).map(move |number| {
+        let mut value = vec![writer as u8; RECORD_BYTES];
+        value[..8].copy_from_slice(&number.to_le_bytes());
+        value
+    })
+}
+
+/// The number of written bytes that are not marked as committed. There is only one segment. The size is read
+/// first: a power cut in between could leave the same values.
+fn unsynced(disk: &SimDisk, partition: &Partition) -> u64 {
+    let written = partition.size_bytes();
+    let committed = disk.read_file("/s/t-0/logstead-committed").unwrap();
+    written.saturating_sub(u32::from_be_bytes(committed[8..12].try_into().unwrap()).into())
+}
+
+/// Every way of writing to a partition, each on its own thread. None waits for its records to be committed.
+fn writers(store: &Store, topic: &Topic) -> Vec<Box<dyn FnOnce() + Send>> {
+    let lane = |writer, config: ProducerConfig| -> Box<dyn FnOnce() + Send> {
+        let (producer, topic) = (store.producer_with(config).unwrap(), topic.clone());
+        Box::new(move || {
+            for value in records(writer) {
+                drop(producer.send(Record::to(&topic).value(&value)).unwrap());
+            }
+            producer.flush().unwrap();
+        })
+    };
+    let partition = topic.partition(0).unwrap();
+    let (alone, compared) = (partition.clone(), partition.clone());
+    vec![
+        lane(0, ProducerConfig::default()),
+        lane(1, ProducerConfig::default().acks(Acks::Leader).batch_size(1 << 20)),
+        lane(2, ProducerConfig::default().producer_name("named").linger_ms(0)),
+        Box::new(move || {
+            let mut writer = alone.writer(ProducerConfig::default().batch_size(500_000)).unwrap();
+            for value in records(3) {
+                writer.send(Record::to(alone.topic()).value(&value)).unwrap();
+            }
+            writer.flush().unwrap();
+        }),
+        Box::new(move || {
+            for value in records(4) {
+                let record = Record::to(compared.topic()).value(&value);
+                // Appends with an expected offset, unless other writers were faster three times. Then it
+                // appends without one.
+                let appended = (0..3).any(|_| {
+                    let end = compared.log_end_offset();
+                    match compared.append([record], Some(end), Acks::Leader) {
+                        Ok(_) => true,
+                        Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => false,
+                        Err(error) => panic!("{error}"),
+                    }
+                });
+                if !appended {
+                    compared.append([record], None, Acks::Leader).unwrap();
+                }
+            }
+        }),
+    ]
+}
+
+/// Reads everything and checks that each writer's records are the first ones that it sent, in order.
+fn check_prefixes(partition: &Partition) {
+    let mut next = [0; 5];
+    for records in partition.scan(0) {
+        for record in &records.unwrap() {
+            let value = record.value().unwrap();
+            let next = &mut next[usize::from(value[8])];
+            assert_eq!(u64::from_le_bytes(value[..8].try_into().unwrap()), *next, "writer {}", value[8]);
+            *next += 1;
+        }
+    }
+}
+
+#[test]
+fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
+    let seed = seed();
+    let disk = SimDisk::new(seed);
+    disk.set_sync_time(Duration::from_millis(100));
+    let store = Store::options().disk(&disk).maintenance(Maintenance::Threads).open("/s").unwrap();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let partition = topic.partition(0).unwrap();
+    let running = AtomicUsize::new(0);
+    let mut most = 0;
+    let mut cuts = Vec::new();
+    thread::scope(|scope| {
+        let writers = writers(&store, &topic);
+        running.store(writers.len(), Ordering::SeqCst);
+        for writer in writers {
+            let running = &running;
+            scope.spawn(move || {
+                writer();
+                running.fetch_sub(1, Ordering::SeqCst);
+            });
+        }
+        while running.load(Ordering::SeqCst) > 0 {
+            let unsynced = unsynced(&disk, &partition);
+            if unsynced > most && cuts.len() < 6 && unsynced > WINDOW * (cuts.len() as u64 + 1) / 8 {
+                let committed = partition.high_watermark();
+                cuts.push((committed, disk.crash(seed + cuts.len() as u64)));
+            }
+            most = most.max(unsynced);
+        }
+    });
+    assert!(most <= WINDOW, "{most} bytes were unsynced, {} more than the window", most - WINDOW);
+    println!("at most {most} bytes were unsynced");
+    check_prefixes(&partition);
+    store.close().unwrap();
+    for (committed, disk) in cuts {
+        let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
+        let report = store.recovery_report();
+        let mut events = report.partitions.iter().flat_map(|partition| &partition.events);
+        assert!(!events.any(|event| matches!(event, RecoveryEvent::Rot { .. })), "{report}");
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        assert!(partition.high_watermark() >= committed, "{committed} records were committed");
+        check_prefixes(&partition);
+    }
+}
+
+#[test]
+fn an_append_that_waits_for_no_commit_leaves_the_sync_to_whoever_waits() {
+    let disk = SimDisk::in_memory();
+    let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let partition = topic.partition(0).unwrap();
+    let syncs = || store.stats().topic("t").unwrap().partitions[0].figures.syncs.count();
+    let value = vec![7; 1_000_000];
+    let mut end = 0;
+    for _ in 0..12 {
+        end = partition.append([Record::to(&topic).value(&value)], None, Acks::Leader).unwrap().offsets.end;
+    }
+    assert_eq!((partition.high_watermark(), syncs()), (0, 0), "12 MB are unsynced");
+    assert!(!partition.wait_committed(end, Some(Duration::ZERO)).unwrap());
+    assert!(partition.wait_committed(end, None).unwrap());
+    assert_eq!((partition.high_watermark(), syncs()), (end, 1));
+}
