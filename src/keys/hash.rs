@@ -17,7 +17,7 @@ impl Hasher {
     pub(crate) fn random() -> Self {
         let mut secret = [0; 16];
         // If this fails the hashes are as good, but their secret is known.
-        let _ = rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty());
+        let _ = getrandom::fill(&mut secret);
         Hasher::new(secret)
     }
 

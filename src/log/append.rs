@@ -392,7 +392,7 @@ pub(super) fn jittered_segment_ms(config: &TopicConfig) -> u64 {
     }
     let mut bytes = [0; 8];
     // If the random source fails, there is no jitter, which does no harm.
-    let _ = rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty());
+    let _ = getrandom::fill(&mut bytes);
     roll_ms - u64::from_ne_bytes(bytes) % jitter
 }
 

@@ -4,7 +4,6 @@
 
 use std::fs::File as StdFile;
 use std::io::{self, IoSlice};
-use std::num::NonZeroU64;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -385,9 +384,11 @@ impl File for DiskFile {
     }
 
     fn read_ahead(&self, range: Range<u64>) {
+        #[cfg(not(target_os = "linux"))]
+        let _ = range;
         #[cfg(target_os = "linux")]
         let _ = self.with("read ahead", |file| {
-            let len = NonZeroU64::new(range.end.saturating_sub(range.start));
+            let len = std::num::NonZeroU64::new(range.end.saturating_sub(range.start));
             Ok(rustix::fs::fadvise(file, range.start, len, rustix::fs::Advice::WillNeed)?)
         });
     }

@@ -38,7 +38,7 @@ impl TopicId {
     pub(crate) fn random() -> Result<Self> {
         loop {
             let mut bytes = [0; 16];
-            rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+            getrandom::fill(&mut bytes)
                 .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
             bytes[6] = (bytes[6] & 0x0f) | 0x40;
             bytes[8] = (bytes[8] & 0x3f) | 0x80;

@@ -41,7 +41,7 @@ impl OffsetMap {
         let wanted = usize::try_from(keys.saturating_mul(2)).unwrap_or(usize::MAX).max(64);
         let mut secret = [0; 16];
         // If this fails the hash is as good, but its secret is known.
-        let _ = rustix::rand::getrandom(&mut secret, rustix::rand::GetRandomFlags::empty());
+        let _ = getrandom::fill(&mut secret);
         OffsetMap {
             slots: vec![[0; 3]; slots_max.min(wanted)],
             len: 0,

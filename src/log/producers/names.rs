@@ -62,7 +62,7 @@ impl Identity {
     /// uses none of them.
     fn random() -> Result<Self> {
         let mut bytes = [0; 8];
-        rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())
+        getrandom::fill(&mut bytes)
             .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
         let id = i64::from_ne_bytes(bytes) & (i64::MAX >> 1) | FIRST_ID;
         Ok(Identity { id, epoch: 0, before: Vec::new(), open: None })
