@@ -27,7 +27,8 @@
 //!
 //! - With the default settings ([`Acks::All`] and [`Durability::Disk`]), a record is synced to the device
 //!   when its delivery completes. It survives a power failure.
-//! - Consumers read only committed records. So a program never acts on a record that a crash can remove.
+//! - Consumers read only committed records. So with [`Durability::Disk`] a program never acts on a record that
+//!   a crash can remove.
 //! - A store opens after any crash, and [`Store::recovery_report`] tells what was found.
 //! - Every batch is checked before its records are returned. If a batch is damaged, the error tells where
 //!   reading can continue.
@@ -37,8 +38,8 @@
 //! # Limits
 //!
 //! This crate is not a server, not a queue that deletes single messages, and not a database. It has no async
-//! runtime, but a task can use [`Consumer::poll_ready`]. Linux is the main platform. macOS should work.
-//! Windows is not supported.
+//! runtime, but a task can use [`Consumer::poll_ready`]. Linux is supported and tested. On macOS the crate
+//! compiles, but it is not tested there. Windows is not supported. [`guide::limits`] lists all limits.
 //!
 //! # How records are stored and read
 //!
@@ -53,16 +54,18 @@
 //!
 //! # Guides
 //!
+//! - [`guide::stores`]: topics, files, readers in other processes, and backups
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
 //! - [`guide::transactions`]: records in several partitions that count together or not at all
 //! - [`guide::groups`]: consumers that share topics and remember their positions
 //! - [`guide::worker_pool`]: threads that handle the records of a group, with retries
-//! - `guide::events`: streams of events with expected versions, views, and aggregates (with the feature `events`)
+//! - [`guide::events`]: streams of events with expected versions, views, and aggregates (with the feature `events`)
+//! - [`guide::streams`]: tables, windows and joins that follow the topics (with the feature `stream`)
 //! - [`guide::retention`]: when records are deleted
 //! - [`guide::compaction`]: how to keep only the last record of each key
 //! - [`guide::keys`]: how to find records by their keys and headers
-//! - `guide::encryption`: encrypted topics, and how to forget a customer (with the feature `encryption`)
+//! - [`guide::encryption`]: encrypted topics, and how to forget a customer (with the feature `encryption`)
 //! - [`guide::kafka`]: how to exchange data with Kafka's tools and brokers
 //! - [`guide::metrics`]: metrics and `tracing` spans
 //!
@@ -74,7 +77,7 @@
 //! - `bytes`: returns keys and values as `bytes::Bytes`
 //! - `metrics` and `tracing`: exports metrics and spans
 //! - `cli`: the command `logstead`, which reads, checks, changes and copies stores from the shell
-//! - `stream`: stream processing with tables, windows and joins: see [`guide::streams`]
+//! - `stream`: stream processing with tables, windows and joins
 //! - `testing`: a simulated disk for tests of programs that use this crate
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -149,39 +152,54 @@ pub use types::{Acks, Compression, Durability, Offset, ReadOnly, TimestampType, 
 
 /// Guides to topics that concern several types.
 pub mod guide {
-    #[allow(unused_imports, reason = "the guides link to these items by name")]
-    use crate::*;
-
+    // Markdown uses the first definition of a link, so those in `rustdoc-links.txt` replace the file names in the
+    // guides. Doc tests go without them, so that a failure names the line in the guide.
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/acks.md")]
     pub mod acks {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/compaction.md")]
     pub mod compaction {}
-    #[cfg(feature = "encryption")]
-    #[doc = include_str!("../docs/encryption.md")]
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), all(feature = "encryption", feature = "events")), doc = include_str!("../docs/encryption.md"))]
     pub mod encryption {}
-    #[cfg(feature = "events")]
-    #[doc = include_str!("../docs/events.md")]
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), feature = "events"), doc = include_str!("../docs/events.md"))]
     pub mod events {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/exactly-once.md")]
     pub mod exactly_once {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/groups.md")]
     pub mod groups {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/kafka.md")]
     pub mod kafka {}
-    #[doc = include_str!("../docs/keys.md")]
-    pub mod keys {}
-    #[cfg(feature = "stream")]
-    #[doc = include_str!("../docs/streams.md")]
-    pub mod streams {}
-    #[cfg(feature = "stream")]
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/kafka-streams.md")]
     pub mod kafka_streams {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/keys.md")]
+    pub mod keys {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/limits.md")]
+    pub mod limits {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/metrics.md")]
     pub mod metrics {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/stores.md")]
+    pub mod stores {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), feature = "stream"), doc = include_str!("../docs/streams.md"))]
+    pub mod streams {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/transactions.md")]
     pub mod transactions {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/worker-pool.md")]
     pub mod worker_pool {}
 }

@@ -1,0 +1,309 @@
+//! Checks that the Markdown files read well in a Markdown viewer, and those that `src/lib.rs` includes also in
+//! rustdoc. `CONTRIBUTING.md` has the rules. Each failure names the file, the line and the fault.
+//!
+//! The reader below knows the part of Markdown that these files use: fenced code, code spans, headings, inline
+//! links, reference links and their definitions.
+
+#![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "the test reads the source files")]
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+/// The files with this extension below a folder, without hidden folders and build output.
+fn files(folder: &Path, extension: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(folder).unwrap() {
+        let entry = entry.unwrap();
+        let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
+        if entry.file_type().unwrap().is_dir() && !name.starts_with('.') && name != "target" {
+            found.extend(files(&path, extension));
+        } else if path.extension().is_some_and(|e| e == extension) {
+            found.push(path);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The names of the guides that rustdoc shows: `groups` stands for `docs/groups.md`.
+fn guides() -> BTreeSet<String> {
+    let lib = read("src/lib.rs");
+    let included = lib.split("include_str!(\"../docs/").skip(1).filter_map(|rest| rest.split('"').next());
+    included.filter_map(|file| file.strip_suffix(".md")).map(str::to_owned).collect()
+}
+
+// ───────── the promises
+
+#[test]
+fn no_page_shows_a_dead_link_or_a_hidden_line() {
+    let (pages, guides) = (files(root(), "md"), guides());
+    assert!(guides.len() > 10 && pages.len() > guides.len(), "{pages:?} {guides:?}");
+    let mut found = Vec::new();
+    for path in pages {
+        let name = path.strip_prefix(root()).unwrap().to_str().unwrap();
+        found.extend(faults(name, &read(name), &guides).iter().map(|fault| format!("{name}:{fault}")));
+    }
+    assert!(found.is_empty(), "\n{}", found.join("\n"));
+}
+
+#[test]
+fn rustdoc_leads_each_link_to_a_guide_to_its_module() {
+    let module = |guide: &str| guide.replace('-', "_");
+    let expected: BTreeMap<_, _> =
+        guides().iter().map(|guide| (guide.clone(), format!("crate::guide::{}", module(guide)))).collect();
+    assert_eq!(Page::read(&read("docs/rustdoc-links.txt")).definitions, expected);
+
+    let lib = read("src/lib.rs");
+    for guide in guides() {
+        let (before, _) = lib.split_once(&format!("pub mod {} {{}}", module(&guide))).unwrap();
+        let attributes = before.rsplit("pub mod ").next().unwrap();
+        let (links, text) = (attributes.find("/rustdoc-links.txt"), attributes.find(&format!("/{guide}.md")));
+        assert!(
+            links.is_some() && links < text,
+            "src/lib.rs must include rustdoc-links.txt before {guide}.md"
+        );
+    }
+}
+
+/// The names are not links, so rustdoc does not notice when one of them is gone.
+#[test]
+fn the_api_names_in_the_guides_occur_in_the_source() {
+    let in_name = |c: char| c.is_alphanumeric() || c == '_';
+    let source: String = files(&root().join("src"), "rs").iter().map(read).collect();
+    let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let words: BTreeSet<&str> = code.flat_map(|line| line.split(|c| !in_name(c))).collect();
+    let mut found = Vec::new();
+    let pages = guides().into_iter().map(|guide| format!("docs/{guide}.md"));
+    for name in pages.chain(["README.md".to_owned()]) {
+        for (line, span) in Page::read(&read(&name)).spans {
+            let path = span.split(|c| !in_name(c) && c != ':').next().unwrap();
+            if path.contains("::") && !path.split("::").all(|part| words.contains(part)) {
+                found.push(format!("{name}:{line}: src has no {path}"));
+            }
+        }
+    }
+    assert!(found.is_empty(), "\n{}", found.join("\n"));
+}
+
+#[test]
+fn the_table_of_layers_names_every_module() {
+    let design = read("docs/design.md");
+    let rows = design.lines().skip_while(|line| !line.starts_with("| layer |")).take_while(|l| !l.is_empty());
+    let cells = rows.map(|row| row.split('|').nth(2).unwrap());
+    let named: BTreeSet<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    let paths: Vec<_> = fs::read_dir(root().join("src")).unwrap().map(|e| e.unwrap().path()).collect();
+    let stems = paths.iter().map(|path| path.file_stem().unwrap().to_str().unwrap());
+    assert_eq!(named, stems.filter(|stem| *stem != "lib" && !stem.starts_with('.')).collect());
+}
+
+// ───────── the rules
+
+/// What is wrong with a page, each as `line: fault`. `name` is relative to the crate.
+fn faults(name: &str, text: &str, guides: &BTreeSet<String>) -> Vec<String> {
+    let page = Page::read(text);
+    let stem = name.strip_prefix("docs/").and_then(|file| file.strip_suffix(".md"));
+    let in_rustdoc = stem.is_some_and(|stem| guides.contains(stem));
+    let mut found = Vec::new();
+    for (line, link) in &page.links {
+        let (target, label) = match link {
+            Link::Inline(target) => (target, None),
+            Link::Reference(label) => match page.definitions.get(label) {
+                Some(target) => (target, Some(label)),
+                None => {
+                    found.push(format!("{line}: [{label}] has no definition"));
+                    continue;
+                }
+            },
+        };
+        if ["https://", "http://", "mailto:"].iter().any(|scheme| target.starts_with(scheme)) {
+            continue;
+        }
+        let to_guide = label.is_some_and(|label| guides.contains(label) && *target == format!("{label}.md"));
+        if let Some(why) = dead(name, &page, target) {
+            found.push(format!("{line}: {target} {why}"));
+        } else if in_rustdoc && !target.starts_with('#') && !to_guide {
+            found.push(format!("{line}: {target} is dead in rustdoc: see \"Guides\" in CONTRIBUTING.md"));
+        }
+    }
+    for block in &page.blocks {
+        if block.language.is_empty() {
+            found.push(format!("{}: the code has no language, such as rust or text", block.line));
+        }
+        if block.language.starts_with("rust") {
+            if block.language.contains("ignore") {
+                found.push(format!("{}: the code is not compiled", block.line));
+            }
+            for (line, code) in (block.line + 1..).zip(&block.lines) {
+                if code.split_whitespace().next() == Some("#") {
+                    found.push(format!("{line}: only rustdoc hides this line"));
+                }
+            }
+        }
+    }
+    found
+}
+
+/// Why a relative link on this page leads nowhere.
+fn dead(name: &str, page: &Page, target: &str) -> Option<&'static str> {
+    let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+    let anchors = if file.is_empty() {
+        page.anchors.clone()
+    } else {
+        let Ok(path) = root().join(name).with_file_name(file).canonicalize() else {
+            return Some("does not exist");
+        };
+        if !path.starts_with(root().canonicalize().unwrap()) {
+            return Some("is outside of the repository");
+        }
+        if file.ends_with(".md") { Page::read(&read(path)).anchors } else { BTreeSet::new() }
+    };
+    (!anchor.is_empty() && !anchors.contains(anchor)).then_some("names no heading")
+}
+
+// ───────── reading Markdown
+
+#[derive(Default)]
+struct Page {
+    anchors: BTreeSet<String>,
+    /// The target of each label.
+    definitions: BTreeMap<String, String>,
+    links: Vec<(usize, Link)>,
+    /// The code in backticks, with its line.
+    spans: Vec<(usize, String)>,
+    blocks: Vec<Block>,
+}
+
+enum Link {
+    /// `[text](target)`
+    Inline(String),
+    /// `[text][label]`, `[label][]` or `[label]`
+    Reference(String),
+}
+
+struct Block {
+    line: usize,
+    language: String,
+    lines: Vec<String>,
+}
+
+impl Page {
+    fn read(text: &str) -> Page {
+        let mut page = Page::default();
+        // A link or a code span can continue in the next line, so they are read by paragraph.
+        let mut paragraph: Vec<(usize, char)> = Vec::new();
+        let mut lines = (1..).zip(text.lines());
+        while let Some((line, text)) = lines.next() {
+            let definition = text.strip_prefix('[').and_then(|rest| rest.split_once("]: "));
+            if let Some(language) = text.trim_start().strip_prefix("```") {
+                let code = lines.by_ref().map(|(_, code)| code).take_while(|code| code.trim() != "```");
+                let lines = code.map(str::to_owned).collect();
+                page.blocks.push(Block { line, language: language.to_owned(), lines });
+            } else if let Some((label, target)) = definition.filter(|_| paragraph.is_empty()) {
+                page.definitions.entry(label.to_lowercase()).or_insert(target.trim().to_owned());
+            } else if text.trim().is_empty() {
+                page.read_paragraph(&std::mem::take(&mut paragraph));
+            } else {
+                if let Some(heading) = text.strip_prefix('#').filter(|rest| rest.starts_with(['#', ' '])) {
+                    page.add_anchor(heading.trim_start_matches('#').trim());
+                }
+                paragraph.extend(text.chars().chain([' ']).map(|c| (line, c)));
+            }
+        }
+        page.read_paragraph(&paragraph);
+        page
+    }
+
+    /// GitHub and rustdoc drop punctuation, and number headings that are equal.
+    fn add_anchor(&mut self, heading: &str) {
+        let kept = heading.chars().filter(|c| c.is_alphanumeric() || " -_".contains(*c));
+        let first = kept.collect::<String>().to_lowercase().replace(' ', "-");
+        let mut names = std::iter::once(first.clone()).chain((1..).map(|n| format!("{first}-{n}")));
+        let free = names.find(|name| !self.anchors.contains(name)).unwrap();
+        self.anchors.insert(free);
+    }
+
+    fn read_paragraph(&mut self, chars: &[(usize, char)]) {
+        let next = |from: usize, wanted: char| (from..chars.len()).find(|at| chars[*at].1 == wanted);
+        let between =
+            |open: usize, close: usize| chars[open + 1..close].iter().map(|c| c.1).collect::<String>();
+        let (mut at, mut opened) = (0, Vec::new());
+        while let Some(&(line, c)) = chars.get(at) {
+            match c {
+                '\\' => at += 1,
+                '`' => {
+                    if let Some(end) = next(at + 1, '`') {
+                        self.spans.push((line, between(at, end)));
+                        at = end;
+                    }
+                }
+                '[' => opened.push(at),
+                ']' if !opened.is_empty() => {
+                    let text = between(opened.pop().unwrap(), at);
+                    let (link, end) = match (chars[at + 1].1, next(at + 1, ')'), next(at + 1, ']')) {
+                        ('(', Some(end), _) => (Link::Inline(between(at + 1, end)), end),
+                        ('[', _, Some(end)) => {
+                            let label = if end == at + 2 { text } else { between(at + 1, end) };
+                            (Link::Reference(label.to_lowercase()), end)
+                        }
+                        _ => (Link::Reference(text.to_lowercase()), at),
+                    };
+                    self.links.push((line, link));
+                    at = end;
+                }
+                _ => {}
+            }
+            at += 1;
+        }
+    }
+}
+
+// ───────── tests of the rules
+
+const GUIDE: &str = "docs/acks.md";
+const PAGE: &str = "docs/design.md";
+
+#[test]
+fn each_kind_of_fault_is_found_with_its_line() {
+    for (name, text, expected) in [
+        (PAGE, "[a](nowhere.md)", "1: nowhere.md does not exist"),
+        (PAGE, "text\n![a\nb](nowhere.svg)", "3: nowhere.svg does not exist"),
+        (PAGE, "[a](../..)", "1: ../.. is outside"),
+        (PAGE, "[a](acks.md#nowhere)", "1: acks.md#nowhere names no heading"),
+        (PAGE, "[a](#b)\n\n```sh\n# b\n```", "1: #b names no heading"),
+        (PAGE, "[a][b]\n\n[b]: nowhere.md", "1: nowhere.md does not exist"),
+        (GUIDE, "[`Store::open`]", "1: [`store::open`] has no definition"),
+        (GUIDE, "[a][groups]\n[groups]: groups.md", "1: [groups] has no definition"),
+        (GUIDE, "[a](crate::Store)", "1: crate::Store does not exist"),
+        (GUIDE, "[a](groups.md)", "1: groups.md is dead in rustdoc"),
+        (GUIDE, "[a][design]\n\n[design]: design.md", "1: design.md is dead in rustdoc"),
+        (GUIDE, "[a][groups]\n\n[groups]: keys.md", "1: keys.md is dead in rustdoc"),
+        (GUIDE, "```rust\nfn f() {\n    # let a = 1;\n}\n```", "3: only rustdoc hides"),
+        (GUIDE, "```rust,ignore\n```", "1: the code is not compiled"),
+        (GUIDE, "```\n```", "1: the code has no language"),
+    ] {
+        let found = faults(name, text, &guides());
+        assert!(found.first().is_some_and(|fault| fault.starts_with(expected)), "{text:?}: {found:?}");
+    }
+}
+
+#[test]
+fn what_works_in_both_places_is_accepted() {
+    for (name, text) in [
+        (PAGE, "[a](../README.md#logstead) [`b`](../src/lib.rs)"),
+        (GUIDE, "[a\nb][groups], [Groups][], [groups]\n\n[groups]: groups.md"),
+        (GUIDE, "## A `b`: c\n\n## A `b`: c\n\n[a](#a-b-c) [b](#a-b-c-1) [c](https://docs.rs)"),
+        (GUIDE, "`f([a])` `g\n[b]` \\[c\\]"),
+        (GUIDE, "```rust\n#[derive(Clone)]\nstruct A([u8; 1]);\n```\n\n```sh\n# a comment\n```"),
+    ] {
+        assert_eq!(faults(name, text, &guides()), [""; 0], "{text:?}");
+    }
+}
