@@ -1,5 +1,4 @@
-//! Reads files of rows as people save them: lines, CSV, and one JSON object a line. `examples/quickstart.rs`
-//! reads its files with it, too.
+//! Reads files of rows as people save them: lines, CSV, and one JSON object a line.
 //!
 //! A file is read right or refused with the cause, never guessed at. Read right are: UTF-8 with or without a
 //! byte-order mark, UTF-16, any line ends, commas, semicolons, tabs or bars between fields, quotes, a title
@@ -24,8 +23,6 @@ pub(crate) enum Kind {
     Csv,
     /// Each line is a JSON object.
     JsonLines,
-    /// CSV if the header has the wanted columns, otherwise lines.
-    CsvOrLines,
 }
 
 /// The names of the columns with the key and the time of a row.
@@ -334,7 +331,6 @@ impl Header {
             match Header::find_wanted(head.get(..whole).unwrap_or_default(), columns) {
                 Ok(Some(header)) => return Ok(Some(header)),
                 _ if !is_all => {}
-                found if kind == Kind::CsvOrLines => return found,
                 _ => return Header::find(head, columns).map(Some),
             }
         }
