@@ -119,7 +119,7 @@ pub use config::{
     AssignmentStrategy, AutoOffsetReset, Cleanup, ConsumerConfig, IsolationLevel, Partitioner,
     ProducerConfig, TopicConfig,
 };
-pub use consumer::{Batches, Consumer, RebalanceListener, Waker};
+pub use consumer::{Batches, Consumer, Gap, RebalanceListener, Waker};
 pub use error::{Error, ErrorKind, HeldSpace, Result};
 pub use group::{
     Assignor, Group, GroupDescription, GroupLag, GroupMetadata, GroupSpec, GroupState, MemberDescription,

@@ -9,7 +9,7 @@ use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::sync::Arc;
 
 /// Where a consumer starts to read a partition if it has no position there, or if that position no longer
-/// exists: Kafka's `auto.offset.reset`.
+/// exists: Kafka's `auto.offset.reset`. See [`ConsumerConfig::auto_offset_reset`] for the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum AutoOffsetReset {
     /// At the first record that still exists.
@@ -51,11 +51,13 @@ pub struct ConsumerConfig {
     pub(crate) max_partition_fetch_bytes: usize,
     pub(crate) check_crcs: bool,
     pub(crate) isolation_level: IsolationLevel,
-    pub(crate) auto_offset_reset: AutoOffsetReset,
+    /// `None` unless the program has set it.
+    pub(crate) auto_offset_reset: Option<AutoOffsetReset>,
     pub(crate) group_id: Option<Arc<str>>,
     pub(crate) group_instance_id: Option<Arc<str>>,
     pub(crate) client_id: Option<Arc<str>>,
-    pub(crate) max_poll_interval_ms: u64,
+    /// `None` unless the program has set it, or the library drives the consumer.
+    pub(crate) max_poll_interval_ms: Option<u64>,
     pub(crate) session_timeout_ms: u64,
     pub(crate) enable_auto_commit: bool,
     pub(crate) auto_commit_interval_ms: u64,
@@ -72,11 +74,11 @@ impl Default for ConsumerConfig {
             max_partition_fetch_bytes: 1 << 20,
             check_crcs: true,
             isolation_level: IsolationLevel::ReadUncommitted,
-            auto_offset_reset: AutoOffsetReset::Latest,
+            auto_offset_reset: None,
             group_id: None,
             group_instance_id: None,
             client_id: None,
-            max_poll_interval_ms: 300_000,
+            max_poll_interval_ms: None,
             session_timeout_ms: 45_000,
             enable_auto_commit: false,
             auto_commit_interval_ms: 5_000,
@@ -140,8 +142,6 @@ impl ConsumerConfig {
 
     /// `isolation.level`: which records of transactions are read. Default
     /// [`IsolationLevel::ReadUncommitted`].
-    ///
-    /// This crate does not write transactions yet, but it reads those that a Kafka broker wrote.
     #[must_use]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
         self.isolation_level = level;
@@ -149,10 +149,15 @@ impl ConsumerConfig {
     }
 
     /// `auto.offset.reset`: where a partition starts if it has no position, or if its position is out of
-    /// range. Default [`AutoOffsetReset::Latest`].
+    /// range.
+    ///
+    /// By default a partition without a position starts at the end ([`AutoOffsetReset::Latest`]), as in Kafka. But if
+    /// the record at a known position was deleted, reading continues at the oldest record, and
+    /// [`Consumer::take_gaps`](crate::Consumer::take_gaps) tells what was missed. A value that is set here decides in
+    /// both cases.
     #[must_use]
     pub fn auto_offset_reset(mut self, reset: AutoOffsetReset) -> Self {
-        self.auto_offset_reset = reset;
+        self.auto_offset_reset = Some(reset);
         self
     }
 
@@ -184,14 +189,19 @@ impl ConsumerConfig {
     }
 
     /// `max.poll.interval.ms`: a member that does not call `poll` for this long loses its partitions. Default
-    /// 300,000.
+    /// 300,000, and no limit in a [`WorkerPool`](crate::WorkerPool).
     ///
     /// Consumers send no heartbeats, because they end with their process. A consumer that is waiting in
     /// `poll` keeps its partitions.
     #[must_use]
     pub fn max_poll_interval_ms(mut self, ms: u64) -> Self {
-        self.max_poll_interval_ms = ms;
+        self.max_poll_interval_ms = Some(ms);
         self
+    }
+
+    /// Returns how long a member may go without a poll.
+    pub(crate) fn max_poll_interval(&self) -> Duration {
+        Duration::from_millis(self.max_poll_interval_ms.unwrap_or(300_000))
     }
 
     /// `session.timeout.ms`: how long the partitions of a static member are kept after its consumer is gone.
@@ -273,7 +283,7 @@ impl ConsumerConfig {
                 }
             }
             "auto.offset.reset" => {
-                self.auto_offset_reset = match value.trim() {
+                self.auto_offset_reset = Some(match value.trim() {
                     "earliest" => AutoOffsetReset::Earliest,
                     "latest" => AutoOffsetReset::Latest,
                     "none" => AutoOffsetReset::None,
@@ -284,12 +294,12 @@ impl ConsumerConfig {
                             return Err(invalid("auto.offset.reset", value, why));
                         }
                     },
-                }
+                })
             }
             "group.id" => self.group_id = Some(value.into()),
             "group.instance.id" => self.group_instance_id = Some(value.into()),
             "client.id" => self.client_id = Some(value.into()),
-            "max.poll.interval.ms" => self.max_poll_interval_ms = parse("max.poll.interval.ms", value)?,
+            "max.poll.interval.ms" => self.max_poll_interval_ms = Some(parse("max.poll.interval.ms", value)?),
             "session.timeout.ms" => self.session_timeout_ms = parse("session.timeout.ms", value)?,
             "enable.auto.commit" => self.enable_auto_commit = parse_bool("enable.auto.commit", value)?,
             "auto.commit.interval.ms" => {
@@ -325,7 +335,7 @@ impl ConsumerConfig {
             check(fits, name, text.as_deref().unwrap_or_default(), "it must have 1 to 32000 bytes")?;
         }
         let at_least_1 = |ms: u64, name| check(ms > 0, name, ms, "it must be at least 1");
-        at_least_1(self.max_poll_interval_ms, "max.poll.interval.ms")?;
+        self.max_poll_interval_ms.map_or(Ok(()), |ms| at_least_1(ms, "max.poll.interval.ms"))?;
         at_least_1(self.session_timeout_ms, "session.timeout.ms")?;
         check(
             !self.assignment_strategies.is_empty(),

@@ -222,11 +222,19 @@ impl ProducerConfig {
 
     /// `transaction.timeout.ms`: how long a transaction may stay open, counted from its first write to a
     /// partition. Then it is aborted, because consumers that read only committed records wait for its end.
-    /// Default 60,000, from 1 to 2,147,483,647.
+    /// Default 60,000, from 1 to 2,147,483,647. The largest value means no limit.
     #[must_use]
     pub fn transaction_timeout_ms(mut self, ms: u64) -> Self {
         self.transaction_timeout_ms = ms;
         self
+    }
+
+    /// Removes the time-outs and the size limit, for a producer that the library drives itself. Its records are not
+    /// lost because a function is slow or the process was frozen, and only the topic limits their size.
+    pub(crate) fn driven(self) -> Self {
+        const CENTURY_MS: u64 = 100 * 365 * 86_400_000;
+        let waits = self.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
+        waits.transaction_timeout_ms(i32::MAX as u64).max_request_size(BATCH_BYTES_MAX)
     }
 
     /// `partitioner.ignore.keys`: whether records with a key are distributed like records without one.

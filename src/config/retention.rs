@@ -25,7 +25,7 @@ pub(crate) struct Hold {
 impl Default for Retention {
     fn default() -> Self {
         Retention {
-            ms: Some(604_800_000),
+            ms: Some(TopicConfig::WEEK_MS),
             bytes: None,
             // Kafka waits 60 s so that readers can finish with a file. Here readers keep deleted files open.
             file_delete_delay_ms: 0,
@@ -77,7 +77,8 @@ impl TopicConfig {
     /// other limits. This needs a limit of its own: [`TopicConfig::hold_max_bytes`],
     /// [`TopicConfig::hold_max_ms`] or both. Default: none.
     ///
-    /// A group that has never committed an offset has read nothing.
+    /// A group that has never committed an offset has read nothing. The offsets of these groups in the topic do not
+    /// expire.
     /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
     #[must_use]
     pub fn hold_for<'g>(mut self, groups: impl IntoIterator<Item = &'g str>) -> Self {

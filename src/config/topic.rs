@@ -79,8 +79,8 @@ impl Default for TopicConfig {
         TopicConfig {
             partitions: 1,
             durability: Durability::Disk,
-            segment_bytes: 1 << 30,
-            segment_ms: 604_800_000,
+            segment_bytes: TopicConfig::SEGMENT_BYTES,
+            segment_ms: TopicConfig::WEEK_MS,
             segment_jitter_ms: 0,
             segment_index_bytes: 10_485_760,
             index_interval_bytes: 4_096,
@@ -95,7 +95,7 @@ impl Default for TopicConfig {
             min_cleanable_dirty_ratio: Ratio(0.5),
             min_compaction_lag_ms: 0,
             max_compaction_lag_ms: NO_LIMIT_MS,
-            delete_retention_ms: 86_400_000,
+            delete_retention_ms: TopicConfig::DELETE_RETENTION_MS,
             retention: Retention::default(),
             append_only: false,
             encrypted: false,
@@ -117,6 +117,15 @@ fn compression_name(compression: Option<Compression>) -> String {
 }
 
 impl TopicConfig {
+    /// The default of `segment.bytes`.
+    pub(crate) const SEGMENT_BYTES: u64 = 1 << 30;
+
+    /// The default of `delete.retention.ms`.
+    pub(crate) const DELETE_RETENTION_MS: u64 = 86_400_000;
+
+    /// The default of `segment.ms` and `retention.ms`.
+    pub(crate) const WEEK_MS: u64 = 604_800_000;
+
     /// Returns settings with which a topic keeps all records forever. The other settings have their defaults.
     ///
     /// [`TopicConfig::default`] deletes records after 7 days, as Kafka does. This sets `retention.ms` and
@@ -186,6 +195,10 @@ impl TopicConfig {
     }
 
     /// `segment.bytes`: the maximum size of a segment file. Default 1 GiB, less than 2 GiB.
+    ///
+    /// With the default, segments are smaller where that frees space sooner. Their size then follows from the limits of
+    /// the topic and the store, and from what compaction leaves: see [`guide::retention`](crate::guide::retention). With
+    /// any other value, segments are filled up to it.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = bytes;

@@ -137,7 +137,7 @@ impl Membership {
                 client_id,
                 wanted: Arc::clone(&self.list),
                 assignors: Arc::clone(&self.assignors),
-                max_poll_interval: Duration::from_millis(config.max_poll_interval_ms),
+                max_poll_interval: config.max_poll_interval(),
                 session_timeout: Duration::from_millis(config.session_timeout_ms),
                 signal: Arc::clone(&self.signal),
             },
@@ -189,7 +189,11 @@ impl Group {
         }
         config.validate()?;
         let (assignor, store) = (self.assignor.clone(), Arc::clone(&self.store));
-        Consumer::new(config, self.groups.topics(), &self.groups, assignor, store)
+        let mut consumer = Consumer::new(config, self.groups.topics(), &self.groups, assignor, store)?;
+        if self.is_driven {
+            consumer.drive();
+        }
+        Ok(consumer)
     }
 }
 
@@ -303,6 +307,18 @@ impl Consumer {
         if let Some(member) = &mut self.member {
             member.listener = Some(Box::new(listener));
         }
+    }
+
+    /// Notes that the library drives this consumer. From now on the offsets of its group do not expire, and it stays a
+    /// member however long it does not poll, unless the program has set `max.poll.interval.ms`.
+    pub(crate) fn drive(&mut self) {
+        let Some(member) = &self.member else { return };
+        self.config.max_poll_interval_ms.get_or_insert(u64::MAX);
+        if let Some(seat) = &member.seat {
+            member.groups.allow_poll_interval(seat, self.config.max_poll_interval());
+        }
+        // If older offsets cannot be written again now, the next commit of each one keeps it.
+        let _ = member.groups.keep_offsets(&member.cell);
     }
 
     /// Returns the member id, if the consumer is a member of a group now.

@@ -5,6 +5,7 @@
 
 mod batches;
 mod commit;
+mod gaps;
 mod listener;
 mod membership;
 mod position;
@@ -24,6 +25,8 @@ use crate::sync::{Arc, AtomicBool, Ordering};
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 pub use batches::Batches;
+pub use gaps::Gap;
+use gaps::Gaps;
 pub use listener::RebalanceListener;
 use membership::Membership;
 use position::Assigned;
@@ -67,6 +70,7 @@ pub struct Consumer {
     /// Some of the assigned partitions may have to start at the committed offset, which has not been read
     /// yet.
     awaits_commits: bool,
+    gaps: Gaps,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
@@ -107,6 +111,7 @@ impl Consumer {
             woken: Arc::default(),
             member,
             awaits_commits: false,
+            gaps: Gaps::default(),
             _store: store,
         })
     }
@@ -189,7 +194,7 @@ impl Consumer {
 
     /// Sets the position in a partition. The next `poll` continues at `offset`.
     ///
-    /// The offset is checked only by the next `poll`. If it is out of range then, `auto.offset.reset`
+    /// The offset is checked only by the next `poll`. If it is out of range then, [`ConsumerConfig::auto_offset_reset`]
     /// applies. If it belongs to a record that is written but not committed yet, `poll` waits for that
     /// record.
     ///
@@ -524,7 +529,7 @@ impl Consumer {
             let taken = if assigned.paused {
                 Ok(Records::default())
             } else {
-                assigned.take(records_max, bytes_max, &self.config)
+                assigned.take(records_max, bytes_max, &self.config, &mut self.gaps)
             };
             if assigned.paused || taken.is_err() || assigned.is_drained() && !is_behind {
                 self.turn = turn + 1;

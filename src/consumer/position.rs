@@ -1,11 +1,14 @@
 //! An assigned partition: the consumer's position in it, and the records that were fetched ahead.
 
+use std::ops::Range;
+
+use super::gaps::{Gap, Gaps};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
 use crate::log::{Log, Place, ReadOptions, Records};
 use crate::sync::{Arc, AtomicI64, Ordering};
 use crate::topic::TopicInner;
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 #[derive(Debug)]
 pub(super) struct Assigned {
@@ -165,9 +168,10 @@ impl Assigned {
         records_max: usize,
         bytes_max: usize,
         config: &ConsumerConfig,
+        gaps: &mut Gaps,
     ) -> Result<Records> {
         if self.fetched.is_empty() {
-            self.fetch(bytes_max, config)?;
+            self.fetch(bytes_max, config, gaps)?;
         }
         let records = self.fetched.take_front(records_max);
         if let Some(next) = records.next_offset() {
@@ -181,7 +185,7 @@ impl Assigned {
         self.fetched.is_empty()
     }
 
-    fn fetch(&mut self, bytes_max: usize, config: &ConsumerConfig) -> Result<()> {
+    fn fetch(&mut self, bytes_max: usize, config: &ConsumerConfig, gaps: &mut Gaps) -> Result<()> {
         let log = self.log()?;
         self.follow(&log);
         let mut position = self.position(&log, config.auto_offset_reset)?;
@@ -202,8 +206,13 @@ impl Assigned {
             let records = match log.read_on(&mut self.place, position, options) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
                     self.position = None;
-                    match self.position(&log, config.auto_offset_reset) {
+                    let is_deleted = position < log.log_start();
+                    let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
+                    match self.position(&log, reset) {
                         Ok(again) if again != position => {
+                            if is_deleted {
+                                self.note_gap(&log, position..again, gaps);
+                            }
                             position = again;
                             continue;
                         }
@@ -226,11 +235,19 @@ impl Assigned {
         }
     }
 
-    pub(super) fn position(&mut self, log: &Log, reset: AutoOffsetReset) -> Result<Offset> {
+    #[cold]
+    fn note_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
+        let partition = TopicPartition { topic: self.topic.name.shared(), partition: self.partition };
+        let gap = Gap { partition, offsets };
+        log.note_missed(gap.count());
+        gaps.push(gap);
+    }
+
+    pub(super) fn position(&mut self, log: &Log, reset: Option<AutoOffsetReset>) -> Result<Offset> {
         if let Some(position) = self.position {
             return Ok(position);
         }
-        let position = match reset {
+        let position = match reset.unwrap_or_default() {
             AutoOffsetReset::Earliest => log.log_start(),
             AutoOffsetReset::Latest => log.high_watermark(),
             AutoOffsetReset::ByDuration(age) => {

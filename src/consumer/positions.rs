@@ -89,7 +89,8 @@ impl Consumer {
     /// if the file does not exist, which is the case in the first run of a program.
     ///
     /// A partition that was added to a saved topic later starts with its first record, and so does a topic that was
-    /// deleted and created again. Topics that are not in the file keep their positions.
+    /// deleted and created again. Topics that are not in the file keep their positions. If the record at a
+    /// saved position was deleted, reading continues at the oldest one: see [`Consumer::take_gaps`].
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if no partition is assigned, or if the file is in the store's directory or

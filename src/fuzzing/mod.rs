@@ -204,7 +204,7 @@ pub fn checkpoint(data: &[u8]) {
 pub fn offsets(data: &[u8]) {
     if let Ok(value) = OffsetValue::decode(data) {
         let again = OffsetValue::decode(&value.encode()).expect("our own");
-        assert_eq!(again, OffsetValue { expire_ms: None, ..value });
+        assert_eq!(again, if value.is_kept() { value } else { OffsetValue { expire_ms: None, ..value } });
     }
     if let Ok(value) = GroupValue::decode(data) {
         assert_eq!(GroupValue::decode(&value.encode()).expect("our own"), value);

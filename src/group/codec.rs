@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - Bytes from outside never cause a panic, and never an allocation larger than their own size.
-//! - Values are written in version 3 (keys in versions 1 and 2); versions 0 to 4 are read. Bytes after the
+//! - Values are written in version 3 (keys in versions 1 and 2), and offsets that never expire in version 1;
+//!   versions 0 to 4 are read. Bytes after the
 //!   last known field are ignored, as in Kafka.
 //! - Encoded values decode to the same values.
 //!
@@ -67,14 +68,33 @@ pub(crate) struct OffsetValue {
     pub(crate) expire_ms: Option<i64>,
 }
 
+/// The expiration time of an offset that never expires.
+const NEVER: i64 = i64::MAX;
+
 impl OffsetValue {
+    /// Returns the same offset, so that it never expires. The version of the record that can say this has no leader
+    /// epoch.
+    pub(crate) fn kept(self) -> OffsetValue {
+        OffsetValue { expire_ms: Some(NEVER), leader_epoch: -1, ..self }
+    }
+
+    /// Returns `true` if the offset never expires.
+    pub(crate) fn is_kept(&self) -> bool {
+        self.expire_ms == Some(NEVER)
+    }
+
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
-        writer.i16(3);
+        writer.i16(if self.is_kept() { 1 } else { 3 });
         writer.i64(self.offset);
-        writer.i32(self.leader_epoch);
+        if !self.is_kept() {
+            writer.i32(self.leader_epoch);
+        }
         writer.string(Some(&self.metadata));
         writer.i64(self.commit_ms);
+        if self.is_kept() {
+            writer.i64(NEVER);
+        }
         writer.0
     }
 

@@ -16,7 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use super::offsets::Change;
+use super::offsets::{Change, Written};
 use super::replay::GroupOffsets;
 use super::{Groups, OFFSETS_TOPIC};
 use crate::error::{ErrorKind, Result, each};
@@ -178,7 +178,7 @@ impl Groups {
     /// change, even if the group has committed the old offset again in the meantime.
     fn write_moved_of(&self, moved: &[Arc<Moved>]) -> Result<()> {
         let Some(first) = moved.first() else { return Ok(()) };
-        let decide = |group: &GroupOffsets| {
+        let decide = |group: &GroupOffsets, _: &Written| {
             let pending = self.upkeep.lock().moved.clone();
             let is_pending = |entry: &&Arc<Moved>| pending.iter().any(|other| Arc::ptr_eq(other, entry));
             let now = |moved: &Moved| {

@@ -49,6 +49,9 @@ pub(super) fn expired(
     let mut expired = Expired::default();
     let mut kept = group.topics.values().map(|partitions| partitions.len()).sum::<usize>();
     for (topic, partition, value) in group.offsets() {
+        if value.is_kept() {
+            continue;
+        }
         let age = now.age_ms(value.commit_ms);
         let goes = match (value.expire_ms, wants) {
             (_, Some(wants)) if wants(topic) => false,

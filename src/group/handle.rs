@@ -45,12 +45,21 @@ pub struct Group {
     pub(crate) assignor: Option<Arc<dyn Assignor>>,
     /// Whether its consumers begin at the first record if the group has not committed an offset.
     pub(crate) from_beginning: bool,
+    /// Whether the library drives its consumers.
+    pub(crate) is_driven: bool,
     pub(crate) store: Arc<dyn Any + Send + Sync>,
 }
 
 impl Group {
     pub(crate) fn new(groups: &Arc<Groups>, id: &str, store: Arc<dyn Any + Send + Sync>) -> Self {
-        Group { groups: Arc::clone(groups), id: id.into(), assignor: None, from_beginning: false, store }
+        Group {
+            groups: Arc::clone(groups),
+            id: id.into(),
+            assignor: None,
+            from_beginning: false,
+            is_driven: false,
+            store,
+        }
     }
 
     /// Returns the name of the group, Kafka's `group.id`.
@@ -91,8 +100,20 @@ impl Group {
         self
     }
 
+    /// Notes that the library drives the consumers of this handle. They stay members however long they do not poll, and
+    /// the offsets of the group never expire.
+    #[cfg(any(feature = "events", feature = "stream"))]
+    pub(crate) fn driven(mut self) -> Self {
+        self.is_driven = true;
+        self
+    }
+
     fn cell(&self) -> Result<Arc<GroupCell>> {
-        self.groups.cell(&self.id)
+        let cell = self.groups.cell(&self.id)?;
+        if self.is_driven {
+            cell.set_keeps_offsets(true);
+        }
+        Ok(cell)
     }
 
     /// Returns the members, their partitions, and the state of the group. An unknown group is returned as
@@ -227,6 +248,7 @@ impl Group {
                 changes.push(Change::Members(None));
             }
             state.unwritten = false;
+            cell.set_keeps_offsets(false);
             Ok(changes)
         };
         if self.groups.rewrite(&cell, decide)? == 0 { Err(unknown().into()) } else { Ok(()) }

@@ -38,7 +38,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::log::Context;
 use crate::record::fields::TEXT_BYTES_MAX;
-use crate::sync::{Arc, Condvar, Mutex, OnceLock, Rank};
+use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank};
 use crate::topic::Topics;
 
 pub use assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
@@ -83,6 +83,8 @@ pub(crate) struct GroupCell {
     /// Signals that a transaction with offsets of the group has ended.
     decided: Condvar,
     state: Mutex<Coordinator>,
+    /// The library drives the group, or did so in an earlier run. Its offsets never expire.
+    keeps_offsets: AtomicBool,
 }
 
 /// The membership of one consumer in a group. It must be ended with [`Groups::leave`].
@@ -173,10 +175,12 @@ impl Groups {
             commits: Mutex::ranked(Rank::Commits, Default::default()),
             decided: Condvar::new(),
             state: Mutex::ranked(Rank::Coordinator, Coordinator::new(0)),
+            keeps_offsets: AtomicBool::new(false),
         };
         let listed = |replay: &replay::Replay| {
-            let listed = replay.groups.get(id).and_then(|group| group.listed.as_ref());
-            listed.map(|listed| (listed.generation, listed.members > 0))
+            let group = replay.groups.get(id)?;
+            cell.set_keeps_offsets(group.offsets().any(|(_, _, value)| value.is_kept()));
+            group.listed.as_ref().map(|listed| (listed.generation, listed.members > 0))
         };
         let known = match self.log_of(id)? {
             Some(log) => listed(&self.replay(&log)?.lock()),
@@ -301,6 +305,13 @@ impl Groups {
         self.with_state(&seat.cell, |state, now, _| state.end_poll(seat.no, now, parked));
     }
 
+    /// Changes the `max.poll.interval.ms` of a member to a value that is not lower.
+    pub(crate) fn allow_poll_interval(&self, seat: &Seat, interval: Duration) {
+        if let Some(member) = seat.cell.state.lock().members.get_mut(&seat.no) {
+            member.joining.max_poll_interval = interval;
+        }
+    }
+
     /// Called when a consumer is closed or dropped.
     pub(crate) fn leave(&self, seat: &Seat) {
         let now_ms = self.context.clock.now_ms();
@@ -373,6 +384,14 @@ impl Seat {
 }
 
 impl GroupCell {
+    fn keeps_offsets(&self) -> bool {
+        self.keeps_offsets.load(Ordering::SeqCst)
+    }
+
+    fn set_keeps_offsets(&self, keeps: bool) {
+        self.keeps_offsets.store(keeps, Ordering::SeqCst);
+    }
+
     /// Returns `true` if this state can be removed from memory without loss. The caller checks that the
     /// offsets topic exists and that nothing else refers to this value.
     fn is_idle(&self) -> bool {

@@ -163,13 +163,29 @@ impl Groups {
         offsets: &[(&str, i32, OffsetAndMetadata)],
         sync: bool,
     ) -> Result<()> {
+        let mut asked = false;
+        loop {
+            match self.try_commit(cell, by, offsets, sync) {
+                Err(full) if full.is_full() && self.context.make_room(&full, &mut asked) => {}
+                committed => return committed,
+            }
+        }
+    }
+
+    fn try_commit(
+        &self,
+        cell: &GroupCell,
+        by: By<'_>,
+        offsets: &[(&str, i32, OffsetAndMetadata)],
+        sync: bool,
+    ) -> Result<()> {
         if sync {
             callback::check_outside("committing offsets")?;
         }
         self.check_writable()?;
         let commit_ms = self.context.clock.now_ms();
         let Checked { accepted, changes, places: checked, refused } =
-            self.check_offsets(&cell.id, offsets, commit_ms);
+            self.check_offsets(cell, offsets, commit_ms);
         let mut wakes = Wakes::default();
         if changes.is_empty() {
             // The caller must also learn here that it is no longer a member.
@@ -221,7 +237,7 @@ impl Groups {
     /// Checks offsets that are to be committed, and prepares their records.
     pub(super) fn check_offsets<'o>(
         &self,
-        group: &str,
+        cell: &GroupCell,
         offsets: &[(&'o str, i32, OffsetAndMetadata)],
         commit_ms: i64,
     ) -> Checked<'o> {
@@ -233,20 +249,22 @@ impl Groups {
             refused: Ok(()),
         };
         for (topic, partition, wanted) in offsets {
-            match self.check_offset(group, topic, *partition, wanted) {
+            match self.check_offset(&cell.id, topic, *partition, wanted) {
                 Err(error) => all.refused = all.refused.and(Err(error)),
                 Ok((inner, log)) => {
                     all.accepted.push((*topic, *partition));
+                    let value = OffsetValue {
+                        offset: wanted.offset,
+                        leader_epoch: wanted.leader_epoch.unwrap_or(-1),
+                        metadata: wanted.metadata.clone(),
+                        commit_ms,
+                        expire_ms: None,
+                    };
+                    let value = Some(if cell.keeps_offsets() { value.kept() } else { value });
                     all.changes.push(Change::Offset {
                         topic: inner.name.shared(),
                         partition: *partition,
-                        value: Some(OffsetValue {
-                            offset: wanted.offset,
-                            leader_epoch: wanted.leader_epoch.unwrap_or(-1),
-                            metadata: wanted.metadata.clone(),
-                            commit_ms,
-                            expire_ms: None,
-                        }),
+                        value,
                     });
                     all.places.push((inner, *partition, log));
                 }
@@ -319,7 +337,7 @@ impl Groups {
         decide: impl Fn(&GroupOffsets) -> Result<Vec<Change>>,
     ) -> Result<usize> {
         self.write_moved(Some(&cell.id))?;
-        self.rewrite_as_written(cell, decide)
+        self.rewrite_as_written(cell, |group, _| decide(group))
     }
 
     /// Like [`Groups::rewrite`], but without writing pending moves first. [`Groups::write_moved`] uses this
@@ -327,7 +345,7 @@ impl Groups {
     pub(super) fn rewrite_as_written(
         &self,
         cell: &GroupCell,
-        decide: impl Fn(&GroupOffsets) -> Result<Vec<Change>>,
+        decide: impl Fn(&GroupOffsets, &Written) -> Result<Vec<Change>>,
     ) -> Result<usize> {
         callback::check_outside("changing the offsets of a group")?;
         self.check_writable()?;
@@ -341,7 +359,7 @@ impl Groups {
                     return Ok(None);
                 }
                 let nothing = GroupOffsets::default();
-                let changes = decide(replay.groups.get(&cell.id).unwrap_or(&nothing))?;
+                let changes = decide(replay.groups.get(&cell.id).unwrap_or(&nothing), written)?;
                 drop(replay);
                 let mut batches = encode(&cell.id, &changes, now_ms, None)?;
                 Ok(Some((append(&log, &mut batches, written)?, changes.len())))

@@ -334,6 +334,11 @@ impl Replay {
         }
     }
 
+    /// Returns `true` if no damage can hide a newer value of any offset of the group.
+    pub(super) fn is_certain(&self, id: &str, group: &GroupOffsets) -> bool {
+        group.offsets().all(|(topic, partition, _)| self.committed(id, topic, partition).is_ok())
+    }
+
     /// Returns an error if committed offsets of a group may be lost and the group has not committed since.
     pub(super) fn check_offsets_of(&self, group: &str) -> Result<()> {
         let entries = self.groups.get(group).into_iter().flat_map(|group| group.topics.values());

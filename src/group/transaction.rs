@@ -100,7 +100,7 @@ impl Done {
             .collect();
         loop {
             let now_ms = groups.context.clock.now_ms();
-            let checked = groups.check_offsets(&cell.id, &offsets, now_ms);
+            let checked = groups.check_offsets(cell, &offsets, now_ms);
             checked.refused?;
             let log = groups.log_to_write(cell)?;
             (txn.enlist)(&log)?;

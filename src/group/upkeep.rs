@@ -8,13 +8,12 @@ use std::time::Duration;
 use super::codec::OffsetValue;
 use super::ends::{Moved, Uncompared};
 use super::expiry::{Expired, expired};
-use super::offsets::Change;
-use super::replay::GroupOffsets;
+use super::offsets::{Change, Written};
+use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, MemberNo, OFFSETS_TOPIC};
 use crate::error::{Result, each};
 use crate::log::PartitionReport;
 use crate::sync::Arc;
-use crate::topic::TopicInner;
 
 /// How often expired offsets are looked for, as Kafka's `offsets.retention.check.interval.ms`.
 const CHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -137,8 +136,10 @@ impl Groups {
         let now = self.context.upkeep.now(self.context.clock.as_ref());
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
         let keeps = |topic: &str| {
-            let keeps_all = |topic: Arc<TopicInner>| topic.config().has_no_retention();
-            !self.retention.all_topics && self.topics.known(topic).is_ok_and(keeps_all)
+            let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
+            // Without its position, a group would not find the records that are held for it.
+            let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
+            is_held || !self.retention.all_topics && config.has_no_retention()
         };
         let may_go = expired(group, None, &keeps, now, retention_ms);
         if !had_members && may_go == Expired::default() {
@@ -158,6 +159,7 @@ impl Groups {
             let state = cell.state.lock();
             let wants = |topic: &str| state.wants(topic);
             let wants: Option<&dyn Fn(&str) -> bool> = if state.is_empty() { None } else { Some(&wants) };
+            let keeps = |topic: &str| cell.keeps_offsets() || keeps(topic);
             let expired = expired(group, wants, &keeps, now, retention_ms);
             let mut changes = tombstones(expired.offsets);
             changes.extend(expired.misdated.into_iter().filter_map(|(topic, partition, commit_ms)| {
@@ -171,6 +173,33 @@ impl Groups {
             Ok(changes)
         };
         self.rewrite(&cell, decide).map(drop)
+    }
+
+    /// Makes sure that the offsets of a group never expire: those that it commits from now on, and those that it has.
+    pub(crate) fn keep_offsets(&self, cell: &GroupCell) -> Result<()> {
+        cell.set_keeps_offsets(true);
+        let changes = |group: &GroupOffsets| -> Vec<Change> {
+            let expiring = group.offsets().filter(|(_, _, value)| !value.is_kept());
+            let keep = |(topic, partition, value): (&Arc<str>, i32, &OffsetValue)| Change::Offset {
+                topic: Arc::clone(topic),
+                partition,
+                value: Some(value.clone().kept()),
+            };
+            expiring.map(keep).collect()
+        };
+        // After damage, writing an offset again would hide that a newer one may be lost.
+        let is_due = |replay: &Replay| {
+            let group = replay.groups.get(&cell.id);
+            group.is_some_and(|group| !changes(group).is_empty() && replay.is_certain(&cell.id, group))
+        };
+        if self.with_replay(cell, is_due)? != Some(true) {
+            return Ok(());
+        }
+        // The record of a transaction that is being committed would be replaced by the older offset.
+        let decide = |group: &GroupOffsets, written: &Written| {
+            Ok(if written.undecided == 0 { changes(group) } else { Vec::new() })
+        };
+        self.rewrite_as_written(cell, decide).map(drop)
     }
 
     /// Deletes the committed offsets of a topic that was deleted or is about to be created.

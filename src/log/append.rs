@@ -3,6 +3,7 @@
 use super::producers::state::goes_on;
 use super::producers::{First, refusal};
 use super::roll::{RollCheck, should_roll};
+use super::sizes::RollLimits;
 use super::{Context, Log, Tail, callback};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
@@ -81,7 +82,7 @@ impl Log {
     ) -> Result<usize> {
         let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
         // Readers of a full store must not wait for transactions that cannot be ended.
-        let admitted = if is_marker(batches) { Ok(()) } else { self.context.upkeep.quota.admit(bytes) };
+        let admitted = if is_marker(batches) { Ok(()) } else { self.admit(bytes) };
         let appended = admitted.and_then(|()| self.append_to_tail(batches, expected_end, now_ms));
         if appended.as_ref().is_err_and(Error::is_full) {
             self.context.upkeep.ask();
@@ -148,14 +149,15 @@ impl Log {
                 return Err(ErrorKind::OffsetMismatch { topic, partition, expected, actual }.into());
             }
             let Some(batch) = batches.first_mut() else { return Ok(0) };
+            let limits = self.roll_limits(&tail.config);
             let mut producers = self.producers.begin_append();
             match producers.check(batch).map_err(|why| refusal(why, self.topic(), self.partition))? {
                 First::Duplicate { base_offset, timestamp } => {
                     batch.place_duplicate(base_offset, self.leader_epoch, timestamp);
                     return Ok(1);
                 }
-                First::Append if !tail.is_full_for(&[], batch, now_ms) => {
-                    let count = self.place(&tail, batches, now_ms);
+                First::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
+                    let count = self.place(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
                     return self.write(&mut tail, group, |active| producers.take_in(active, group));
                 }
@@ -185,13 +187,13 @@ impl Log {
 
     /// Gives offsets to the batches that can be written together: they fit into the active segment, and not
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
-    fn place(&self, tail: &Tail, batches: &mut [Sealed], now_ms: i64) -> usize {
+    fn place(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
         let room = self.unsynced.room(&tail.config);
         let (mut next, mut bytes, mut count) = (tail.next_offset, 0, 0);
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
             let follows =
-                count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, now_ms);
+                count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
             if bytes > room || !follows {
                 break;
             }
@@ -313,6 +315,7 @@ impl Log {
             self.unsynced.add_sealed(old);
         }
         self.segments.roll(&new);
+        self.tell_closed(config);
         Ok(new)
     }
 
@@ -350,7 +353,7 @@ impl Log {
 
 impl Tail {
     /// Returns true if this batch must go to a new segment when the `pending` ones are appended before it.
-    fn is_full_for(&self, pending: &[Sealed], batch: &Sealed, now_ms: i64) -> bool {
+    fn is_full_for(&self, pending: &[Sealed], batch: &Sealed, limits: RollLimits, now_ms: i64) -> bool {
         let next = pending.last().map_or(self.next_offset, |last| last.header().next_offset());
         let pending_bytes: u64 = pending.iter().map(|batch| batch.bytes().len() as u64).sum();
         let first_timestamp =
@@ -358,8 +361,8 @@ impl Tail {
         should_roll(&RollCheck {
             segment_base: self.active.base(),
             segment_bytes: self.active.written() + pending_bytes,
-            segment_bytes_max: self.config.segment_bytes,
-            segment_ms: self.segment_ms,
+            segment_bytes_max: limits.bytes,
+            segment_ms: self.segment_ms.min(limits.ms(self.active.written())),
             created_ms: self.active.created_ms,
             first_timestamp,
             indexes_full: self.fill.is_full_with(pending.len()),

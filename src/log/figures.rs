@@ -4,6 +4,7 @@ use super::Log;
 use super::keys::KeyFigures;
 use crate::error::Error;
 use crate::metrics::{SyncTimes, Traffic};
+use crate::sync::Ordering;
 use crate::types::Offset;
 
 /// The metrics of one log. Each is correct, but they are not all from exactly the same moment.
@@ -22,11 +23,17 @@ pub(crate) struct LogFigures {
     pub(crate) written: Traffic,
     pub(crate) read: Traffic,
     pub(crate) deleted: Traffic,
+    pub(crate) missed: u64,
     pub(crate) syncs: SyncTimes,
     pub(crate) failure: Option<Error>,
 }
 
 impl Log {
+    /// Counts offsets that a reader has skipped, because they were deleted.
+    pub(crate) fn note_missed(&self, offsets: u64) {
+        self.missed.fetch_add(offsets, Ordering::Relaxed);
+    }
+
     pub(crate) fn figures(&self) -> LogFigures {
         let unstable = self.producers.first_unstable_now();
         // Read in this order, so that each end is at or after the one before it.
@@ -45,6 +52,7 @@ impl Log {
             written: self.written.get(),
             read: self.source.read.get(),
             deleted: self.deleted.get(),
+            missed: self.missed.load(Ordering::Relaxed),
             syncs: self.syncs.get(),
             failure: self.failure().cloned(),
         }

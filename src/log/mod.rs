@@ -47,6 +47,7 @@ mod roll;
 mod rounds;
 mod segments;
 mod settings;
+mod sizes;
 #[cfg(test)]
 mod tests;
 mod unsynced;
@@ -60,7 +61,7 @@ use crate::metrics::{SyncCounter, TrafficCounter};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fill, Segment, SegmentConfig};
 use crate::storage::File;
-use crate::sync::{Arc, AtomicBool, Condvar, Mutex, MutexGuard, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, OnceLock, Ordering};
 use crate::time::Still;
 use crate::types::{Durability, Offset, TopicName};
 
@@ -122,6 +123,8 @@ pub(crate) struct Log {
     written: TrafficCounter,
     /// The offsets that the log's start has passed, and the bytes of removed segments.
     deleted: TrafficCounter,
+    /// The offsets that consumers have skipped, because they were deleted.
+    missed: AtomicU64,
     syncs: SyncCounter,
     unsynced: Unsynced,
     flush: flush::Flush,

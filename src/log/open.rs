@@ -84,6 +84,7 @@ impl Log {
             ends,
             written: TrafficCounter::default(),
             deleted: TrafficCounter::default(),
+            missed: Default::default(),
             syncs: SyncCounter::default(),
             unsynced: Unsynced::default(),
             flush: Flush::default(),

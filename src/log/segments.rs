@@ -56,6 +56,11 @@ impl Segments {
         (list.len() as u64, list.iter().map(|segment| segment.written()).sum())
     }
 
+    /// Returns the total size of the `.log` files without the active one.
+    pub(super) fn closed_bytes(&self) -> u64 {
+        self.list.read().iter().rev().skip(1).map(|segment| segment.written()).sum()
+    }
+
     /// Returns the last segment that begins at or before `offset`, or the first segment if none does.
     pub(super) fn of(&self, offset: Offset) -> Option<Chosen> {
         let list = self.list.read();

@@ -8,7 +8,9 @@ use std::fmt::Write;
 
 use super::exactly_once::ExactlyOnce;
 use super::handler::HandlerError;
-use crate::{ErrorKind, Group, Header, Producer, Record, RecordRef, Result, Store, Topic, header};
+use crate::{
+    ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, header,
+};
 
 /// The maximum length of messages, so that a record that barely fits its own topic is likely to fit here too.
 const MESSAGE_CHARS_MAX: usize = 1_024;
@@ -42,7 +44,8 @@ impl DeadLetters {
         reads: impl Fn(&str) -> bool,
     ) -> Result<Self> {
         let (store, group) = (group.store().clone(), group.id().to_owned());
-        let (topic, producer) = (store.topic(topic)?, store.producer()?);
+        let (topic, producer) =
+            (store.topic(topic)?, store.producer_with(ProducerConfig::default().driven())?);
         let letters = DeadLetters { store, producer, topic, group, handler };
         let topics = letters.store.topics();
         topics

@@ -11,7 +11,9 @@ use std::sync::Arc;
 
 use super::handler::HandlerError;
 use crate::sync::Mutex;
-use crate::{Error, ErrorKind, Group, GroupMetadata, Producer, RecordRef, Result, Transaction};
+use crate::{
+    Error, ErrorKind, Group, GroupMetadata, Producer, ProducerConfig, RecordRef, Result, Transaction,
+};
 
 /// The producer and the membership with which a pool commits.
 pub(super) struct ExactlyOnce {
@@ -24,7 +26,10 @@ pub(super) type Handler = dyn Fn(RecordRef<'_>, &Transaction) -> Result<(), Hand
 
 impl ExactlyOnce {
     pub(super) fn new(group: &Group) -> Result<Self> {
-        Ok(ExactlyOnce { producer: group.store().producer()?, member: Mutex::default() })
+        Ok(ExactlyOnce {
+            producer: group.store().producer_with(ProducerConfig::default().driven())?,
+            member: Mutex::default(),
+        })
     }
 
     /// Sets the current membership of the pool's consumer.
@@ -57,14 +62,18 @@ pub(super) enum Verdict {
     Lost,
     /// It is not known whether the record is processed.
     InDoubt,
+    /// There was no space for the transaction. This is no fault of the record, so it is not given up.
+    Full,
     /// The handler failed.
     Failed,
 }
 
 pub(super) fn verdict(error: &HandlerError) -> Verdict {
-    match error.cause::<Error>().map(Error::kind) {
+    let cause = error.cause::<Error>();
+    match cause.map(Error::kind) {
         Some(ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) => Verdict::Lost,
         Some(ErrorKind::TransactionInDoubt { .. }) => Verdict::InDoubt,
+        _ if cause.is_some_and(Error::is_full) => Verdict::Full,
         _ => Verdict::Failed,
     }
 }

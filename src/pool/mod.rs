@@ -207,7 +207,9 @@ impl Group {
 ///
 /// **Liveness.** A separate thread polls, independent of the handlers, so a slow handler does not cost the
 /// pool its partitions. [`PoolProgress::in_hand`] shows a handler that hangs. Before a partition moves to
-/// another member, the pool waits for those of its records that are being handled.
+/// another member, the pool waits for those of its records that are being handled. Neither the membership nor a
+/// transaction of the pool times out, and the offsets of its group never expire. If retention deletes records
+/// before the pool has read them, it continues at the oldest one and counts them in [`PoolProgress::missed`].
 ///
 /// **Memory.** The pool reads about `buffered_records` ahead. A partition that holds its share of them is
 /// paused.
@@ -286,7 +288,7 @@ impl Stopper {
 impl WorkerPool {
     fn start(
         group: &Group,
-        consumer: Consumer,
+        mut consumer: Consumer,
         config: PoolConfig,
         handler: Arc<Handler>,
         name: &'static str,
@@ -301,6 +303,7 @@ impl WorkerPool {
             }
             _ => None,
         };
+        consumer.drive();
         let (clock, waker, threads) = (group.store().clock(), consumer.waker(), config.threads);
         let shared = Arc::new(Shared::new(group, config, clock, dead_letters, exactly_once, waker));
         let reader = Reader::new(&shared, consumer);

@@ -25,6 +25,8 @@ pub struct PoolProgress {
     pub skipped: u64,
     /// Records that were given up and sent to the dead-letter topic.
     pub dead_lettered: u64,
+    /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::Gap).
+    pub missed: u64,
     /// The state of the circuit breaker.
     pub breaker: Breaker,
     /// The records that are being handled now, by thread.
@@ -112,6 +114,9 @@ impl fmt::Display for PoolProgress {
             "handled {handled}, failed attempts {failures} (panics {panics}), skipped {skipped}, \
              dead-lettered {dead_lettered}, breaker {breaker:?}"
         )?;
+        if self.missed > 0 {
+            write!(f, "\nmissed {} deleted offsets", self.missed)?;
+        }
         for hand in &self.in_hand {
             write!(
                 f,

@@ -72,7 +72,9 @@ impl Reader {
             self.look_where_reading_goes_on(unread);
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?;
-            match self.consumer.poll(timeout) {
+            let polled = self.consumer.poll(timeout);
+            self.consumer.take_gaps().iter().for_each(|gap| self.shared.note_gap(gap));
+            match polled {
                 Ok(records) => self.take_in(&records)?,
                 Err(error) => match error.kind() {
                     // The consumer rejoins with the next poll. The listener was told which partitions were

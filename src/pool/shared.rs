@@ -16,7 +16,7 @@ use super::exactly_once::ExactlyOnce;
 use super::progress::{InHand, PartitionProgress, PoolProgress};
 use super::schedule::{Schedule, Task};
 use crate::sync::{Condvar, Mutex, MutexGuard};
-use crate::{Clock, Error, ErrorKind, Group, Offset, Result, TopicPartition, Waker};
+use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Result, TopicPartition, Waker};
 
 /// The longest sleep before the store's clock is read again. The clock may be one that is moved by hand.
 pub(super) const LOOK: Duration = Duration::from_millis(10);
@@ -59,6 +59,7 @@ struct Counts {
     panics: u64,
     skipped: u64,
     dead_lettered: u64,
+    missed: u64,
 }
 
 struct Hand {
@@ -243,6 +244,11 @@ impl Shared {
         self.state.lock().last_error = Some(text);
     }
 
+    /// Counts records that were deleted before the pool read them.
+    pub(super) fn note_gap(&self, gap: &Gap) {
+        self.state.lock().counts.missed += gap.count();
+    }
+
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
     /// most `timeout` on the store's clock.
     pub(super) fn quiet(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
@@ -296,7 +302,7 @@ impl Shared {
             let since = now.saturating_sub(hand.since);
             Some(InHand { thread, partition: hand.partition.clone()?, offset: hand.offset, since })
         });
-        let Counts { handled, failures, panics, skipped, dead_lettered } = state.counts;
+        let Counts { handled, failures, panics, skipped, dead_lettered, missed } = state.counts;
         let (in_hand, views) = (hands.collect(), state.schedule.view());
         let (breaker, last_error) = (state.breaker.view(), state.last_error.clone());
         drop(state);
@@ -318,6 +324,7 @@ impl Shared {
             panics,
             skipped,
             dead_lettered,
+            missed,
             breaker,
             in_hand,
             last_error,

@@ -56,8 +56,10 @@ fn handle(shared: &Shared, thread: usize, task: &Task, handler: &Handler) -> Out
     };
     let next = match verdict {
         Verdict::Lost => Next::Retry,
-        Verdict::InDoubt => Next::Stop(failed(shared, record, attempts, error.to_string())),
-        Verdict::Failed if !error.is_permanent() && shared.config.tries_again(attempts) => Next::Retry,
+        Verdict::Failed | Verdict::Full if !error.is_permanent() && shared.config.tries_again(attempts) => {
+            Next::Retry
+        }
+        Verdict::InDoubt | Verdict::Full => Next::Stop(failed(shared, record, attempts, error.to_string())),
         Verdict::Failed => give_up(shared, thread, record, attempts, &error),
     };
     let (text, permanent, panicked) = (error.to_string(), error.is_permanent(), error.is_panic());

@@ -26,6 +26,7 @@ const RECORDS_READ: &str = "logstead_records_read_total";
 const BYTES_READ: &str = "logstead_bytes_read_total";
 const RECORDS_DELETED: &str = "logstead_records_deleted_total";
 const BYTES_DELETED: &str = "logstead_bytes_deleted_total";
+const RECORDS_MISSED: &str = "logstead_records_missed_total";
 const SYNC_SECONDS: &str = "logstead_sync_seconds";
 const RECORDS: &str = "logstead_records";
 const BYTES: &str = "logstead_bytes";
@@ -41,13 +42,14 @@ const FAILED_PARTITIONS: &str = "logstead_failed_partitions";
 const CLOCK_AHEAD: &str = "logstead_clock_ahead_seconds";
 
 /// All metrics. `docs/metrics.md` describes them in more detail.
-const DESCRIPTIONS: [(&str, Kind, Unit, &str); 19] = [
+const DESCRIPTIONS: [(&str, Kind, Unit, &str); 20] = [
     (RECORDS_WRITTEN, Kind::Counter, Unit::Count, "records appended"),
     (BYTES_WRITTEN, Kind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
     (RECORDS_READ, Kind::Counter, Unit::Count, "records read"),
     (BYTES_READ, Kind::Counter, Unit::Bytes, "bytes of read batches, as stored"),
     (RECORDS_DELETED, Kind::Counter, Unit::Count, "offsets deleted at the start of the log"),
     (BYTES_DELETED, Kind::Counter, Unit::Bytes, "bytes of deleted segments"),
+    (RECORDS_MISSED, Kind::Counter, Unit::Count, "offsets that consumers skipped because they were deleted"),
     (SYNC_SECONDS, Kind::Histogram, Unit::Seconds, "duration of each sync"),
     (RECORDS, Kind::Gauge, Unit::Count, "offsets between the start and the end of the log"),
     (BYTES, Kind::Gauge, Unit::Bytes, "bytes of the segments"),
@@ -135,6 +137,7 @@ fn tell(partition: &PartitionStats, changed: &PartitionStats, labels: &[Label]) 
     count(BYTES_READ, changed.read.bytes);
     count(RECORDS_DELETED, changed.deleted.records);
     count(BYTES_DELETED, changed.deleted.bytes);
+    count(RECORDS_MISSED, changed.missed);
     let times = ::metrics::histogram!(SYNC_SECONDS, labels.iter());
     for (end, syncs) in changed.syncs.buckets() {
         times.record_many(end, usize::try_from(syncs).unwrap_or(usize::MAX));

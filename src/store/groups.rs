@@ -14,9 +14,6 @@ use crate::types::TopicName;
 /// first commit.
 const OFFSETS_PARTITIONS: u32 = 1;
 
-/// Kafka's `offsets.topic.segment.bytes`.
-const OFFSETS_SEGMENT_BYTES: u64 = 104_857_600;
-
 impl Store {
     /// Returns a consumer group by name, whether it exists or not. See [`Group`].
     pub fn group(&self, id: &str) -> Group {
@@ -52,8 +49,7 @@ pub(super) fn begin(shared: &Arc<Shared>) {
     });
     shared.groups.make_topic_by(move || {
         let store = store.upgrade().ok_or(ErrorKind::Closed)?;
-        let config =
-            TopicConfig::default().partitions(OFFSETS_PARTITIONS).segment_bytes(OFFSETS_SEGMENT_BYTES);
+        let config = TopicConfig::default().partitions(OFFSETS_PARTITIONS);
         store.create_topic(TopicName::new(OFFSETS_TOPIC)?, config).map(drop)
     });
 }

@@ -376,7 +376,7 @@ impl Store {
         span!("recover", topic, partition);
         self.shared().check_writable()?;
         let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().context.upkeep.quota);
-        let bytes = || handle.opened_log(partition).map_or(0, |log| log.size_bytes());
+        let bytes = || self.shared().partition_bytes(&handle, partition);
         let before = bytes();
         let recovered = handle.recover(partition);
         if let Ok(log) = handle.log_as_it_is(partition) {

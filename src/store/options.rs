@@ -39,7 +39,8 @@ pub struct StoreOptions {
     pub(super) producer_id_expiration_ms: u64,
     pub(super) shows: ReadOnly,
     pub(super) compactor: CompactorOptions,
-    pub(super) retention_check_interval: Duration,
+    /// `None` unless the program has set it.
+    pub(super) retention_check_interval: Option<Duration>,
     pub(super) max_store_bytes: Option<u64>,
     pub(super) group_positions: Option<Arc<dyn GroupPositions>>,
     pub(super) offsets_retention: OffsetsRetention,
@@ -62,7 +63,7 @@ impl Default for StoreOptions {
             producer_id_expiration_ms: 86_400_000,
             shows: ReadOnly::Committed,
             compactor: CompactorOptions::default(),
-            retention_check_interval: Duration::from_secs(300),
+            retention_check_interval: None,
             max_store_bytes: None,
             group_positions: None,
             offsets_retention: OffsetsRetention::default(),
@@ -147,19 +148,22 @@ impl StoreOptions {
     /// `log.retention.check.interval.ms`: how often the store looks for segments to delete. At least 1 (0
     /// counts as 1). Default 300,000. The first check runs after this time or after 30 seconds, whichever is
     /// shorter.
+    ///
+    /// If this is not set, a partition with a limit in bytes is also checked whenever it closes a segment.
     #[must_use]
     pub fn retention_check_interval_ms(mut self, ms: u64) -> Self {
-        self.retention_check_interval = Duration::from_millis(ms.max(1));
+        self.retention_check_interval = Some(Duration::from_millis(ms.max(1)));
         self
     }
 
     /// The maximum size of all records in the store, in bytes. Default: no limit.
     ///
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the
-    /// next retention check. If that is not enough, appends and sends return [`ErrorKind::StoreFull`], which
+    /// next retention check, and topics with compaction are compacted, including their active segments. If that is not enough, appends and sends return [`ErrorKind::StoreFull`], which
     /// names the largest partitions and why their data is kept. Records that were accepted earlier and not
     /// written yet can fail with it too. A segment counts until its files are removed. Indexes and small
-    /// files are not included; they add about one percent.
+    /// files are not included; they add about one percent. Neither is the copy of a segment that is being
+    /// compacted. Commits of groups may exceed the limit by 16 KiB, so that a hold can release its records.
     #[must_use]
     pub fn max_store_bytes(mut self, bytes: u64) -> Self {
         self.max_store_bytes = Some(bytes);
@@ -205,6 +209,10 @@ impl StoreOptions {
     /// The default is 10,080 (a week), except in topics from which retention deletes nothing, such as those that
     /// were created with [`TopicConfig::keep_all`](crate::TopicConfig::keep_all). There offsets are kept forever,
     /// so that a group can continue after a month. A value that is set here applies to all topics.
+    ///
+    /// Some offsets never expire: those of worker pools, event subscriptions and stream applications, and those in a
+    /// topic that [holds records](crate::TopicConfig::hold_for) for the group. [`Group::delete`](crate::Group::delete)
+    /// removes them.
     #[must_use]
     pub fn offsets_retention_minutes(mut self, minutes: impl Into<Option<u64>>) -> Self {
         let ms = |minutes: u64| i64::try_from(minutes.saturating_mul(60_000)).unwrap_or(i64::MAX);

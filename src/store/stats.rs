@@ -117,6 +117,9 @@ pub struct Figures {
     /// Deleted offsets and the size of deleted segments, by retention and by
     /// [`Store::delete_records`](crate::Store::delete_records).
     pub deleted: Traffic,
+    /// Offsets that consumers have skipped, because unread records were deleted: the sum of their
+    /// [gaps](crate::Consumer::take_gaps).
+    pub missed: u64,
     /// The entries of the index by keys and headers, for the partitions in which it was used.
     pub index_entries: u64,
     /// The size of the files of this index.
@@ -156,6 +159,7 @@ impl Stats {
                     now.written = now.written.since(before.written);
                     now.read = now.read.since(before.read);
                     now.deleted = now.deleted.since(before.deleted);
+                    now.missed = now.missed.saturating_sub(before.missed);
                     now.syncs = now.syncs.since(&before.syncs);
                 }
             }
@@ -195,6 +199,7 @@ fn sum<'p>(partitions: impl Iterator<Item = &'p PartitionStats>) -> Figures {
         sum.written = sum.written.plus(more.written);
         sum.read = sum.read.plus(more.read);
         sum.deleted = sum.deleted.plus(more.deleted);
+        sum.missed += more.missed;
         sum.syncs.add(&more.syncs);
     }
     sum
@@ -246,6 +251,7 @@ impl PartitionStats {
                     written: log.written,
                     read: log.read,
                     deleted: log.deleted,
+                    missed: log.missed,
                     syncs: log.syncs,
                     ..Figures::default()
                 };
@@ -324,6 +330,13 @@ impl fmt::Display for Stats {
         for (topic, partition) in all {
             if let Some(failure) = &partition.failure {
                 write!(f, "\n{}-{} FAILED: {failure}", topic.name, partition.partition)?;
+            }
+            if let missed @ 1.. = partition.figures.missed {
+                write!(
+                    f,
+                    "\n{}-{}: consumers missed {missed} deleted offsets",
+                    topic.name, partition.partition
+                )?;
             }
         }
         Ok(())

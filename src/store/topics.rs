@@ -120,6 +120,23 @@ impl Store {
         Ok(())
     }
 
+    /// Raises `max.message.bytes` of a topic that the library has made for itself, so that it accepts a batch of this
+    /// size. This changes nothing if it does already. No batch is larger than 1 GiB.
+    #[cfg(any(feature = "events", feature = "stream"))]
+    pub(crate) fn accept_batches_of(&self, name: &str, bytes: usize) -> Result<()> {
+        let config = self.topic(name)?.config();
+        if bytes <= config.largest_batch() {
+            return Ok(());
+        }
+        // With room to grow, the settings change only a few times.
+        let factor = if config.encrypted { 16 } else { 2 };
+        let wanted = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
+        let wanted = wanted.max(config.max_message_bytes);
+        let is_enough = config.segment_bytes >= wanted as u64;
+        let segment_bytes = if is_enough { config.segment_bytes } else { TopicConfig::SEGMENT_BYTES };
+        self.alter_topic(name, config.max_message_bytes(wanted).segment_bytes(segment_bytes))
+    }
+
     /// Deletes a topic and its records.
     ///
     /// Its handles, producers and consumers then return [`ErrorKind::TopicDeleted`], including calls that are

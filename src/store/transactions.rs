@@ -15,9 +15,8 @@ use crate::topic::Record;
 use crate::txn::{Listed, STATE_TOPIC, Status};
 use crate::types::{Acks, TopicName, TopicPartition};
 
-/// The segments of `__transaction_state`. Each commit writes about 450 bytes there, and compaction keeps only the
-/// last record of each id, so with small segments an open after a crash has little to read.
-const STATE_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+/// The space that is made free for the states and offsets of a transaction, which are written under locks.
+const STATES_BYTES: u64 = 4 * 1024;
 
 /// Records in any number of partitions, and offsets of consumer groups, that are committed together or not at all.
 /// [`Producer::begin`] begins one.
@@ -64,6 +63,7 @@ impl Producer {
         callback::check_outside("Producer::begin")?;
         self.check_open()?;
         let store = Store::of(self.store_handle());
+        store.shared().context.upkeep.prepare_room(STATES_BYTES);
         let session = match self.take_session()? {
             Some(session) => session,
             None => store.make_session(self)?,
@@ -189,6 +189,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let Some(session) = self.session.take() else { return Err(ErrorKind::Closed.into()) };
+        self.store.context.upkeep.prepare_room(STATES_BYTES);
         session.slot.begin_commit()?;
         let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
         match &committed {
@@ -373,6 +374,13 @@ impl Store {
     }
 }
 
+impl Shared {
+    /// Removes transactional ids that are no longer used. If this fails, the next check tries again.
+    pub(super) fn expire_transactional_ids(&self) {
+        let _ = self.coordinator.expire_ids();
+    }
+}
+
 impl Decisions for Weak<Shared> {
     fn decided(&self) -> Result<Arc<Decided>> {
         self.upgrade().ok_or(ErrorKind::Closed)?.coordinator.decided()
@@ -392,8 +400,7 @@ pub(super) fn begin(shared: &Arc<Shared>) {
     }
     shared.coordinator.make_topic_by(move || {
         let store = store.upgrade().ok_or(ErrorKind::Closed)?;
-        let config = TopicConfig::default().segment_bytes(STATE_SEGMENT_BYTES);
-        let made = store.create_topic(TopicName::new(STATE_TOPIC)?, config).map(drop);
+        let made = store.create_topic(TopicName::new(STATE_TOPIC)?, TopicConfig::default()).map(drop);
         store.topics.tell_change();
         made
     });

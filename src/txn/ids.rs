@@ -16,6 +16,8 @@ pub(super) struct Ids {
     /// The ids whose transactions an earlier process has left incomplete. They are not given out. `None` until it is
     /// needed.
     pub(super) reserved: Option<HashSet<String>>,
+    /// The ids whose tombstones are being written. They are not given out.
+    expiring: HashSet<String>,
     taken: BTreeMap<String, Arc<Slot>>,
     /// The ids that were given back and not taken again, each with its producer id and its last epoch.
     returned: BTreeMap<String, (i64, i16)>,
@@ -29,7 +31,8 @@ impl Ids {
     /// Returns a free id that `fits` accepts. It has a new number only if no earlier id of this name is free.
     pub(super) fn find_free(&mut self, name: Option<&str>, fits: impl Fn(&str) -> bool) -> String {
         let is_reserved = |id: &str| self.reserved.as_ref().is_some_and(|reserved| reserved.contains(id));
-        let is_free = |id: &str| !self.taken.contains_key(id) && !is_reserved(id) && fits(id);
+        let is_used = |id: &str| self.taken.contains_key(id) || self.expiring.contains(id);
+        let is_free = |id: &str| !is_used(id) && !is_reserved(id) && fits(id);
         let prefix = format!("{}#", name.unwrap_or(UNNAMED));
         let returned = self.returned.range(prefix.clone()..).map(|(id, _)| id.as_str());
         let mut earlier = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
@@ -61,6 +64,24 @@ impl Ids {
         if self.slot(&slot.id).is_some_and(|taken| Arc::ptr_eq(taken, slot)) {
             self.taken.remove(&slot.id);
             self.returned.insert(slot.id.clone(), (slot.identity.id, slot.epoch()));
+        }
+    }
+
+    /// Returns those of these ids that are not in use, and does not give them out until [`Ids::end_expiry`].
+    pub(super) fn begin_expiry<'i>(&mut self, ids: impl Iterator<Item = &'i str>) -> Vec<&'i str> {
+        ids.filter(|id| !self.taken.contains_key(*id) && self.expiring.insert((*id).to_owned())).collect()
+    }
+
+    /// Forgets these ids. Their next use gets a new producer id.
+    pub(super) fn end_expiry(&mut self, ids: &[&str]) {
+        for id in ids {
+            self.expiring.remove(*id);
+            if let Some((producer_id, _)) = self.returned.remove(*id) {
+                self.own.remove(&producer_id);
+            }
+            if let Some(end) = id.find('#') {
+                self.numbers.remove(&id[..=end]);
+            }
         }
     }
 

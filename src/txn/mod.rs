@@ -12,6 +12,7 @@
 //! - The producer id tells who ends a transaction: its slot if this process made the id, and otherwise the recovery.
 
 mod codec;
+mod expiry;
 mod follow;
 mod ids;
 mod recover;
@@ -35,7 +36,7 @@ use recover::Look;
 use rounds::Rounds;
 pub(crate) use slot::{Awaits, Slot};
 pub(crate) use states::STATE_TOPIC;
-use states::{Reread, States};
+use states::{Known, Reread, States};
 
 /// How long to wait before something that has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -104,7 +105,10 @@ impl Coordinator {
         let log = self.states.log_to_write()?;
         let is_here = self.states.ids_of(&log)?;
         self.take_back();
-        self.reserve_incomplete()?;
+        if let Some(known) = self.reserve_incomplete()? {
+            // A program that runs briefly never reaches the regular check. If this fails, the next run does it.
+            let _ = self.expire_among(&known);
+        }
         let slot = {
             let mut ids = self.ids.lock();
             // Checked with the ids locked: `close` sets this before it looks at them.
@@ -123,14 +127,17 @@ impl Coordinator {
         introduced.map(|()| slot)
     }
 
-    /// Finds out which ids must not be given out, because the recovery may still write their states.
-    fn reserve_incomplete(&self) -> Result<()> {
-        if self.ids.lock().reserved.is_none() {
-            let states = self.states.read()?.by_id.into_iter();
-            let open = states.filter(|(_, (_, state))| state.status.is_open()).map(|(id, _)| id).collect();
-            self.ids.lock().reserved.get_or_insert(open);
+    /// Finds out which ids must not be given out, because the recovery may still write their states. Returns all states
+    /// if they had to be read.
+    fn reserve_incomplete(&self) -> Result<Option<Known>> {
+        if self.ids.lock().reserved.is_some() {
+            return Ok(None);
         }
-        Ok(())
+        let known = self.states.read()?;
+        let open = known.by_id.iter().filter(|(_, (_, state))| state.status.is_open());
+        let open = open.map(|(id, _)| id.clone()).collect();
+        self.ids.lock().reserved.get_or_insert(open);
+        Ok(Some(known))
     }
 
     fn is_own(&self, producer_id: i64) -> bool {

@@ -50,7 +50,7 @@ impl Coordinator {
 
     /// Does the same while the store is in use. It first reserves the ids whose states it may write.
     pub(super) fn recover_again(&self, look: Look<'_>) -> Result<()> {
-        self.attempt(look, || self.reserve_incomplete().and_then(|()| self.end_left(look))).map(drop)
+        self.attempt(look, || self.reserve_incomplete().and_then(|_| self.end_left(look))).map(drop)
     }
 
     /// Runs a recovery, and notes whether maintenance has to repeat it.

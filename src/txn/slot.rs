@@ -24,6 +24,9 @@ use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank};
 use crate::topic::Topics;
 use crate::types::Offset;
 
+/// The largest `transaction.timeout.ms`, which means no limit.
+const NO_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
+
 /// A log and the end of a marker in it.
 pub(crate) type Marked = (Arc<Log>, Offset);
 
@@ -489,7 +492,7 @@ impl Slot {
     pub(super) fn deadline(&self) -> Option<Duration> {
         let state = self.state.lock();
         let (started, _) = state.started.filter(|_| state.phase == Phase::Open)?;
-        Some(started + self.timeout)
+        (self.timeout < NO_TIMEOUT).then(|| started + self.timeout)
     }
 
     pub(super) fn timed_out(&self) -> Error {

@@ -24,6 +24,9 @@ const FIRST_OFFSETS: &str = "logstead-first-offsets";
 /// How much is read at once.
 const READ_BYTES: usize = 256 * 1024;
 
+/// The number of tombstones in a batch.
+const TOMBSTONES_MAX: usize = 256;
+
 type MakeTopic = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
 pub(crate) struct States {
@@ -167,6 +170,19 @@ impl States {
             }
         }
         written
+    }
+
+    /// Appends tombstones for these ids. Waits like [`States::write`].
+    pub(super) fn remove(&self, log: &Arc<Log>, ids: &[&str]) -> Result<()> {
+        let now_ms = self.context.clock.now_ms();
+        for ids in ids.chunks(TOMBSTONES_MAX) {
+            let mut builder = BatchBuilder::new(0);
+            for id in ids {
+                builder.push(now_ms, Some(&codec::key(id)), None, &[]).map_err(Error::from)?;
+            }
+            log.append_making_room(&mut [builder.seal(Compression::None, None, &mut Vec::new())?], None)?;
+        }
+        Ok(())
     }
 
     /// Appends the new state of an id. For callers that hold a lock: they call [`Log::tell_append`] later. This

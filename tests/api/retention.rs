@@ -36,6 +36,11 @@ impl Bench {
         Bench::with(|options| options)
     }
 
+    /// A store that does not check a limit in bytes when a segment is closed.
+    fn by_interval() -> Bench {
+        Bench::with(|options| options.retention_check_interval_ms(300_000))
+    }
+
     fn with(set: impl Fn(StoreOptions) -> StoreOptions) -> Bench {
         let (disk, clock) = (SimDisk::new(1), ManualClock::new(NOW as u64));
         disk.set_time_ms(NOW);
@@ -415,7 +420,7 @@ fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
 
 #[test]
 fn maintain_looks_after_thirty_seconds_and_then_at_every_interval() {
-    let bench = Bench::new();
+    let bench = Bench::by_interval();
     let topic = bench.topic(TopicConfig::default().retention_bytes(5 * BATCH));
     append(&topic, 15, NOW);
     let due = bench.store.maintain().unwrap().next_due.unwrap();
@@ -840,7 +845,7 @@ fn on_a_full_disk_an_append_first_deletes_what_retention_allows() {
 
 #[test]
 fn delete_records_and_retention_work_with_no_byte_free() {
-    let bench = Bench::new();
+    let bench = Bench::by_interval();
     let topic = bench.topic(TopicConfig::default().retention_bytes(5 * BATCH));
     append(&topic, 40, NOW);
     bench.store.maintain().unwrap();
@@ -878,7 +883,7 @@ fn a_start_that_could_not_be_synced_is_not_used() {
     for (op, nth) in
         [(FaultOp::Rename, 1), (FaultOp::Rename, 2), (FaultOp::Create, 1), (FaultOp::SyncData, 2)]
     {
-        let bench = Bench::new();
+        let bench = Bench::by_interval();
         let topic = bench.topic(TopicConfig::default().retention_bytes(5 * BATCH));
         append(&topic, 15, NOW);
         bench.store.maintain().unwrap();

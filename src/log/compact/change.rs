@@ -79,7 +79,8 @@ impl Log {
         self.check_writable()?;
         let config = self.config();
         let closed = self.closed(&config, true)?;
-        let limits = Limits { segment_bytes: config.segment_bytes, index_bytes: config.segment_index_bytes };
+        let limits =
+            Limits { segment_bytes: self.merged_bytes(&config), index_bytes: config.segment_index_bytes };
         let groups = plan::groups(&closed.pieces, limits, closed.active_base);
         let aborted = self.producers.aborted_in(self.log_start()..closed.active_base)?;
         let producers = self.producers.last_of_each()?;
@@ -103,6 +104,7 @@ impl Log {
             producers: &producers,
             now_ms,
             delete_retention_ms: 0,
+            drops_commits: false,
             high_watermark: self.high_watermark(),
         });
         for group in groups {

@@ -16,6 +16,7 @@ use super::change::Change;
 use super::map::OffsetMap;
 use super::transactions::Walked;
 use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::LastOfProducer;
 use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, ControlType, Invalid, RawRecord, RecordIter, Sealed,
@@ -33,6 +34,9 @@ pub(super) struct Rules<'r> {
     pub(super) producers: &'r HashMap<i64, LastOfProducer>,
     pub(super) now_ms: i64,
     pub(super) delete_retention_ms: i64,
+    /// Whether a marker that commits a transaction of this crate is removed as soon as the transaction has no records.
+    /// Otherwise it is kept like a tombstone, and the size of a log would depend on the commits of a whole day.
+    pub(super) drops_commits: bool,
     /// The batch that ends here remains even if it is empty, so that the log's end stays known. Kafka does
     /// this since version 4.4; before, it kept the last batch of each pass.
     pub(super) high_watermark: Offset,
@@ -85,12 +89,14 @@ pub(super) struct Filter<'r> {
     /// Which records of the current batch remain.
     stays: Vec<bool>,
     pub(super) counted: Counted,
+    /// When the first of the remaining tombstones can be removed, or `i64::MAX` if none remains.
+    pub(super) first_horizon: i64,
 }
 
 impl<'r> Filter<'r> {
     pub(super) fn new(rules: Rules<'r>) -> Self {
         let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), Counted::default());
-        Filter { rules, builder, scratch: Vec::new(), stays: Vec::new(), counted }
+        Filter { rules, builder, scratch: Vec::new(), stays: Vec::new(), counted, first_horizon: i64::MAX }
     }
 
     /// Takes the memory of a batch that was written, to reuse it.
@@ -116,7 +122,9 @@ impl<'r> Filter<'r> {
         };
         let may_go = walked.may_go(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
-        let goes = may_go && (!header.is_control() || horizon_passed);
+        let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
+        let goes =
+            may_go && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
         let stays_empty = self.is_last_of_producer(header)
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());
@@ -138,13 +146,16 @@ impl<'r> Filter<'r> {
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
             && (tombstone || may_go && header.is_control());
-        if kept == header.count.unsigned_abs() && !needs_horizon {
-            return Ok(Outcome::Copied);
-        }
         let horizon = match needs_horizon {
             true => Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms)),
             false => header.delete_horizon(),
         };
+        if let Some(horizon) = horizon.filter(|_| tombstone) {
+            self.first_horizon = self.first_horizon.min(horizon);
+        }
+        if kept == header.count.unsigned_abs() && !needs_horizon {
+            return Ok(Outcome::Copied);
+        }
         Ok(Outcome::Rewritten(self.rewrite(batch, horizon)?))
     }
 

@@ -102,6 +102,8 @@ pub(crate) struct State {
     cleaned: Mutex<Option<Box<Cleaned>>>,
     /// Where the last pass ended, or -1 if there was none.
     cleaned_to: AtomicI64,
+    /// When the first tombstone that the last pass has left can be removed, or `i64::MAX` if none is known.
+    first_horizon: AtomicI64,
     /// Why the log is no longer compacted.
     given_up: Mutex<Option<Error>>,
     /// A copy of the log will end here, so records after this offset must not replace records before it.
@@ -114,6 +116,7 @@ impl State {
             running: Mutex::ranked(Rank::Compaction, ()),
             cleaned: Mutex::default(),
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
+            first_horizon: AtomicI64::new(i64::MAX),
             given_up: Mutex::default(),
             copy_end: AtomicI64::new(Offset::MAX),
         };
@@ -324,7 +327,7 @@ impl Log {
             self.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
             self.context.ask_for_offset_files();
         }
-        if what.cleanable_bytes == 0 {
+        if what.cleanable_bytes == 0 && now_ms < self.compaction.first_horizon.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let began = Instant::now();
@@ -387,6 +390,7 @@ impl Pass<'_> {
         let dirty = self.what.first_dirty..self.what.first_uncleanable;
         let keys = u64::try_from(dirty.end - dirty.start).unwrap_or(0);
         let mut map = OffsetMap::new(self.options.map_bytes, keys);
+        map.set_latest(dirty.start - 1);
         let first = self.closed.pieces.partition_point(|piece| piece.base <= dirty.start).saturating_sub(1);
         let mut walked = Walked::new(&self.aborted);
         for index in first..self.closed.segments.len() {
@@ -433,8 +437,10 @@ impl Pass<'_> {
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
         let count = self.closed.pieces.partition_point(|piece| piece.base < end);
-        let limits =
-            Limits { segment_bytes: self.config.segment_bytes, index_bytes: self.config.segment_index_bytes };
+        let limits = Limits {
+            segment_bytes: self.log.merged_bytes(&self.config),
+            index_bytes: self.config.segment_index_bytes,
+        };
         let pieces = self.closed.pieces.get(..count).unwrap_or_default();
         let groups = plan::groups(pieces, limits, self.what.first_uncleanable);
         let producers = std::mem::take(&mut self.producers);
@@ -445,6 +451,7 @@ impl Pass<'_> {
             producers: &producers,
             now_ms: self.now_ms,
             delete_retention_ms: i64::try_from(self.config.delete_retention_ms).unwrap_or(i64::MAX),
+            drops_commits: self.config.delete_retention_ms == TopicConfig::DELETE_RETENTION_MS,
             high_watermark: self.log.high_watermark(),
         });
         let old_horizon = self.old_horizon()?;
@@ -462,6 +469,7 @@ impl Pass<'_> {
             report.records_before = filter.counted.read;
             report.records_after = filter.counted.kept;
         }
+        self.log.compaction.first_horizon.store(filter.first_horizon, Ordering::Relaxed);
         Ok(())
     }
 

@@ -19,6 +19,7 @@ use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::space::Doomed;
 use crate::log::retention::{self, Held, Judged, Rules, Stamp, View, stamp};
+use crate::log::sizes::WORTH_CLOSING;
 use crate::log::{Log, callback};
 use crate::metrics::event;
 use crate::segment::name::{self, DELETED_SUFFIX};
@@ -133,6 +134,20 @@ impl Log {
             -1 => Ok(Some(end).filter(|end| *end > start)),
             before if (0..=end).contains(&before) => Ok(Some(before).filter(|before| *before > start)),
             before => Err(self.out_of_range(before, start..end)),
+        }
+    }
+
+    /// Closes the active segment if the new start of delete-records lies in it, so that its space can be freed. A small
+    /// segment stays active, and so does one whose size the program has set.
+    pub(crate) fn close_before_deleting(self: &Arc<Self>, before: Offset) -> Result<()> {
+        let is_worth_it = |active: Arc<Segment>| active.base() < before && active.written() >= WORTH_CLOSING;
+        if !self.has_automatic_sizes(&self.config()) {
+            return Ok(());
+        }
+        match self.roll_active_if(|_| self.segments.last().is_some_and(is_worth_it)) {
+            // Deleting must work on a full disk.
+            Err(error) if error.is_full() => Ok(()),
+            rolled => rolled.map(drop),
         }
     }
 

@@ -8,7 +8,7 @@
 //! - A hold keeps more than the limits do, never less, and nothing beyond its own bounds.
 
 pub(super) mod front;
-pub(super) mod space;
+pub(crate) mod space;
 
 use std::fmt;
 

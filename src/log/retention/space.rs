@@ -5,6 +5,7 @@
 //! - The user's code (positions of groups, a clock) is called with no lock held.
 //! - Only callers that may wait make room, never a thread that drains a lane, leads a sync or runs a hook.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
@@ -27,8 +28,21 @@ pub(crate) struct Doomed {
     pub(crate) bytes: u64,
 }
 
-/// Deletes what may be deleted and waits for that. Returns true if this freed space.
-type Relief = Box<dyn Fn() -> bool + Send + Sync>;
+/// How much the commits of groups may exceed the limit of a store. Without a commit, a hold would never release its
+/// records.
+const COMMITS_RESERVE: u64 = 16 * 1024;
+
+/// How urgently space is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// Little is left. Only work that frees much is worth it.
+    Soon,
+    /// A write is refused otherwise.
+    Now,
+}
+
+/// Deletes and compacts what it can, and waits for that. Returns true if this freed space.
+type Relief = Box<dyn Fn(Need) -> bool + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Upkeep {
@@ -46,6 +60,10 @@ pub(crate) struct Upkeep {
     asked: AtomicBool,
     /// Whether there may be new work on indexes by keys and headers.
     index_news: AtomicBool,
+    /// The partitions with a limit in bytes that have closed a segment since retention last looked at them.
+    grown: Mutex<BTreeSet<(String, i32)>>,
+    /// Whether a compacted log has closed a segment since the last search for work.
+    compactable: AtomicBool,
     /// Wakes the thread that cleans.
     pub(crate) wake: Wake,
 }
@@ -81,7 +99,7 @@ impl Upkeep {
         self.opened_ms.get().copied().unwrap_or(i64::MAX)
     }
 
-    pub(crate) fn relieve_by(&self, relief: impl Fn() -> bool + Send + Sync + 'static) {
+    pub(crate) fn relieve_by(&self, relief: impl Fn(Need) -> bool + Send + Sync + 'static) {
         // This is called only once, when the store is opened.
         let _ = self.relief.set(Box::new(relief));
     }
@@ -118,9 +136,45 @@ impl Upkeep {
         self.index_news.swap(false, Ordering::SeqCst)
     }
 
-    /// Makes room now, if this thread may wait. Returns true if this freed space.
+    /// Has retention look at a partition that has closed a segment.
+    pub(crate) fn tell_grown(&self, partition: (String, i32)) {
+        if self.grown.lock().insert(partition) {
+            self.wake.wake_always();
+        }
+    }
+
+    pub(crate) fn has_grown(&self) -> bool {
+        !self.grown.lock().is_empty()
+    }
+
+    /// Returns the partitions of [`Upkeep::tell_grown`] since the last call.
+    pub(crate) fn take_grown(&self) -> BTreeSet<(String, i32)> {
+        std::mem::take(&mut *self.grown.lock())
+    }
+
+    /// Has the thread that cleans look for a log to compact.
+    pub(crate) fn tell_compactable(&self) {
+        if !self.compactable.swap(true, Ordering::SeqCst) {
+            self.wake.wake_always();
+        }
+    }
+
+    pub(crate) fn is_compactable(&self) -> bool {
+        self.compactable.load(Ordering::SeqCst)
+    }
+
+    /// Returns true if [`Upkeep::tell_compactable`] was called since the last call.
+    pub(crate) fn take_compactable(&self) -> bool {
+        self.compactable.swap(false, Ordering::SeqCst)
+    }
+
+    /// Makes room for a write that was refused, if this thread may wait. Returns true if this freed space.
     pub(crate) fn relieve(&self) -> bool {
-        !callback::is_inside() && self.relief.get().is_some_and(|relief| relief())
+        self.relieve_for(Need::Now)
+    }
+
+    fn relieve_for(&self, need: Need) -> bool {
+        !callback::is_inside() && self.relief.get().is_some_and(|relief| relief(need))
     }
 
     /// Makes room if the store is nearly full, and returns an error if it is still full afterwards. For
@@ -132,8 +186,16 @@ impl Upkeep {
 
     #[cold]
     fn make_room(&self) -> Result<()> {
-        self.relieve();
+        self.prepare_room(1);
         self.quota.admit(1)
+    }
+
+    /// Makes room if the store is nearly full, before a caller that may wait writes about this much under a lock.
+    pub(crate) fn prepare_room(&self, bytes: u64) {
+        let need = if self.quota.has_room(bytes) { Need::Soon } else { Need::Now };
+        if self.quota.is_tight() || need == Need::Now {
+            self.relieve_for(need);
+        }
     }
 
     /// Removes the files that are due from the queue and returns them, or all of them if `all` is set.
@@ -202,9 +264,14 @@ impl Quota {
     #[inline]
     pub(crate) fn admit(&self, bytes: u64) -> Result<()> {
         match self.limit() {
-            Some(limit) if self.used().saturating_add(bytes) > limit => Err(self.full(limit)),
+            Some(limit) if !self.has_room(bytes) => Err(self.full(limit)),
             _ => Ok(()),
         }
+    }
+
+    #[inline]
+    fn has_room(&self, bytes: u64) -> bool {
+        self.limit().is_none_or(|limit| self.used().saturating_add(bytes) <= limit)
     }
 
     #[cold]
@@ -215,6 +282,21 @@ impl Quota {
 
     pub(crate) fn note_held(&self, held: Vec<HeldSpace>) {
         *self.held.lock() = held.into();
+    }
+}
+
+impl Log {
+    /// Returns an error if the store has no room for this many more bytes in this log.
+    #[inline]
+    pub(in crate::log) fn admit(&self, bytes: u64) -> Result<()> {
+        let quota = &self.context.upkeep.quota;
+        let may_exceed = |limit: u64| {
+            self.topic() == "__consumer_offsets"
+                && quota.used().saturating_add(bytes) <= limit.saturating_add(COMMITS_RESERVE)
+        };
+        quota
+            .admit(bytes)
+            .or_else(|full| if quota.limit().is_some_and(may_exceed) { Ok(()) } else { Err(full) })
     }
 }
 

@@ -20,6 +20,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
 use crate::group::Positions;
 use crate::log::offset_files::{LOG_STARTS, write_offsets};
+use crate::log::retention::space::Need;
 use crate::log::retention::{Held, stamp};
 use crate::log::{Gone, GroupPositions, Log, Move, callback};
 use crate::metrics::span;
@@ -35,6 +36,9 @@ use crate::types::Offset;
 
 /// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
 const SLICE: usize = 64;
+
+/// The default of `log.retention.check.interval.ms`.
+const INTERVAL: Duration = Duration::from_secs(300);
 
 /// The maximum delay of the first check, as in Kafka, however long the interval is.
 const FIRST: Duration = Duration::from_secs(30);
@@ -93,6 +97,8 @@ impl RetentionRun {
 #[derive(Debug)]
 pub(in crate::store) struct Cleaner {
     interval: Duration,
+    /// Whether a limit in bytes is also checked when a segment is closed.
+    follows_growth: bool,
     state: Mutex<State>,
     ended: Condvar,
 }
@@ -104,10 +110,28 @@ struct State {
     due: Duration,
     /// The partitions that the current check has not processed yet.
     left: VecDeque<(Arc<TopicInner>, i32)>,
-    /// When the last attempt to free space failed.
-    relief_failed_at: Option<Duration>,
+    /// The last attempt to free space, if it failed.
+    relief_failed: Option<Attempt>,
     /// The first error of the current check, or of the last one if none is running.
     failure: Option<Error>,
+}
+
+/// An attempt to free space.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    /// On the monotonic clock.
+    at: Duration,
+    need: Need,
+    /// How much of the store's limit was used.
+    used: u64,
+}
+
+impl Attempt {
+    /// Returns `true` if this attempt would fail like an earlier one.
+    fn repeats(&self, failed: Attempt) -> bool {
+        let is_same = self.need == Need::Soon || (self.need, self.used) == (failed.need, failed.used);
+        is_same && self.at < failed.at + RELIEF_PAUSE
+    }
 }
 
 /// The right to do this work. Only one thread has it at a time.
@@ -121,15 +145,21 @@ impl Drop for Turn<'_> {
 }
 
 impl Cleaner {
-    pub(in crate::store) fn new(interval: Duration, now: Duration) -> Cleaner {
+    pub(in crate::store) fn new(interval: Option<Duration>, now: Duration) -> Cleaner {
+        let (follows_growth, interval) = (interval.is_none(), interval.unwrap_or(INTERVAL));
         let state = State {
             at_it: false,
             due: now + interval.min(FIRST),
             left: VecDeque::new(),
-            relief_failed_at: None,
+            relief_failed: None,
             failure: None,
         };
-        Cleaner { interval, state: Mutex::ranked(Rank::Cleaner, state), ended: Condvar::new() }
+        Cleaner {
+            interval,
+            follows_growth,
+            state: Mutex::ranked(Rank::Cleaner, state),
+            ended: Condvar::new(),
+        }
     }
 
     /// Waits until no other thread does this work.
@@ -167,7 +197,7 @@ pub(in crate::store) fn begin(
         upkeep.quota.begin(limit, shared.measure());
     }
     let weak = Arc::downgrade(shared);
-    upkeep.relieve_by(move || weak.upgrade().is_some_and(|shared| shared.relieve()));
+    upkeep.relieve_by(move |need| weak.upgrade().is_some_and(|shared| shared.relieve(need)));
 }
 
 impl Store {
@@ -181,7 +211,10 @@ impl Store {
     pub fn run_retention_now(&self) -> Result<RetentionRun> {
         callback::check_outside("Store::run_retention_now")?;
         self.shared().check_writable()?;
-        self.shared().clean_all(false)
+        let run = self.shared().clean_all(false);
+        // The deletion comes first, because it may free the space for this.
+        self.shared().expire_transactional_ids();
+        run
     }
 
     /// Deletes the records before an offset, and returns the new start of the log. The deletion is durable
@@ -189,7 +222,8 @@ impl Store {
     /// the offset, nothing changes.
     ///
     /// Disk space is released when whole segments are deleted. Records before the offset that are in the same
-    /// segment can no longer be read, but need space until the segment is deleted. Records that were read
+    /// segment can no longer be read, but need space until the segment is deleted. Unless `segment.bytes` is set,
+    /// an active segment of at least 1 MiB is closed for that. Records that were read
     /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
     /// settings that keep records for groups have no effect here.
     ///
@@ -222,6 +256,7 @@ impl Store {
         let log = self.shared().topics.get(topic)?.log(partition)?;
         if let Some(before) = log.check_before(before)? {
             span!("delete_records", topic, partition, before);
+            log.close_before_deleting(before)?;
             let plan = log.plan_to(before)?;
             let (_, done) = self.shared().carry_out(&[(Arc::clone(&log), plan)], true);
             done?;
@@ -244,8 +279,9 @@ impl Store {
 impl Shared {
     /// Returns when the next work is due, on the monotonic clock.
     pub(in crate::store) fn clean_due(&self) -> Duration {
+        let has_grown = self.cleaner.follows_growth && self.context.upkeep.has_grown();
         let state = self.cleaner.state.lock();
-        if !state.left.is_empty() || self.context.upkeep.is_asked() {
+        if !state.left.is_empty() || self.context.upkeep.is_asked() || has_grown {
             return Duration::ZERO;
         }
         let unlink = self.context.upkeep.next_due();
@@ -267,12 +303,22 @@ impl Shared {
             state.left.is_empty() && (asked || state.due <= now)
         };
         let all = begins.then(|| self.partitions());
+        let grown = self.take_grown();
         let slice: Vec<_> = {
             let mut state = self.cleaner.state.lock();
             if let Some(all) = all {
                 state.left = all.into();
                 state.failure = None;
                 state.due = now + self.cleaner.interval;
+            }
+            for (topic, partition) in grown {
+                if !state
+                    .left
+                    .iter()
+                    .any(|(other, number)| Arc::ptr_eq(other, &topic) && *number == partition)
+                {
+                    state.left.push_back((topic, partition));
+                }
             }
             let count = state.left.len().min(SLICE);
             state.left.drain(..count).collect()
@@ -283,6 +329,12 @@ impl Shared {
             self.cleaner.note(error);
         }
         unlinked.and(retained).map(|()| more)
+    }
+
+    /// Returns the partitions that are to be checked because they have closed a segment.
+    fn take_grown(&self) -> Vec<(Arc<TopicInner>, i32)> {
+        let grown = self.context.upkeep.take_grown().into_iter().filter(|_| self.cleaner.follows_growth);
+        grown.filter_map(|(topic, partition)| Some((self.topics.known(&topic).ok()?, partition))).collect()
     }
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
@@ -310,23 +362,35 @@ impl Shared {
     }
 
     /// Frees space for a thread that waits for it. Returns `true` if any was freed.
-    pub(in crate::store) fn relieve(&self) -> bool {
-        let (now, quota) = (self.context.clock.monotonic(), &self.context.upkeep.quota);
-        let is_recent = |at: Duration| now < at + RELIEF_PAUSE;
-        if self.cleaner.state.lock().relief_failed_at.is_some_and(is_recent)
+    pub(in crate::store) fn relieve(&self, need: Need) -> bool {
+        let quota = &self.context.upkeep.quota;
+        let attempt = Attempt { at: self.context.clock.monotonic(), need, used: quota.used() };
+        if self.cleaner.state.lock().relief_failed.is_some_and(|failed| attempt.repeats(failed))
             && self.context.upkeep.next_due().is_none()
         {
             return false;
         }
-        let before = quota.used();
-        let free = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || quota.used() < before;
+        let has_shrunk = || quota.used() < attempt.used;
+        let free = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
         // Records that are not committed yet cannot be deleted.
-        let freed = free() || self.commit_all() && free();
+        let mut freed = free() || self.commit_all() && free();
+        // On a full disk there is no space for new segments, so this is only for the limit of the store.
+        if !freed && quota.limit().is_some() {
+            freed = self.close_deleted() && free() || self.compact_for_room(need) || has_shrunk();
+        }
         if quota.is_tight() {
             quota.note_held(self.space_held());
         }
-        self.cleaner.state.lock().relief_failed_at = (!freed).then_some(now);
+        self.cleaner.state.lock().relief_failed = (!freed).then_some(attempt);
         freed
+    }
+
+    /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
+    fn close_deleted(&self) -> bool {
+        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        let deleted = logs.filter(|(_, log)| log.log_start() == log.log_end() && log.size_bytes() > 0);
+        // If this fails, the users of the partition get the error.
+        deleted.fold(false, |any, (_, log)| log.roll_active().is_ok() | any)
     }
 
     /// Commits everything that was written. Returns `true` if there was anything to commit. If the sync of a
@@ -515,11 +579,7 @@ impl Shared {
         let mut all: Vec<_> = (self.partitions().into_iter())
             .map(|(topic, partition)| {
                 let log = topic.opened_log(partition);
-                let bytes = match &log {
-                    Some(log) => log.size_bytes(),
-                    None => bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name))),
-                };
-                (bytes, topic, partition, log)
+                (self.partition_bytes(&topic, partition), topic, partition, log)
             })
             .collect();
         all.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
@@ -535,6 +595,14 @@ impl Shared {
             HeldSpace::new(topic.name.as_str(), partition, bytes, why.unwrap_or_default())
         });
         named.filter(|held| held.bytes > 0).collect()
+    }
+
+    /// Returns the size of the records of a partition, whether it is open or not.
+    pub(in crate::store) fn partition_bytes(&self, topic: &TopicInner, partition: i32) -> u64 {
+        match topic.opened_log(partition) {
+            Some(log) => log.size_bytes(),
+            None => bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name))),
+        }
     }
 
     /// Returns the size of all records, including those whose files are about to be removed.

@@ -11,6 +11,7 @@ use std::time::Duration;
 use crate::error::{ErrorKind, Result};
 use crate::log::Log;
 use crate::log::compact::{CompactOptions, CompactionReport};
+use crate::log::retention::space::Need;
 use crate::store::{Shared, Store, StoreOptions};
 use crate::sync::{Arc, Mutex};
 
@@ -24,6 +25,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// How long to wait when there was nothing to compact: Kafka's `log.cleaner.backoff.ms`.
 const PAUSE: Duration = Duration::from_secs(15);
+
+/// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
+const TIGHT_PARTS: u64 = 8;
 
 /// The settings of compaction, when to look for work next, and which logs failed.
 #[derive(Debug)]
@@ -80,7 +84,8 @@ impl Store {
     ///
     /// This first closes the active segments, so that all committed records are included, except those
     /// younger than `min.compaction.lag.ms`. Tombstones are kept for `delete.retention.ms`, and then until
-    /// the next compaction. If a compaction is already running, this waits for it.
+    /// the next compaction. This call removes them even if there are no new records, provided that the partition was
+    /// compacted before since it was opened. If a compaction is already running, this waits for it.
     ///
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
     /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`].
@@ -161,11 +166,9 @@ impl Shared {
     /// Returns when to look for a log to compact, on the monotonic clock, or `None` if no topic uses
     /// compaction.
     pub(in crate::store) fn compaction_due(&self) -> Option<Duration> {
-        self.topics
-            .sorted()
-            .iter()
-            .any(|topic| topic.config().cleanup.compact)
-            .then(|| *self.compactor.due.lock())
+        self.topics.sorted().iter().any(|topic| topic.config().cleanup.compact).then(|| {
+            if self.context.upkeep.is_compactable() { Duration::ZERO } else { *self.compactor.due.lock() }
+        })
     }
 
     /// Compacts one log, if it is time. `stop` cancels the compaction without leaving it half done.
@@ -174,11 +177,31 @@ impl Shared {
         if crate::log::callback::is_inside() || self.compaction_due().is_none_or(|due| due > now) {
             return Ok(());
         }
+        self.context.upkeep.take_compactable();
         let done = self.compact_one(stop);
-        if !matches!(done, Ok(Some(_))) {
-            *self.compactor.due.lock() = now + PAUSE;
-        }
+        *self.compactor.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
         done.map(drop)
+    }
+
+    /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of them
+    /// became smaller. If a log cannot be compacted, the others still are.
+    pub(in crate::store) fn compact_for_room(&self, need: Need) -> bool {
+        let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
+        let logs = topics.flat_map(|topic| {
+            let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
+            partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
+        });
+        let shrink = |log: Arc<Log>| -> Result<bool> {
+            let Some(what) = log.cleanable()? else { return Ok(false) };
+            let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
+            if new_bytes <= if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS } {
+                return Ok(false);
+            }
+            log.roll_active()?;
+            let report = self.compact(&log, true, &|| false)?;
+            Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
+        };
+        logs.fold(false, |any, log| shrink(log).unwrap_or(false) | any)
     }
 
     /// Compacts the log that needs it most. Returns `None` if there is nothing to compact.

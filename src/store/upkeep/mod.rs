@@ -115,6 +115,7 @@ impl Shared {
             Job::OffsetFiles => self.write_offset_files(),
             Job::ExpireProducers => {
                 self.expire_producers();
+                self.expire_transactional_ids();
                 Ok(())
             }
             Job::Groups => self.groups.tick(),

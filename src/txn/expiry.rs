@@ -1,0 +1,41 @@
+//! Removes transactional ids that are no longer used, as Kafka does after `transactional.id.expiration.ms`.
+//!
+//! Invariants:
+//! - Only ids of this crate expire, and only if their last transaction is complete.
+//! - An id is not given out while its tombstone is written. So a tombstone never follows the record of a running
+//!   transaction.
+
+use super::Coordinator;
+use super::states::Known;
+use crate::error::Result;
+use crate::log::producers::names::is_for_transactions;
+
+/// Kafka's default of `transactional.id.expiration.ms`.
+const EXPIRATION_MS: i64 = 7 * 86_400_000;
+
+impl Coordinator {
+    /// Writes tombstones for the ids that were not used for a week.
+    pub(crate) fn expire_ids(&self) -> Result<()> {
+        if self.context.read_only || !self.states.topics.contains(super::STATE_TOPIC) {
+            return Ok(());
+        }
+        self.take_back();
+        self.expire_among(&self.states.read()?)
+    }
+
+    pub(super) fn expire_among(&self, known: &Known) -> Result<()> {
+        if known.is_damaged {
+            // The last record of an id may be lost.
+            return Ok(());
+        }
+        let (log, now) = (self.states.log()?, self.context.upkeep.now(self.context.clock.as_ref()));
+        let unused = known.by_id.iter().filter(|(_, (partition, state))| {
+            let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
+            is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)
+        });
+        let expiring = self.ids.lock().begin_expiry(unused.map(|(id, _)| id.as_str()));
+        let written = self.states.remove(&log, &expiring);
+        self.ids.lock().end_expiry(&expiring);
+        written
+    }
+}
