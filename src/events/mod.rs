@@ -32,6 +32,7 @@
 mod aggregate;
 mod append;
 mod commit;
+mod derived;
 mod erase;
 mod event;
 mod heads;

@@ -5,8 +5,8 @@
 //! | not encrypted | `<event store>.snapshots` | the stream, a zero byte, and the name of the snapshots |
 //! | encrypted | `<event store>.snapshots.<name>` | the stream, so that its snapshots are forgotten with it |
 //!
-//! A snapshot has the version and the position of the last event that it includes, so that it can be compared with
-//! the event store.
+//! A snapshot has the version, the position and a checksum of the last event that it includes, so that it can be
+//! compared with the event store. Snapshots of earlier versions of this crate have no checksum.
 
 use super::Events;
 use crate::sync::Arc;
@@ -14,9 +14,11 @@ use crate::{Acks, Cleanup, Durability, Offset, Partition, Record, Result, Topic,
 
 const VERSION: &str = "version";
 const NEXT: &str = "next";
+const SUM: &str = "sum";
 
 #[derive(Clone, Debug)]
 pub(super) struct Snapshots {
+    events: Events,
     topic: Topic,
     partition: Partition,
     /// The end of each key, behind the name of the stream.
@@ -44,7 +46,7 @@ impl Snapshots {
         };
         let topic = events.shared.store.open_topic(&topic, config)?;
         let partition = topic.partition(0)?;
-        Ok(Snapshots { topic, partition, suffix: suffix.into(), every: every.max(1) })
+        Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into(), every: every.max(1) })
     }
 
     pub(super) fn every(&self) -> u64 {
@@ -55,7 +57,8 @@ impl Snapshots {
         format!("{stream}{}", self.suffix)
     }
 
-    /// Returns the last snapshot of a stream. If there is none that can be read, the events are read instead.
+    /// Returns the last snapshot of a stream. If there is none that can be read, or if its last event was lost, the
+    /// events are read instead.
     pub(super) fn last(&self, stream: &str) -> Option<Saved> {
         let found = self.partition.last_of(&self.key(stream)).ok()??;
         let record = found.record();
@@ -63,15 +66,22 @@ impl Snapshots {
             |name: &str| std::str::from_utf8(record.headers().get(name)?).ok()?.parse::<Offset>().ok();
         let version = u64::try_from(number(VERSION)?).ok().filter(|version| *version > 0)?;
         let next = number(NEXT).filter(|next| *next > 0)?;
+        if record.headers().get(SUM).is_some()
+            && number(SUM)? != i64::from(self.events.sum_before(next).ok()??)
+        {
+            return None;
+        }
         Some(Saved { version, next, state: record.value()?.to_vec() })
     }
 
     /// Stores a snapshot. Errors are ignored, because the events are stored already.
     pub(super) fn save(&self, stream: &str, saved: &Saved) {
         let (key, version, next) = (self.key(stream), saved.version.to_string(), saved.next.to_string());
-        let headers = [header(VERSION, &version), header(NEXT, &next)];
+        let Ok(Some(sum)) = self.events.sum_before(saved.next) else { return };
+        let sum = sum.to_string();
+        let headers = [header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
-        let _ = self.partition.append([record], None, Acks::Leader);
+        let _ = self.events.append_derived(&self.partition, [record].into_iter(), None, Acks::Leader);
     }
 }
 

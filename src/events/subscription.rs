@@ -4,6 +4,7 @@
 //! - An event counts as handled when the caller asks for the next one. Only handled events are committed, and only
 //!   they are reported by [`Progress`].
 //! - No event is left out: the consumer reads the log in order, up to the high watermark.
+//! - Nothing is committed before the subscription has read its position from the group.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -12,10 +13,13 @@ use std::time::{Duration, Instant};
 use super::read::shared;
 use super::{Events, Query, Recorded};
 use crate::sync::{Arc, Condvar, Mutex};
-use crate::{AutoOffsetReset, Consumer, ConsumerConfig, Error, ErrorKind, Offset, Result, Waker};
+use crate::{AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Offset, Result, Waker};
 
 /// How long one poll waits. Between two polls the subscription notices that its group has given it the events.
 const POLL: Duration = Duration::from_secs(1);
+
+/// How often the position is stored while the events of one poll are handled.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Follows the events that a query means: first those that exist, then new ones as they are committed. Created by
 /// [`Events::subscribe`] and [`Events::follow`].
@@ -30,21 +34,29 @@ pub struct Subscription {
     is_named: bool,
     /// Events that were read and not returned yet.
     ready: VecDeque<Recorded>,
-    /// The position after everything that was read.
-    read_to: Offset,
+    /// The position after everything that was read. `None` until the group has given the events to this subscription.
+    read_to: Option<Offset>,
     /// Everything before this position was handled or left out.
-    handled: Offset,
-    /// The position that the group has.
-    committed: Offset,
+    handled: Option<Offset>,
+    /// The position that this subscription has stored last.
+    committed: Option<Offset>,
+    /// When that was, on the store's clock.
+    committed_at: Duration,
     progress: Progress,
 }
 
 impl Events {
+    /// The monotonic time of the store's clock.
+    fn now(&self) -> Duration {
+        self.shared.topic.inner.context.clock.monotonic()
+    }
+
     /// Follows events under a name. The store remembers the position for this name, so a program that starts again
     /// continues there. A new name begins with the first event.
     ///
     /// After a crash, the last events are returned again: each event is handled at least once. The position is stored
-    /// whenever a batch of events is handled, and by [`Subscription::commit`]. If several subscriptions have the same
+    /// whenever a batch of events is handled, at least once a second between two events, and by
+    /// [`Subscription::commit`]. It never expires, and an event may take any time. If several subscriptions have the same
     /// name, one of them gets all events, and another one takes over when it is dropped. The name is that of a
     /// consumer group, which [`Store::group`](crate::Store::group) shows.
     ///
@@ -70,7 +82,7 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Group::consumer`](crate::Group::consumer).
     pub fn subscribe(&self, name: &str, query: Query) -> Result<Subscription> {
-        let mut consumer = self.shared.store.group(name).from_beginning().consumer()?;
+        let mut consumer = self.shared.store.group(name).from_beginning().driven().consumer()?;
         consumer.subscribe([self.name()])?;
         Ok(Subscription::new(self, query, consumer, true))
     }
@@ -119,9 +131,10 @@ impl Subscription {
             consumer,
             is_named,
             ready: VecDeque::new(),
-            read_to: 0,
-            handled: 0,
-            committed: 0,
+            read_to: None,
+            handled: None,
+            committed: None,
+            committed_at: events.now(),
             progress: Progress::default(),
         }
     }
@@ -135,19 +148,18 @@ impl Subscription {
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<Recorded>> {
         let deadline = Instant::now().checked_add(timeout);
         self.note_handled();
+        if self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL {
+            self.store_position()?;
+        }
         // The first poll does not wait, so that the progress is right while the others do.
         let mut wait = Duration::ZERO;
         while self.ready.is_empty() {
             self.store_position()?;
             let records = match self.consumer.poll(wait) {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
-                // The next poll joins the group again.
-                Err(error) if has_lost_events(&error) => continue,
                 records => records?,
             };
-            if let Ok(position) = self.consumer.position(self.events.name(), 0) {
-                self.read_to = position;
-            }
+            self.read_to = self.consumer.position(self.events.name(), 0).ok();
             let events = shared(&records).filter_map(Recorded::new);
             self.ready.extend(events.filter(|event| self.query.takes(event)));
             self.note_handled();
@@ -160,14 +172,15 @@ impl Subscription {
     }
 
     /// Stores that all events that were returned are handled, including the last one. After this, not even a power
-    /// cut makes the subscription return them again. Does nothing if the subscription has no name.
+    /// cut makes the subscription return them again. Does nothing if the subscription has no name, or if it
+    /// has not taken over from another one of the same name.
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).
     pub fn commit(&mut self) -> Result<()> {
         self.note_handled();
-        if self.is_named {
-            self.consumer.commit_offsets([(self.events.name(), 0, self.handled)])?;
+        if let Some(handled) = self.handled.filter(|_| self.is_named) {
+            self.consumer.commit_offsets([(self.events.name(), 0, handled)])?;
             self.committed = self.handled;
         }
         Ok(())
@@ -185,27 +198,24 @@ impl Subscription {
 
     /// Everything that was returned is handled, and so is what was left out.
     fn note_handled(&mut self) {
-        self.handled = self.ready.front().map_or(self.read_to, Recorded::position);
-        self.progress.reach(self.handled);
+        self.handled = self.ready.front().map(Recorded::position).or(self.read_to);
+        if let Some(handled) = self.handled {
+            self.progress.reach(handled);
+        }
     }
 
     /// Commits the position, if it has changed. A process that is killed later continues there.
     fn store_position(&mut self) -> Result<()> {
-        if !self.is_named || self.committed == self.handled {
-            return Ok(());
-        }
-        match self.consumer.commit_offsets_async([(self.events.name(), 0, self.handled)]) {
+        let is_new = self.is_named && self.committed != self.handled;
+        let Some(handled) = self.handled.filter(|_| is_new) else { return Ok(()) };
+        match self.consumer.commit_offsets_async([(self.events.name(), 0, handled)]) {
             // Another subscription has these events now. It continues at the last position that was stored.
-            Err(error) if has_lost_events(&error) => {}
+            Err(error) if matches!(error.kind(), ErrorKind::NotOwner { .. }) => {}
             stored => stored?,
         }
-        self.committed = self.handled;
+        (self.committed, self.committed_at) = (self.handled, self.events.now());
         Ok(())
     }
-}
-
-fn has_lost_events(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. })
 }
 
 impl Iterator for Subscription {

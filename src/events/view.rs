@@ -9,6 +9,7 @@
 //! - One thread at a time applies events. The user's function runs without a lock, and calls that wait return an error
 //!   in it.
 //! - A view never has events that the event store does not have. See [`Position::is_known`].
+//! - Changes for which there is no space stay in memory, and readers get them from there.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as StdError;
@@ -33,9 +34,8 @@ const KNOWN_BYTES: usize = 4 * 1024 * 1024;
 /// After so many events that change nothing, the position is written nevertheless.
 const POSITIONS: Offset = 10_000;
 
-/// Old values are removed from closed segments only.
-const SEGMENT_BYTES: u64 = 64 * 1024 * 1024;
-
+/// Values by key. `None` if the value was deleted.
+type Changes = HashMap<String, Option<Vec<u8>>>;
 type Failure = Box<dyn StdError + Send + Sync>;
 type Apply = dyn FnMut(&Recorded, &mut Rows) -> Result<(), Failure> + Send;
 
@@ -60,8 +60,17 @@ struct Shared {
 struct State {
     /// Everything before this position has taken effect.
     seen: Offset,
+    /// The changes before this position that are not in the topic, because there was no space.
+    unstored: Option<Arc<Unstored>>,
     /// `None` while a thread applies events.
     follower: Option<Box<Follower>>,
+}
+
+/// Changes that are only in memory.
+struct Unstored {
+    changes: Changes,
+    /// The end of the view's topic, which they continue.
+    end: Offset,
 }
 
 /// The function of the user, with the state that it needs to apply events.
@@ -70,6 +79,8 @@ struct Follower {
     /// `None` if it must be read.
     place: Option<Place>,
     rows: Rows,
+    /// Why the current call has stopped storing changes.
+    no_space: Option<Error>,
 }
 
 /// What the next batch continues.
@@ -138,10 +149,10 @@ impl Events {
         }
         let partition = topic.partition(0)?;
         let rows = Rows::new(&partition);
-        let follower = Some(Box::new(Follower { apply: Box::new(apply), place: None, rows }));
+        let follower = Some(Box::new(Follower { apply: Box::new(apply), place: None, rows, no_space: None }));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
-        let (state, events) = (Mutex::new(State { seen, follower }), self.clone());
+        let (state, events) = (Mutex::new(State { seen, unstored: None, follower }), self.clone());
         let shared = Shared { events, query, topic, partition, state, moved: Condvar::new() };
         Ok(View { shared: Arc::new(shared) })
     }
@@ -152,7 +163,7 @@ impl Events {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
                 let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
-                let config = config.durability(Durability::PageCache).segment_bytes(SEGMENT_BYTES);
+                let config = config.durability(Durability::PageCache);
                 store.open_topic(&name, config.encrypted_if(self.is_encrypted()))
             }
             Ok(topic) if self.is_encrypted() && !topic.config().encrypted => {
@@ -167,21 +178,42 @@ impl Events {
 
 impl View {
     /// Returns the value of a key after all events that were committed before this call. Returns `None` if there is no
-    /// value.
+    /// value. This needs no free space: changes that cannot be stored are kept in memory.
     ///
     /// # Errors
-    /// Returns the errors of [`View::update`] and [`Partition::last_of`].
+    /// Returns the errors of [`View::update`] except for a full disk or store, and those of [`Partition::last_of`].
     pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>> {
-        self.update()?;
-        value_of(&self.shared.partition, key)
+        match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.get(key)) {
+            Some(value) => Ok(value.clone()),
+            None => value_of(&self.shared.partition, key),
+        }
     }
 
     /// Returns all keys and values, after all events that were committed before this call. They must fit into memory.
     ///
     /// # Errors
-    /// Returns the errors of [`View::update`] and [`Partition::read`].
+    /// Returns the errors of [`View::update`] except for a full disk or store, and those of [`Partition::read`].
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
-        self.update()?;
+        loop {
+            let unstored = self.prepare_read()?;
+            let mut all = self.all_stored()?;
+            let Some(unstored) = unstored else { return Ok(all) };
+            if self.shared.partition.log()?.log_end() != unstored.end {
+                // There is space again, and the topic may have newer values than these.
+                self.catch_up(true)?;
+                continue;
+            }
+            for (key, value) in &unstored.changes {
+                match value {
+                    Some(value) => drop(all.insert(key.clone(), value.clone())),
+                    None => drop(all.remove(key)),
+                }
+            }
+            return Ok(all);
+        }
+    }
+
+    fn all_stored(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         let partition = &self.shared.partition;
         let (mut all, mut next) = (BTreeMap::new(), partition.log_start_offset());
         // This reads up to the end, even if that moves. An older value may be removed as soon as there is a newer one.
@@ -204,17 +236,31 @@ impl View {
     ///
     /// # Errors
     /// Returns [`ErrorKind::ViewFailed`] if the function of the view fails. The view stays before this event then, and
-    /// the next call tries again. Other errors are those of [`Events::read`] and [`Partition::append`], such as
-    /// [`ErrorKind::RecordTooLarge`] if one event changes more than about 768 KiB.
+    /// the next call tries again. Other errors are those of [`Events::read`] and [`Partition::append`]. After
+    /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory until
+    /// this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
+        self.catch_up(true)?.map_or(Ok(()), Err)
+    }
+
+    /// Applies all committed events. Returns the changes that are not in the topic.
+    fn prepare_read(&self) -> Result<Option<Arc<Unstored>>> {
+        // In an encrypted view, the keys of rows that are in memory can have been deleted since.
+        self.catch_up(self.shared.events.is_encrypted())?;
+        Ok(self.shared.state.lock().unstored.clone())
+    }
+
+    /// Applies all committed events. With `retries`, changes that could not be stored are tried again even if there is no
+    /// new event. Returns the reason if there was no space for changes.
+    fn catch_up(&self, retries: bool) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
         let view = &*self.shared;
         let end = view.events.shared.partition.log()?.high_watermark();
         let mut follower = {
             let mut state = view.state.lock();
             loop {
-                if state.seen >= end {
-                    return Ok(());
+                if state.seen >= end && !(retries && state.unstored.is_some()) {
+                    return Ok(None);
                 }
                 match state.follower.take() {
                     Some(follower) => break follower,
@@ -222,7 +268,8 @@ impl View {
                 }
             }
         };
-        let followed = follower.follow(view, end);
+        let end = end.max(view.state.lock().seen);
+        let followed = follower.follow(view, end).map(|()| follower.no_space.take());
         view.state.lock().follower = Some(follower);
         view.moved.notify_all();
         followed
@@ -237,11 +284,13 @@ impl fmt::Debug for View {
 }
 
 impl Shared {
-    /// Everything before this position has taken effect.
-    fn reach(&self, seen: Offset) {
+    /// Everything before this position has taken effect: in the topic, or in `unstored`.
+    fn reach(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
         let mut state = self.state.lock();
-        state.seen = state.seen.max(seen);
-        self.moved.notify_all();
+        if seen >= state.seen {
+            (state.seen, state.unstored) = (seen, unstored);
+            self.moved.notify_all();
+        }
     }
 }
 
@@ -250,9 +299,11 @@ impl Follower {
     fn follow(&mut self, view: &Shared, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
             // The keys of rows can have been deleted since the last call. Such rows must not be stored again.
+            self.place = self.place.filter(|_| self.rows.changed.is_empty());
             self.rows.forget();
         }
         loop {
+            self.no_space = None;
             let followed = self.apply_events(view, end);
             if !matches!(followed, Ok(true)) {
                 self.place = None;
@@ -269,7 +320,9 @@ impl Follower {
     fn apply_events(&mut self, view: &Shared, end: Offset) -> Result<bool> {
         let place = self.place.map_or_else(|| Place::read(&view.partition), Ok)?;
         self.place = Some(place);
-        view.reach(place.seen);
+        if self.rows.changed.is_empty() {
+            view.reach(place.seen, None);
+        }
         for event in view.events.read(&view.query, place.seen..end.max(place.seen))? {
             let event = event?;
             self.apply(view, &event)?;
@@ -277,7 +330,20 @@ impl Follower {
                 return Ok(false);
             }
         }
-        self.store(view, end)
+        let end = end.max(place.seen);
+        if !self.store(view, end)? {
+            return Ok(false);
+        }
+        if let (Some(place), Some(_)) = (&mut self.place, &self.no_space) {
+            // The rows that were read belong to this place only if no other handle has stored something.
+            if view.partition.log()?.log_end() != place.end {
+                return Ok(false);
+            }
+            place.seen = end;
+            let unstored = || Arc::new(Unstored { changes: self.rows.changed.clone(), end: place.end });
+            view.reach(end, (!self.rows.changed.is_empty()).then(unstored));
+        }
+        Ok(true)
     }
 
     fn apply(&mut self, view: &Shared, event: &Recorded) -> Result<()> {
@@ -293,25 +359,32 @@ impl Follower {
     }
 
     /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` if another handle
-    /// has stored something since the place was read.
+    /// has stored something since the place was read. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &Shared, seen: Offset) -> Result<bool> {
-        let Some(place) = self.place.as_mut().filter(|place| place.seen < seen) else { return Ok(true) };
+        let is_due = |place: &&mut Place| place.seen < seen || !self.rows.changed.is_empty();
+        let Some(place) = self.place.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
+            return Ok(true);
+        };
         if !self.rows.changed.is_empty() || seen - place.stored >= POSITIONS {
-            let position = Position::at(&view.events, seen)?.to_string();
+            let position = Position { seen, last: view.events.sum_before(seen)? }.to_string();
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
                 value.iter().fold(record, |record, value| record.value(value))
             });
             let records = rows.chain([Record::to(&view.topic).key(POSITION).value(&position)]);
-            match view.partition.append(records, Some(place.end), Acks::All) {
+            match view.events.append_derived(&view.partition, records, Some(place.end), Acks::All) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
+                Err(full) if full.is_full() => {
+                    self.no_space = Some(full);
+                    return Ok(true);
+                }
                 receipt => place.end = receipt?.offsets.end,
             }
             place.stored = seen;
             self.rows.keep();
         }
         place.seen = seen;
-        view.reach(seen);
+        view.reach(seen, None);
         Ok(true)
     }
 }
@@ -335,17 +408,6 @@ struct Position {
 }
 
 impl Position {
-    fn at(events: &Events, seen: Offset) -> Result<Position> {
-        let last = events.shared.partition.get(seen - 1)?.filter(|last| !last.record().is_erased());
-        let last = last.map(|last| {
-            let last = last.record();
-            let sum = crc32c::crc32c(&last.timestamp_ms().to_le_bytes());
-            let sum = crc32c::crc32c_append(sum, last.key().unwrap_or_default());
-            crc32c::crc32c_append(sum, last.value().unwrap_or_default())
-        });
-        Ok(Position { seen, last })
-    }
-
     fn read(view: &Partition) -> Result<Position> {
         let Some(found) = view.last_of(POSITION)? else { return Ok(Position::default()) };
         let position =
@@ -364,7 +426,7 @@ impl Position {
         if self.seen == 0 || self.seen > events.shared.partition.log()?.high_watermark() {
             return Ok(self.seen == 0);
         }
-        let found = Position::at(events, self.seen)?.last;
+        let found = events.sum_before(self.seen)?;
         Ok(found.is_none() || self.last.is_none() || found == self.last)
     }
 }
@@ -379,11 +441,11 @@ impl fmt::Display for Position {
 /// The values of a [`View`], for the function that applies an event. They include the changes of earlier events.
 pub struct Rows {
     partition: Partition,
-    /// What is not stored yet. `None` if the value was deleted.
-    changed: HashMap<String, Option<Vec<u8>>>,
+    /// What is not stored yet.
+    changed: Changes,
     changed_bytes: usize,
     /// Values that were read or stored.
-    known: HashMap<String, Option<Vec<u8>>>,
+    known: Changes,
     known_bytes: usize,
 }
 
