@@ -13,6 +13,7 @@ mod common;
 mod crash_states;
 mod damage;
 mod events_crash;
+mod every_feature;
 mod exactly_once;
 mod faults;
 mod fuzz_seeds;
