@@ -1,6 +1,6 @@
 //! The costs of many partitions: creating and opening them, the memory and file descriptors of idle ones, a flush
 //! of a thousand partitions with new records, compared with syncing them one after the other, and a poll of
-//! thousands of partitions of which one has a new record.
+//! thousands of partitions of which one has a new record. Also how long a checkpoint stalls appends.
 //!
 //! It prints the figures next to their limits. It does not use criterion, because each figure is one
 //! operation on a whole store.
@@ -147,6 +147,44 @@ fn polls(partitions: u32) {
     support::print_ratios("partitions/poll", "polls/s", 1.0, sides.into());
 }
 
+/// Measures the longest append of a thread that appends all the time, while checkpoints are made and for as long
+/// without one. It writes to the partition whose end a checkpoint locks first.
+fn checkpoints(partitions: u32) {
+    let home = support::temp_dir();
+    let store = Store::options().maintenance(Maintenance::Manual).open(home.path().join("data")).unwrap();
+    let topic = store.create_topic("many", support::page_cache().partitions(partitions)).unwrap();
+    let append = |p: i32| {
+        topic.partition(p).unwrap().append([Record::to(&topic).value("v")], None, Acks::All).unwrap()
+    };
+    (0..partitions as i32).for_each(|p| drop(append(p)));
+    let copy = home.path().join("copy");
+    store.checkpoint(&copy).unwrap();
+    let longest_append = |goes_on: &dyn Fn() -> bool| {
+        let mut longest = Duration::ZERO;
+        while goes_on() {
+            longest = longest.max(timed(|| append(0)).1);
+        }
+        longest.as_secs_f64() * 1e3
+    };
+    let (mut during, mut without) = (Vec::new(), Vec::new());
+    for _ in 0..9 {
+        let (longest, took) = timed(|| {
+            std::thread::scope(|scope| {
+                let copying = scope.spawn(|| store.checkpoint(&copy).unwrap());
+                longest_append(&|| !copying.is_finished())
+            })
+        });
+        during.push(longest);
+        let start = Instant::now();
+        without.push(longest_append(&|| start.elapsed() < took));
+    }
+    let [during, without] = [during, without].map(|times| support::median(times).median);
+    println!(
+        "time partitions/checkpoint-stall: {during:.2} ms for the longest append with {partitions} partitions \
+         ({without:.2} ms without a checkpoint; budget 5)"
+    );
+}
+
 fn main() {
     if !support::wants("partitions") {
         return;
@@ -157,6 +195,7 @@ fn main() {
     let (all, dirty) = if support::is_quick() { (1_000, 200) } else { (10_000, 1_000) };
     many(all);
     polls(all / 2);
+    checkpoints(1_000);
     let home = support::temp_dir();
     flushes("flush", dirty, home.path(), Store::options);
     // A simulated disk on which each sync takes 1 ms, as on many devices, with any number of syncs at the

@@ -247,7 +247,7 @@ pub enum ErrorKind {
     /// A read-only store could not make a copy with whole transactions only: between two commits of another program
     /// there was never enough time to note where all partitions end.
     #[error(
-        "another program commits transactions to {} all the time, so a copy could have a part of one; try again, or call Store::checkpoint in that program", path.display()
+        "another program commits transactions or deletes records in {} all the time, so a copy could have a part of that; try again, or call Store::checkpoint in that program", path.display()
     )]
     TransactionsInCopy {
         /// The directory of the store.

@@ -61,7 +61,7 @@ use crate::metrics::{SyncCounter, TrafficCounter};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fill, Segment, SegmentConfig};
 use crate::storage::File;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, OnceLock, Ordering};
 use crate::time::Still;
 use crate::types::{Durability, Offset, TopicName};
 
@@ -77,7 +77,7 @@ pub(crate) use clock::UserClock;
 pub use compact::CompactionReport;
 pub(crate) use completions::Completion;
 pub(crate) use context::{Context, OFFSET_FILES_INTERVAL, Wake};
-pub(crate) use copy::{CopyEnd, Moment};
+pub(crate) use copy::{Moment, Noted};
 pub(crate) use figures::LogFigures;
 pub(crate) use follow::lookout::Lookout;
 pub(crate) use helpers::{Help, Helpers};
@@ -162,14 +162,6 @@ struct Tail {
 }
 
 impl Log {
-    /// Keeps files of closed segments from being renamed, replaced or removed until the guard is dropped.
-    ///
-    /// A copy of the store holds this for the committed offsets while it locks the catalog and other
-    /// partitions. That is safe, because no thread that waits for these file names holds such a lock.
-    pub(crate) fn keep_file_names(&self) -> MutexGuard<'_, ()> {
-        self.file_names.lock_apart()
-    }
-
     /// See [`Context::hold_clock`].
     pub(crate) fn hold_clock(&self) -> Still {
         self.context.hold_clock()

@@ -1,34 +1,105 @@
-//! Provides what a copy of a segment needs: its bytes, and indexes for the part that is copied.
+//! Provides what a copy of a segment needs: a check of its bytes, its digest, and indexes for the part that is copied.
 //!
 //! Invariants:
-//! - The indexes contain nothing after the end of the copy, and their last time entry is the record with the
-//!   largest timestamp before it, as if the segment had been closed there.
+//! - Indexes are made from the log, never from files that have the segment's name, which may be another's by now.
+//! - They contain nothing after the end of the copy, and their last time entry is the record with the largest timestamp
+//!   before it, as if the segment had been closed there.
 
-use super::offset_index::{self, OffsetIndex};
+use std::ops::Range;
+
+use super::index::Index;
+use super::offset_index::OffsetIndex;
 use super::scan::Step;
-use super::time_index::{self, TimeIndex};
-use super::{Segment, index::Index, name};
+use super::time_index::TimeIndex;
+use super::{Found, IndexDraft, Segment};
 use crate::error::Result;
-use crate::storage::Open;
+use crate::storage::{File, Open};
 use crate::types::Offset;
 
 /// The encoded entries of a segment's two indexes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct IndexBytes {
     pub(crate) offsets: Vec<u8>,
     pub(crate) times: Vec<u8>,
 }
 
+/// The result of [`Segment::check`].
+#[derive(Debug, Default)]
+pub(crate) struct Checked {
+    /// The indexes of the batches that were found.
+    pub(crate) index: IndexBytes,
+    /// Describes the first damage.
+    pub(crate) damage: Option<String>,
+}
+
 impl Segment {
-    /// Returns the indexes of the first `position` bytes, which end at offset `end`.
-    pub(crate) fn index_below(&self, position: u64, end: Offset) -> Result<IndexBytes> {
-        if position == 0 {
-            return Ok(IndexBytes { offsets: Vec::new(), times: Vec::new() });
+    /// Checks that these bytes are whole batches in their places, and that they end at the offset `end`.
+    pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<Checked> {
+        let (mut index, mut damage) = (IndexDraft::new(self.base, self.config), None);
+        let mut next = self.base;
+        if !bytes.is_empty() {
+            let file = self.file(Open::Read)?.as_ref();
+            if bytes.start > 0 && self.is_contiguous() {
+                // The end confirms this offset.
+                let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
+                next = first.map_or(next, |first| first.base_offset);
+            }
+            let mut batches = self.batches(file, bytes, next, true)?.below(Some(end)).reading_ahead();
+            loop {
+                match batches.next()? {
+                    Found::Batch { position, header } => {
+                        index.note(position, &header);
+                        next = header.next_offset();
+                    }
+                    Found::Damage { position, why } => {
+                        let path = self.path();
+                        damage.get_or_insert(format!(
+                            "{} is damaged at byte {position}: {why}",
+                            path.display()
+                        ));
+                    }
+                    Found::End => break,
+                }
+            }
         }
-        let all = self.index_bytes()?;
+        if self.is_contiguous() && next != end {
+            damage.get_or_insert(format!(
+                "the offsets {next}..{end} are missing in or after {}",
+                self.path().display()
+            ));
+        }
+        Ok(Checked { index: index.end(), damage })
+    }
+
+    /// Returns true if the first `len` bytes of a copy of this segment contain a batch that is not whole.
+    pub(crate) fn is_damaged_in(&self, copy: &dyn File, len: u64) -> Result<bool> {
+        let mut scan = self.scan(copy, 0, len);
+        loop {
+            match scan.next(true)? {
+                Step::Batch { .. } => {}
+                Step::Bad { .. } => return Ok(true),
+                Step::End => return Ok(false),
+            }
+        }
+    }
+
+    /// Returns the content of the digest's file, if the segment has a valid one.
+    pub(crate) fn digest_bytes(&self) -> Result<Option<&[u8]>> {
+        Ok(self.digest()?.map(|digest| digest.bytes()))
+    }
+
+    /// Returns the indexes of the first `position` bytes, which end at offset `end`. This reads all of them, unless
+    /// the segment is still growing.
+    pub(crate) fn index_below(&self, position: u64, end: Offset) -> Result<IndexBytes> {
         let room = self.config.segment_index_bytes;
-        let mut offsets = OffsetIndex::from_bytes(self.base, all.offsets, room);
-        let mut times = TimeIndex::from_bytes(self.base, all.times, room);
+        let growing = match &*self.index.read() {
+            Index::Growing(growing) if position > 0 => Some((
+                OffsetIndex::from_bytes(self.base, growing.offsets.bytes().to_vec(), room),
+                TimeIndex::from_bytes(self.base, growing.times.bytes().to_vec(), room),
+            )),
+            _ => None,
+        };
+        let Some((mut offsets, mut times)) = growing else { return Ok(self.check(0..position, end)?.index) };
         offsets.truncate_to(end);
         times.truncate_to(end);
         // There is an entry every few kilobytes, so only the batches after the last one must be read.
@@ -42,25 +113,5 @@ impl Segment {
         }
         times.append_last(youngest.0, youngest.1);
         Ok(IndexBytes { offsets: offsets.bytes().to_vec(), times: times.bytes().to_vec() })
-    }
-
-    /// Returns the indexes from memory, from the files or, if these are not valid, built from the log. They
-    /// are not kept in memory.
-    fn index_bytes(&self) -> Result<IndexBytes> {
-        if let Index::Growing(growing) = &*self.index.read() {
-            let (offsets, times) = (growing.offsets.bytes().to_vec(), growing.times.bytes().to_vec());
-            return Ok(IndexBytes { offsets, times });
-        }
-        let offsets = self.index_region(&name::offset_index(self.base))?;
-        let times = self.index_region(&name::time_index(self.base))?;
-        if let (Some(offsets), Some(times)) = (offsets, times)
-            && offset_index::is_sane(offsets.bytes(), self.visible())
-            && time_index::is_sane(times.bytes(), self.base)
-            && self.times_reach_the_end(offsets.bytes(), times.bytes())?
-        {
-            return Ok(IndexBytes { offsets: offsets.bytes().to_vec(), times: times.bytes().to_vec() });
-        }
-        let rebuilt = self.made_anew()?;
-        Ok(IndexBytes { offsets: rebuilt.offsets.bytes().to_vec(), times: rebuilt.times.bytes().to_vec() })
     }
 }

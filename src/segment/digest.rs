@@ -93,6 +93,10 @@ pub(super) struct Digest {
 }
 
 impl Digest {
+    pub(super) fn bytes(&self) -> &[u8] {
+        self.region.bytes()
+    }
+
     fn entries(&self) -> &[[u8; ENTRY_BYTES]] {
         let bytes = self.region.bytes();
         let end = bytes.len().saturating_sub(TAIL_BYTES);

@@ -395,14 +395,14 @@ impl TopicInner {
 
     /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it. See
     /// [`Log::open_still`].
-    pub(crate) fn still_log(&self, partition: i32, holds_all: bool) -> Result<Arc<Log>> {
+    pub(crate) fn still_log(&self, partition: i32, room: &mut usize) -> Result<Arc<Log>> {
         let hints = match &*self.slot(partition)?.state.read() {
             State::NotOpened(hints) => (**hints).clone(),
             State::Absent => return Err(self.unknown(partition)),
             _ => return Err(ErrorKind::Closed.into()),
         };
         let (context, config) = (&self.context, self.config());
-        match Log::open_still(context, &self.name, partition, config, &hints, holds_all) {
+        match Log::open_still(context, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_retriable() => Err(error),
             Err(error) if error.is_not_found() && self.is_deleted_elsewhere() => Err(self.deleted()),

@@ -17,6 +17,7 @@ mod bad_input;
 mod broker;
 mod cases;
 mod catalog;
+mod checkpoint_cut;
 mod codecs;
 mod compaction;
 mod consumer;

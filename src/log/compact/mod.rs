@@ -106,8 +106,6 @@ pub(crate) struct State {
     first_horizon: AtomicI64,
     /// Why the log is no longer compacted.
     given_up: Mutex<Option<Error>>,
-    /// A copy of the log will end here, so records after this offset must not replace records before it.
-    copy_end: AtomicI64,
 }
 
 impl State {
@@ -118,14 +116,9 @@ impl State {
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
             first_horizon: AtomicI64::new(i64::MAX),
             given_up: Mutex::default(),
-            copy_end: AtomicI64::new(Offset::MAX),
         };
         state.set_cleaned(cleaned);
         state
-    }
-
-    pub(super) fn set_copy_end(&self, end: Offset) {
-        self.copy_end.store(end, Ordering::SeqCst);
     }
 
     /// Waits for a running pass. No other one starts if the log is closed.
@@ -225,9 +218,7 @@ impl Log {
             active_base: closed.active_base,
             log_start: self.log_start(),
             log_end: self.log_end(),
-            stable_end: self
-                .read_end(IsolationLevel::ReadCommitted)?
-                .min(self.compaction.copy_end.load(Ordering::SeqCst)),
+            stable_end: self.read_end(IsolationLevel::ReadCommitted)?,
             cleaned_to: self.cleaned_to(),
         })
     }

@@ -34,20 +34,20 @@ const ATTEMPTS: usize = 1_000;
 const QUICK_ATTEMPTS: usize = 20;
 
 impl Log {
-    /// Opens a partition as it is now. `holds_all` keeps every segment open; otherwise there may be too many for
-    /// that, and then a later read can fail with [`ErrorKind::BadFile`] because the writer has replaced a file.
+    /// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
+    /// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
     pub(crate) fn open_still(
         context: &Context,
         topic: &TopicName,
         partition: i32,
         config: Arc<TopicConfig>,
         hints: &OpenHints,
-        holds_all: bool,
+        room: &mut usize,
     ) -> Result<Arc<Log>> {
         let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
         let storage = &context.storage;
-        let room = if holds_all { usize::MAX } else { storage.max_open_files() / 2 };
-        let mut taking = Taking { storage, dir: &dir, room, open: HashMap::new(), read: HashMap::new() };
+        let mut taking =
+            Taking { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
         let mut last = None;
         for attempt in 0..ATTEMPTS {
             if attempt >= QUICK_ATTEMPTS {
@@ -73,6 +73,7 @@ impl Log {
             match opened {
                 Ok((log, _)) => {
                     log.sync_unproven(hints.recovery_point.unwrap_or(0))?;
+                    *room -= taking.open.len();
                     return Ok(log);
                 }
                 Err(error) if is_moved(&error) => last = Some(error),
@@ -252,7 +253,7 @@ fn settled(swap: Swap, entries: Vec<Entry>) -> BTreeMap<String, Entry> {
             && suffix.is_empty()
             && (swap.base..swap.end).contains(&base)
             && SegmentFile::parse(plain) != Some(SegmentFile::Snapshot(swap.base));
-        let is_new = is_begun && suffix == compact::SWAP && base == swap.base;
+        let is_new = is_begun && [compact::SWAP, compact::CLEANED].contains(&suffix) && base == swap.base;
         if is_new || (suffix.is_empty() && !is_old) {
             shown.insert(plain.to_owned(), entry);
         }

@@ -11,6 +11,7 @@
 //!   log are removed, a snapshot at the new start is durable. Before anything is appended to a log that was
 //!   opened, snapshots beyond its end are removed, durably.
 
+mod copy;
 mod markers;
 pub(crate) mod names;
 pub(crate) mod snapshot;
@@ -318,7 +319,7 @@ impl Producers {
     }
 
     /// Returns the state at an earlier end, from the files alone.
-    fn state_at(&self, end: Offset) -> Result<ProducerState> {
+    pub(super) fn state_at(&self, end: Offset) -> Result<ProducerState> {
         // Reads the files without the lock, because appends wait for it.
         let candidates = self.known.lock().snapshots.range(..=end).rev().copied().collect();
         let (known, bad) = self.newest_snapshot(candidates)?;

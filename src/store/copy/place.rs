@@ -2,6 +2,7 @@
 //! the last one.
 //!
 //! Invariants:
+//! - Nothing is changed before all new bytes are checked ([`plan`]).
 //! - At any moment, and after a crash at any moment, the target directory contains a log that can be opened.
 //!   Its segments follow one another, all but the last one are complete, and no other file refers to missing
 //!   data.
@@ -16,56 +17,56 @@
 //!   completed in which it no longer is.
 
 mod keys;
+mod plan;
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned, Unsettled};
-use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
+use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::snapshot;
-use crate::log::recovery::start::{self, epochs_from};
+use crate::log::recovery::start;
 use crate::log::{Moment, committed};
 use crate::producer::SPREAD;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{IndexBytes, Segment, txn_index};
-use crate::storage::{Entry, EntryKind, File, Open, Storage, copy_range, read_small, replace, write_new};
+use crate::storage::{
+    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, replace, write_new,
+};
 use crate::store::copy::Checkpoint;
 use crate::store::copy::marker::{Marker, Tail};
 use crate::store::open::remove_partition_dir;
+use crate::topic::catalog::TopicId;
 use crate::types::Offset;
+use plan::{Piece, Plan, Sides, Step, has_content};
 
 pub(in crate::store) const METADATA: &str = "partition.metadata";
-
-/// How many bytes at the end of a copied segment are compared with the source before it is extended.
-const COMPARED_BYTES: u64 = 4_096;
 
 /// The files of a directory, by name.
 type Names = HashMap<String, Entry>;
 
-pub(in crate::store) struct Placing<'s> {
-    pub(in crate::store) storage: &'s dyn Storage,
+pub(super) struct Placing<'s> {
+    storage: &'s dyn Storage,
     /// `false` once a hard link has failed.
-    pub(in crate::store) links: bool,
-    pub(in crate::store) done: Checkpoint,
+    links: bool,
+    pub(super) done: Checkpoint,
     /// The root directory, and whether its marker says that the checkpoint is incomplete.
-    pub(in crate::store) root: &'s Path,
-    pub(in crate::store) unfinished: bool,
+    root: &'s Path,
+    pub(super) unfinished: bool,
 }
 
 /// The result of copying one partition.
-pub(in crate::store) struct Placed {
-    pub(in crate::store) tail: Tail,
-    /// The start of the log in the copy.
-    pub(in crate::store) start: Offset,
+pub(super) struct Placed {
     /// Files that the source no longer has. They are removed once nothing refers to them.
-    pub(in crate::store) stale: Vec<PathBuf>,
+    pub(super) stale: Vec<PathBuf>,
+    /// Damage that the copy has got from the source.
+    pub(super) damage: Option<Error>,
 }
 
 struct Place<'p, 's> {
     placing: &'p mut Placing<'s>,
-    /// The disk with the files to copy.
-    source: &'p dyn Storage,
+    moment: &'p Moment,
     from: &'p Path,
     to: &'p Path,
     there: Names,
@@ -73,7 +74,11 @@ struct Place<'p, 's> {
     dirty: bool,
 }
 
-impl Placing<'_> {
+impl<'s> Placing<'s> {
+    pub(super) fn new(storage: &'s dyn Storage, root: &'s Path) -> Self {
+        Placing { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
+    }
+
     /// Marks the checkpoint as incomplete. A compacted segment lacks records that later segments replace, so
     /// the directory is not a valid store until these are copied too.
     fn begin_exchanges(&mut self) -> Result<()> {
@@ -84,103 +89,93 @@ impl Placing<'_> {
         Ok(())
     }
 
-    /// Updates the directory `to` to the state `moment` of the log in `from`. `known` is the partition's
-    /// entry in the marker of the previous checkpoint.
-    pub(in crate::store) fn place(
+    /// Updates the directory `to` to the state `moment` of the log in `from`, whose file names must be locked. `id` is
+    /// that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
+    /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
+    pub(super) fn place(
         &mut self,
         from: &Path,
         to: &Path,
+        id: Option<TopicId>,
         moment: &Moment,
         known: Option<Tail>,
     ) -> Result<Placed> {
-        let (storage, source) = (self.storage, moment.storage.as_ref());
+        let (storage, source) = (self.storage, moment.storage());
         let here = names(source, from)?;
-        let metadata = read_small(source, &from.join(METADATA))?;
-        if known.is_none() && self.is_another(to, metadata.as_deref())? {
-            remove_partition_dir(storage, to).1?;
-        }
+        let metadata = match id {
+            Some(id) => Some(id.metadata().into_bytes()),
+            None => read_small(source, &from.join(METADATA))?,
+        };
+        let (cleaned, there) = self.settle(to, known.is_none(), metadata.as_deref())?;
+        let plan = Sides { here: &here, storage, to, there: &there, known }.plan(moment);
+        let Plan { mut pieces, damage } = plan.map_err(|error| {
+            // In a read-only store the writer may have removed a file. Otherwise it is lost.
+            let is_lost = !moment.is_read_only() && (error.is_not_found() || error.is_corrupt());
+            match error.kind() {
+                ErrorKind::Damaged { .. } => error,
+                _ if is_lost || error.is_unreadable() => moment.damaged(error.to_string()),
+                _ => error,
+            }
+        })?;
         storage.create_dir(to)?;
-        settle_compactions(source, from, storage, to)?;
-        let there = names(storage, to)?;
-        let mut place = Place { placing: self, source, from, to, there, dirty: false };
-        let mut kept = BTreeSet::new();
+        if cleaned.sparse_below < moment.cleaned.sparse_below {
+            // Says which segments may have gaps, before such a segment is copied.
+            let exchanges = cleaned.exchanges.max(moment.cleaned.exchanges);
+            Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..moment.cleaned }
+                .write(storage, to)?;
+        }
+        let mut place = Place { placing: self, moment, from, to, there, dirty: false };
         place.small_file(METADATA, metadata)?;
         // Write this file before the copy's catalog lists more partitions.
-        let spread = here.contains_key(SPREAD).then(|| read_small(source, &from.join(SPREAD)));
-        place.small_file(SPREAD, spread.transpose()?.flatten())?;
-        let mut start = Some(moment.log_start);
-        for (i, segment) in moment.sealed.iter().enumerate() {
-            let next_base = moment.sealed.get(i + 1).map_or(moment.last.base(), |next| next.base());
-            let placed = match here.get(&name::log(segment.base())) {
-                Some(entry) if !segment.is_contiguous() && place.is_exchange(segment.base(), next_base) => {
-                    place.exchanged(segment, entry, next_base, &here)
-                }
-                Some(entry) => place.sealed(segment, entry, known),
-                // The file was removed, but its open handle can still be read.
-                None => place.copied(segment, segment.written(), Offset::MAX, known),
-            };
-            match placed {
-                // Retention has deleted the segment in the meantime, so the log starts after it now.
-                Err(error) if error.is_not_found() && kept.is_empty() => start = None,
-                placed => {
-                    placed?;
-                    kept.insert(segment.base());
-                }
-            }
-        }
-        place.last(moment, known)?;
-        kept.insert(moment.last.base());
-        let start = start.unwrap_or_else(|| kept.first().copied().unwrap_or(0));
+        place.if_valid(&here, SPREAD, |bytes| check_sum(bytes).is_ok())?;
+        pieces.iter_mut().try_for_each(|piece| place.piece(piece))?;
+        let kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
-        if !kept.contains(&start) {
-            place.small_file(start::FILE_NAME, Some(start::start_file(start)))?;
+        if !kept.contains(&moment.log_start) {
+            place.small_file(start::FILE_NAME, Some(start::start_file(moment.log_start)))?;
         }
-        place.small_file(LEADER_EPOCHS, epochs_at(source, from, start)?)?;
+        if !moment.epochs.is_empty() {
+            place.small_file(LEADER_EPOCHS, Some(epochs_text(&moment.epochs).into_bytes()))?;
+        }
         for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
             if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
                 && offset < moment.end
             {
-                // If a crash has truncated the snapshot, it is not copied.
-                let bytes = read_small(source, &from.join(&entry.name))?;
-                let good = bytes.filter(|bytes| snapshot::decode(bytes, offset).is_ok());
-                place.small_file(&entry.name, good)?;
+                place.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
             }
         }
-        for segment in moment.sealed.iter().filter(|segment| kept.contains(&segment.base())) {
-            // The file may lack some entries if the segment is not synced yet.
-            let aborted = Some(segment.aborted()?).filter(|aborted| !aborted.is_empty());
-            place.small_file(&name::txn_index(segment.base()), aborted.as_deref().map(txn_index::encoded))?;
+        for Piece { segment, .. } in &pieces {
+            place.small_file(&name::txn_index(segment.base()), place.aborted(segment)?)?;
+            place.digest(segment)?;
         }
-        for base in &kept {
-            if let Some(digest) = here.get(&name::digest(*base)) {
-                place.digest(digest)?;
-            }
+        if moment.end > 0 {
+            place.small_file(&name::snapshot(moment.end), Some(moment.snapshot.clone()))?;
         }
-        let mut aborted = moment.last.aborted()?;
-        aborted.retain(|txn| txn.last_offset < moment.end);
-        let aborted = (!aborted.is_empty()).then(|| txn_index::encoded(&aborted));
-        place.small_file(&name::txn_index(moment.last.base()), aborted)?;
-        let last_snapshot = name::snapshot(moment.end);
-        let last = match &moment.snapshot {
-            Some(last) if moment.end > 0 => Some(last.clone()),
-            _ => read_small(source, &from.join(&last_snapshot))?,
-        };
-        place.small_file(&last_snapshot, last)?;
-        place.key_index(&here, moment.end);
+        place.key_index(&here);
         // The file with the committed end is written after the data to which it refers.
         place.settle()?;
-        place.small_file(committed::FILE_NAME, moment.committed.clone())?;
-        let stale = place.stale(&kept, &here, moment.end);
-        Ok(Placed { tail: (moment.last.base(), moment.position), start, stale })
+        place.small_file(committed::FILE_NAME, moment.committed())?;
+        let damage = damage.map(|why| moment.damaged(format!("{why}, in the checkpoint too")));
+        Ok(Placed { stale: place.stale(&kept, &here, moment.end), damage })
     }
 
-    /// Returns `true` if the directory belongs to a topic with another id. A crash during another checkpoint
-    /// can leave such a directory.
-    fn is_another(&self, to: &Path, metadata: Option<&[u8]>) -> Result<bool> {
-        match self.storage.list(to) {
-            Ok(_) => Ok(read_small(self.storage, &to.join(METADATA))?.as_deref() != metadata),
-            Err(error) if error.is_not_found() => Ok(false),
-            Err(error) => Err(error),
+    /// Returns what the directory says about compactions, and its files. First completes what an interrupted checkpoint
+    /// has left: an exchange of segments or, if the marker does not know it, the directory of a topic with another id.
+    fn settle(&self, to: &Path, is_unknown: bool, metadata: Option<&[u8]>) -> Result<(Cleaned, Names)> {
+        let storage = self.storage;
+        match storage.list(to) {
+            Err(error) if error.is_not_found() => return Ok(Default::default()),
+            listed => drop(listed?),
+        }
+        if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
+            return remove_partition_dir(storage, to).1.map(|()| Default::default());
+        }
+        match compact::settle(storage, to, false, &mut Vec::new()) {
+            Ok(cleaned) => Ok((cleaned, names(storage, to)?)),
+            Err(Unsettled::Disk(error)) => Err(error),
+            Err(Unsettled::Neither(why)) => {
+                Err(ErrorKind::BadFile { file: to.join(compact::FILE_NAME), why }.into())
+            }
         }
     }
 }
@@ -190,34 +185,63 @@ impl Place<'_, '_> {
         self.placing.storage
     }
 
-    /// Adds a closed segment, as a hard link if possible.
-    fn sealed(&mut self, segment: &Segment, entry: &Entry, known: Option<Tail>) -> Result<()> {
-        let log = name::log(segment.base());
-        let has_indexes = [name::offset_index(segment.base()), name::time_index(segment.base())]
-            .iter()
-            .all(|name| self.there.contains_key(name));
-        let there = self.there.get(&log).filter(|there| there.len == entry.len);
-        let is_known = known.is_some_and(|(base, _)| base == segment.base());
-        if there.is_some_and(|there| there.file == entry.file) {
-            self.placing.done.segments_kept += 1;
-            if !has_indexes || is_known {
-                self.put_indexes(segment.index_below(entry.len, Offset::MAX)?, segment.base())?;
+    fn piece(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let base = piece.segment.base();
+        match piece.step {
+            Step::Keep => self.placing.done.segments_kept += 1,
+            Step::Index => {
+                self.put_indexes(piece)?;
+                self.placing.done.segments_kept += 1;
             }
-            return Ok(());
+            Step::Put => {
+                let (tmp, log) = (self.write_log(piece)?, name::log(base));
+                // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.
+                // For a new segment the indexes come first, so that the log never lacks them.
+                let is_new = !self.there.contains_key(&log);
+                if is_new {
+                    self.put_indexes(piece)?;
+                }
+                if let Some(tmp) = tmp {
+                    self.rename(&tmp, &log)?;
+                    self.settle()?;
+                }
+                if !is_new {
+                    self.put_indexes(piece)?;
+                }
+            }
+            Step::Exchange => self.exchange(piece)?,
         }
-        // The last segment of the previous checkpoint never counts as a complete copy, because it was written
-        // in place.
-        let copy_is_right =
-            !is_known && has_indexes && there.is_some_and(|there| there.modified_ms >= entry.modified_ms);
+        Ok(())
+    }
+
+    /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
+    /// was extended instead.
+    fn write_log(&mut self, piece: &Piece<'_>) -> Result<Option<PathBuf>> {
+        let log = name::log(piece.segment.base());
         let tmp = self.tmp(&log)?;
-        if self.link(&log, &tmp)? {
-            return self.finish(segment, entry.len, Offset::MAX, Some(&tmp), is_known);
+        if piece.can_link && self.link(&log, &tmp)? {
+            return Ok(Some(tmp));
         }
-        if copy_is_right {
-            self.placing.done.segments_kept += 1;
-            return Ok(());
+        let (file, from) = match piece.copied {
+            Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
+            None => (self.storage().open(&tmp, Open::New)?, 0),
+        };
+        if piece.len > 0 {
+            copy_range(
+                piece.segment.file(Open::Read)?.as_ref(),
+                file.as_ref(),
+                from..piece.len,
+                &self.from.join(&log),
+            )?;
         }
-        self.copied(segment, entry.len, Offset::MAX, known)
+        if piece.copied.is_some() && file.len()? > piece.len {
+            // This data was written by an interrupted checkpoint.
+            file.set_len(piece.len)?;
+        }
+        file.sync_data()?;
+        self.placing.done.segments_copied += 1;
+        self.placing.done.bytes_copied += piece.len - from;
+        Ok(piece.copied.is_none().then_some(tmp))
     }
 
     /// Gives a closed segment a second name in the copy. Returns `false` if it has to be copied instead.
@@ -225,7 +249,7 @@ impl Place<'_, '_> {
         if !self.placing.links {
             return Ok(false);
         }
-        match self.source.hard_link(&self.from.join(log), tmp) {
+        match self.moment.storage().hard_link(&self.from.join(log), tmp) {
             // Another process has removed the name, but the open file can still be read.
             Err(error) if error.is_not_found() => Ok(false),
             linked => {
@@ -236,165 +260,64 @@ impl Place<'_, '_> {
         }
     }
 
-    /// Returns `true` if a compacted segment replaces others in the copy.
-    fn is_exchange(&self, base: Offset, next_base: Offset) -> bool {
-        self.there.keys().any(|name| match SegmentFile::parse(name) {
-            Some(SegmentFile::Log(other)) => (base..next_base).contains(&other),
-            _ => false,
-        })
-    }
-
     /// Replaces segments with the compacted one that was made of them. This works like the exchange in the
     /// log itself, so after a crash either the old ones or the new one are there.
-    fn exchanged(&mut self, segment: &Segment, entry: &Entry, next_base: Offset, here: &Names) -> Result<()> {
-        let (base, storage) = (segment.base(), self.placing.storage);
-        let (log, digest) = (name::log(base), name::digest(base));
-        let alone = !self.is_exchange(base + 1, next_base);
-        let same =
-            |name: &str| self.there.get(name).zip(here.get(name)).is_some_and(|(a, b)| a.file == b.file);
-        let (digest_here, digest_there) = (
-            read_whole(self.source, &self.from.join(&digest))?,
-            read_whole(storage, &self.to.join(&digest))?,
-        );
-        let is_there = self.there.get(&log).is_some_and(|there| there.len == entry.len);
-        if alone && is_there && (same(&log) || digest_here.is_some() && digest_here == digest_there) {
-            self.placing.done.segments_kept += 1;
-            return Ok(());
-        }
-        let tmp = self.tmp(&log)?;
-        if !self.link(&log, &tmp)? {
-            let (source, file) = (segment.file(Open::Read)?, storage.open(&tmp, Open::New)?);
-            copy_range(source.as_ref(), file.as_ref(), 0..entry.len, &self.from.join(&log))?;
-            file.sync_data()?;
-            self.placing.done.segments_copied += 1;
-            self.placing.done.bytes_copied += entry.len;
-        }
-        let index = segment.index_below(entry.len, Offset::MAX)?;
-        let aborted = txn_index::encoded(&segment.aborted()?);
+    fn exchange(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let (segment, storage) = (piece.segment, self.placing.storage);
+        self.write_log(piece)?;
+        let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(segment)?);
         let others = [
-            (name::offset_index(base), Some(index.offsets)),
-            (name::time_index(base), Some(index.times)),
-            (name::txn_index(base), Some(aborted).filter(|aborted| !aborted.is_empty())),
-            (digest, digest_here),
+            (name::offset_index(base), Some(index.offsets.as_slice())),
+            (name::time_index(base), Some(index.times.as_slice())),
+            (name::txn_index(base), aborted.as_deref()),
+            (name::digest(base), segment.digest_bytes()?),
         ];
-        for (name, bytes) in &others {
-            let tmp = self.tmp(name)?;
+        for (name, bytes) in others {
+            let tmp = self.tmp(&name)?;
             if let Some(bytes) = bytes {
                 write_new(storage, &tmp, bytes)?;
             }
         }
         self.placing.begin_exchanges()?;
-        compact::exchange_for(storage, self.to, base..next_base)?;
+        compact::exchange_for(storage, self.to, base..piece.end)?;
         self.there = names(storage, self.to)?;
         Ok(())
     }
 
+    /// Returns the content of a segment's index of aborted transactions, or `None` if there are none.
+    fn aborted(&self, segment: &Segment) -> Result<Option<Vec<u8>>> {
+        let aborted = self.moment.aborted(segment)?;
+        Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
+    }
+
     /// Copies the digest of a compacted segment if it differs.
-    fn digest(&mut self, entry: &Entry) -> Result<()> {
-        let bytes = read_whole(self.source, &self.from.join(&entry.name))?;
-        match bytes {
-            Some(bytes)
-                if read_whole(self.storage(), &self.to.join(&entry.name))?.as_ref() != Some(&bytes) =>
-            {
-                self.put(&entry.name, &bytes)
+    fn digest(&mut self, segment: &Segment) -> Result<()> {
+        let name = name::digest(segment.base());
+        match segment.digest_bytes()? {
+            Some(bytes) if !has_content(self.storage(), &self.to.join(&name), bytes)? => {
+                self.put(&name, bytes)
             }
             _ => Ok(()),
         }
     }
 
-    /// Copies the committed part of the last segment.
-    fn last(&mut self, moment: &Moment, known: Option<Tail>) -> Result<()> {
-        let segment = &moment.last;
-        let names = [name::offset_index(segment.base()), name::time_index(segment.base())];
-        let there = self.there.get(&name::log(segment.base()));
-        if known == Some((segment.base(), moment.position))
-            && there.is_some_and(|there| there.len == moment.position && there.links == 1)
-            && names.iter().all(|name| self.there.contains_key(name))
-        {
-            self.placing.done.segments_kept += 1;
+    /// Copies a small file, unless it is missing or damaged in the source.
+    fn if_valid(&mut self, here: &Names, name: &str, is_valid: impl Fn(&[u8]) -> bool) -> Result<()> {
+        if !here.contains_key(name) {
             return Ok(());
         }
-        self.copied(segment, moment.position, moment.end, known)
+        match read_small(self.moment.storage(), &self.from.join(name))? {
+            Some(bytes) if is_valid(&bytes) => self.small_file(name, Some(bytes)),
+            _ => Ok(()),
+        }
     }
 
-    /// Copies the first `len` bytes of a segment and their indexes. Only missing data is copied.
-    fn copied(&mut self, segment: &Segment, len: u64, end: Offset, known: Option<Tail>) -> Result<()> {
-        let log = name::log(segment.base());
-        let known = known.filter(|(base, _)| *base == segment.base()).map(|(_, bytes)| bytes);
-        let grown = match known {
-            Some(known) if known <= len && len > 0 => {
-                self.grow(&log, segment.file(Open::Read)?.as_ref(), known, len)?
-            }
-            _ => false,
-        };
-        let tmp = if grown {
-            None
-        } else {
-            let tmp = self.tmp(&log)?;
-            let file = self.storage().open(&tmp, Open::New)?;
-            if len > 0 {
-                let source = segment.file(Open::Read)?;
-                copy_range(source.as_ref(), file.as_ref(), 0..len, &self.from.join(&log))?;
-            }
-            file.sync_data()?;
-            self.placing.done.bytes_copied += len;
-            Some(tmp)
-        };
-        self.placing.done.segments_copied += 1;
-        self.finish(segment, len, end, tmp.as_deref(), known.is_some())
-    }
-
-    /// Writes the indexes of a segment, and gives it its final name if it has a temporary one. If the
-    /// previous checkpoint had the segment, the log comes first, so that the indexes never refer to missing
-    /// data. For a new segment the indexes come first, so that the log never lacks them.
-    fn finish(
-        &mut self,
-        segment: &Segment,
-        len: u64,
-        end: Offset,
-        tmp: Option<&Path>,
-        is_known: bool,
-    ) -> Result<()> {
-        if let (Some(tmp), true) = (tmp, is_known) {
-            self.rename(tmp, &name::log(segment.base()))?;
-            self.settle()?;
-        }
-        self.put_indexes(segment.index_below(len, end)?, segment.base())?;
-        self.settle()?;
-        if let (Some(tmp), false) = (tmp, is_known) {
-            self.rename(tmp, &name::log(segment.base()))?;
-            self.settle()?;
-        }
-        Ok(())
-    }
-
-    /// Extends a copied segment from its first `known` bytes to `len`. Returns `false` if the existing data
-    /// is not as expected.
-    fn grow(&mut self, log: &str, source: &dyn File, known: u64, len: u64) -> Result<bool> {
-        if !self.there.get(log).is_some_and(|there| there.len >= known && there.links == 1) {
-            return Ok(false);
-        }
-        let path = self.to.join(log);
-        let copy = self.storage().open(&path, Open::Write)?;
-        let compared = known.saturating_sub(COMPARED_BYTES);
-        let (mut ours, mut theirs) =
-            (vec![0; (known - compared) as usize], vec![0; (known - compared) as usize]);
-        if copy.read_at(&mut ours, compared)? != source.read_at(&mut theirs, compared)? || ours != theirs {
-            return Ok(false);
-        }
-        copy_range(source, copy.as_ref(), known..len, &self.from.join(log))?;
-        if copy.len()? > len {
-            // This data was written by an interrupted checkpoint.
-            copy.set_len(len)?;
-        }
-        copy.sync_data()?;
-        self.placing.done.bytes_copied += len - known;
-        Ok(true)
-    }
-
-    fn put_indexes(&mut self, index: IndexBytes, base: Offset) -> Result<()> {
+    /// Writes both indexes of a segment, durably.
+    fn put_indexes(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let (base, index) = (piece.segment.base(), index_of(piece)?);
         self.put(&name::offset_index(base), &index.offsets)?;
-        self.put(&name::time_index(base), &index.times)
+        self.put(&name::time_index(base), &index.times)?;
+        self.settle()
     }
 
     /// Writes a complete, synced file under its final name. The directory is not synced yet.
@@ -466,47 +389,8 @@ impl Place<'_, '_> {
     }
 }
 
-/// Completes an exchange of segments that an interrupted checkpoint has left. Also takes over which segments
-/// may have gaps, before such a segment is copied.
-fn settle_compactions(source: &dyn Storage, from: &Path, storage: &dyn Storage, to: &Path) -> Result<()> {
-    let source = compact::readable(source, from)?;
-    let target = match compact::settle(storage, to, false, &mut Vec::new()) {
-        Ok(target) => target,
-        Err(Unsettled::Disk(error)) => return Err(error),
-        Err(Unsettled::Neither(why)) => {
-            return Err(ErrorKind::BadFile { file: to.join(compact::FILE_NAME), why }.into());
-        }
-    };
-    if target.sparse_below >= source.sparse_below {
-        return Ok(());
-    }
-    let exchanges = target.exchanges.max(source.exchanges);
-    let (sparse_below, needed_to) = (source.sparse_below, target.needed_to);
-    Cleaned { sparse_below, needed_to, exchanges, swap: None }.write(storage, to)
-}
-
-/// Reads a file of any size. Returns `None` if it does not exist.
-fn read_whole(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<u8>>> {
-    let file = match storage.open(path, Open::Read) {
-        Ok(file) => file,
-        Err(error) if error.is_not_found() => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut bytes = vec![0; usize::try_from(file.len()?).unwrap_or(usize::MAX)];
-    let read = file.read_at(&mut bytes, 0)?;
-    bytes.truncate(read);
-    Ok(Some(bytes))
-}
-
-/// Returns the contents of the leader epoch file for a log with this start. A damaged file is copied as it
-/// is.
-fn epochs_at(storage: &dyn Storage, from: &Path, start: Offset) -> Result<Option<Vec<u8>>> {
-    let path = from.join(LEADER_EPOCHS);
-    match read_epochs(storage, &path) {
-        Ok(epochs) if !epochs.is_empty() => Ok(Some(epochs_text(&epochs_from(&epochs, start)).into_bytes())),
-        Err(error) if !error.is_corrupt() => Err(error),
-        _ => read_small(storage, &path),
-    }
+fn index_of(piece: &mut Piece<'_>) -> Result<IndexBytes> {
+    piece.index.take().map_or_else(|| piece.segment.index_below(piece.len, piece.end), Ok)
 }
 
 fn names(storage: &dyn Storage, dir: &Path) -> Result<Names> {

@@ -3,13 +3,14 @@
 use super::{Names, Place};
 use crate::keys::range_of;
 use crate::storage::{Entry, Open, copy_range};
-use crate::types::Offset;
 
 impl Place<'_, '_> {
-    /// Copies the files for records below `end`, and removes those that the source no longer has. An error is no
+    /// Copies the files for the records of the copy, and removes those that the source no longer has. An error is no
     /// reason to fail: whoever opens the copy indexes the records again.
-    pub(super) fn key_index(&mut self, here: &Names, end: Offset) {
-        let is_index = |name: &str| range_of(name).is_some_and(|range| range.end <= end);
+    pub(super) fn key_index(&mut self, here: &Names) {
+        // An index that was made after the cut lacks the records that were removed since.
+        let (is_valid, end) = (self.moment.is_still_in_log(), self.moment.end);
+        let is_index = |name: &str| is_valid && range_of(name).is_some_and(|range| range.end <= end);
         let there = self.there.values().filter(|there| range_of(&there.name).is_some());
         let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = there.partition(|there| {
             let is_same = |entry: &Entry| {

@@ -1,0 +1,33 @@
+//! The producers of a log for a copy of it.
+
+use super::state::ProducerState;
+use super::{Producers, snapshot};
+use crate::error::Result;
+use crate::segment::Segment;
+use crate::sync::Arc;
+use crate::types::Offset;
+
+impl Producers {
+    /// Returns the state at the end of the log.
+    pub(in crate::log) fn state(&self) -> Result<ProducerState> {
+        self.with(|state| state.clone())
+    }
+
+    /// Adds the batches of these segments up to `end` to an earlier state, and returns its snapshot. The log need not
+    /// have the segments any more.
+    pub(in crate::log) fn snapshot_after(
+        &self,
+        mut state: ProducerState,
+        segments: &[Arc<Segment>],
+        end: Offset,
+    ) -> Result<Vec<u8>> {
+        let first = segments.partition_point(|segment| segment.base() <= state.end()).saturating_sub(1);
+        for segment in segments.iter().skip(first) {
+            if state.end() < end {
+                self.walk_batches(segment, &mut state, end)?;
+            }
+        }
+        state.set_end(end);
+        Ok(snapshot::encode(&state))
+    }
+}

@@ -1,0 +1,278 @@
+//! The root directory of a checkpoint: which directory may become one, and its catalog, offset files and marker.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Component, Path, PathBuf};
+
+use super::marker::{self, Marker};
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::offset_files::{
+    HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
+};
+use crate::storage::{Storage, read_small, replace};
+use crate::store::meta;
+use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, parse_dir, remove_partition_dir};
+use crate::topic::TopicInner;
+use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
+use crate::types::TopicName;
+
+/// The topics of the source.
+type Entries = BTreeMap<TopicName, CatalogEntry>;
+
+/// The directory that receives the copy.
+pub(super) struct Target<'s> {
+    pub(super) storage: &'s dyn Storage,
+    pub(super) root: PathBuf,
+    pub(super) marker: Marker,
+    pub(super) catalog: Catalog,
+    pub(super) ends: Ends,
+}
+
+/// The contents of the offset files in the root directory.
+#[derive(Default)]
+pub(super) struct Ends {
+    pub(super) ends: Offsets,
+    pub(super) log_starts: Offsets,
+}
+
+impl Ends {
+    /// Reads the offset files of a copy. A damaged file counts as empty.
+    fn read(storage: &dyn Storage, root: &Path) -> Ends {
+        let read = |name| read_offsets(storage, &root.join(name)).unwrap_or_default();
+        Ends { ends: read(RECOVERY_POINTS), log_starts: read(LOG_STARTS) }
+    }
+
+    /// Takes over the entries of a partition from the previous copy.
+    pub(super) fn keep(&mut self, older: &Ends, key: &(String, i32)) {
+        let of = |offsets: &Offsets| offsets.get(key).map(|offset| (key.clone(), *offset));
+        self.ends.extend(of(&older.ends));
+        self.log_starts.extend(of(&older.log_starts));
+    }
+
+    pub(super) fn forget(&mut self, name: &TopicName) {
+        for offsets in [&mut self.ends, &mut self.log_starts] {
+            offsets.retain(|(topic, _), _| topic != name.as_str());
+        }
+    }
+}
+
+impl<'s> Target<'s> {
+    /// Checks an existing directory. Returns an error if it is not empty and not a checkpoint of this source.
+    pub(super) fn open(storage: &'s dyn Storage, root: &Path, source_meta: &[u8]) -> Result<Target<'s>> {
+        let refuse = |why| Err(not_a_checkpoint(root, why));
+        let readable = |error: Error| match error.is_corrupt() {
+            true => not_a_checkpoint(root, error.to_string()),
+            false => error,
+        };
+        let root = root.to_owned();
+        let Some(marker) = Marker::read(storage, &root).map_err(readable)? else {
+            let others = storage.list(&root)?;
+            let strange = others.iter().find(|entry| !is_neutral(&entry.name));
+            if let Some(strange) = strange {
+                let why = format!(
+                    "it contains {:?} and is not a checkpoint, or was opened for writing since",
+                    strange.name
+                );
+                return refuse(why);
+            }
+            let (catalog, marker, ends) = (Catalog::empty(&root), Marker::default(), Ends::default());
+            return Ok(Target { storage, catalog, marker, ends, root });
+        };
+        match read_small(storage, &root.join(meta::FILE_NAME))? {
+            Some(meta) if meta == source_meta => {}
+            None if !marker.complete => {}
+            _ => return refuse("it is a checkpoint of another store".to_owned()),
+        }
+        let catalog = Catalog::read(storage, &root).map_err(readable)?;
+        let ends = Ends::read(storage, &root);
+        Ok(Target { storage, root, marker, catalog, ends })
+    }
+
+    /// Returns `true` if the previous copy contains this topic.
+    pub(super) fn holds(&self, topic: &TopicInner) -> bool {
+        self.marker.tails.contains_key(&format!("{}-0", topic.name))
+    }
+
+    /// Prepares the directory, so that what must not be visible during the copy is hidden from now on.
+    pub(super) fn prepare(&mut self, source: &Entries, meta: &[u8], clean: bool) -> Result<()> {
+        let (storage, root) = (self.storage, self.root.as_path());
+        if !self.marker.complete {
+            self.marker = Marker::default();
+            self.marker.write(storage, root)?;
+            replace(storage, &root.join(meta::FILE_NAME), meta)?;
+            return meta::sync_above(storage, root);
+        }
+        if !clean && storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
+            storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
+            storage.sync_dir(root)?;
+        }
+        self.forget_gone(source)
+    }
+
+    /// Removes topics that were deleted, or replaced by new ones with the same name. The marker comes first,
+    /// because directories that only the marker lists count as a broker's topics. In between, the topics
+    /// still exist; after the change of the catalog they are hidden.
+    fn forget_gone(&mut self, source: &Entries) -> Result<()> {
+        let mut gone: BTreeSet<String> = BTreeSet::new();
+        let mut dirs = |name: &TopicName, partitions: u32| {
+            gone.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
+        };
+        let topics = self.catalog.topics.len();
+        for (name, entry) in source {
+            // A topic of this crate has replaced one that a broker created.
+            if entry.state == TopicState::Ready && !self.catalog.topics.contains_key(name) {
+                dirs(name, entry.config.partitions);
+            }
+        }
+        self.catalog.topics.retain(|name, entry| {
+            let same = source.get(name).is_some_and(|now| now.id == entry.id);
+            if !same {
+                dirs(name, entry.config.partitions);
+            }
+            same
+        });
+        let tails = self.marker.tails.len();
+        self.marker.tails.retain(|dir, _| !gone.contains(dir));
+        if self.marker.tails.len() != tails {
+            self.marker.write(self.storage, &self.root)?;
+        }
+        if self.catalog.topics.len() != topics {
+            self.catalog.write(self.storage)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the files of the root directory. The marker comes last and completes the checkpoint.
+    pub(super) fn finish(
+        &mut self,
+        source: &Entries,
+        ends: &Ends,
+        tails: BTreeMap<String, marker::Tail>,
+        clean: bool,
+    ) -> Result<()> {
+        // Removes topics that were deleted in the meantime.
+        self.forget_gone(source)?;
+        let (storage, root) = (self.storage, self.root.as_path());
+        let files =
+            [(LOG_STARTS, &ends.log_starts), (RECOVERY_POINTS, &ends.ends), (HIGH_WATERMARKS, &ends.ends)];
+        for (name, offsets) in files {
+            let path = root.join(name);
+            if read_offsets(storage, &path).ok().as_ref() != Some(offsets) {
+                write_offsets(storage, &path, offsets)?;
+            }
+        }
+        if self.catalog.topics != *source {
+            self.catalog.topics.clone_from(source);
+            self.catalog.write(storage)?;
+        }
+        if clean && !storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
+            replace(storage, &root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
+        }
+        let marker = Marker { complete: true, tails };
+        if self.marker != marker {
+            marker.write(storage, root)?;
+            self.marker = marker;
+        }
+        Ok(())
+    }
+
+    /// Removes files that the source no longer has. Nothing refers to them now. The directories in `left` stay.
+    pub(super) fn remove(&self, stale: &[PathBuf], left: &[String]) -> Result<()> {
+        let mut dirs = BTreeSet::new();
+        for path in stale {
+            match self.storage.remove_file(path) {
+                Err(error) if !error.is_not_found() => return Err(error),
+                _ => dirs.extend(path.parent()),
+            }
+        }
+        dirs.into_iter().try_for_each(|dir| self.storage.sync_dir(dir))?;
+        for entry in self.storage.list(&self.root)? {
+            if parse_dir(&entry).is_some()
+                && !self.marker.tails.contains_key(&entry.name)
+                && !left.contains(&entry.name)
+            {
+                remove_partition_dir(self.storage, &self.root.join(&entry.name)).1?;
+            }
+            if entry.name.ends_with(".tmp") {
+                self.storage.remove_file(&self.root.join(&entry.name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_neutral(name: &str) -> bool {
+    name == LOCK || name == "lost+found" || name.ends_with(".tmp")
+}
+
+#[cold]
+fn not_a_checkpoint(path: &Path, why: String) -> Error {
+    ErrorKind::NotACheckpoint { path: path.to_owned(), why }.into()
+}
+
+/// Returns the path without links and dots. Returns an error if it is inside the store.
+pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Result<PathBuf> {
+    let store = storage.canonical(store)?;
+    let mut there = dir.as_path();
+    let found = loop {
+        match storage.canonical(there) {
+            Ok(found) => break found,
+            Err(error) if error.is_not_found() => match there.parent() {
+                Some(parent) => there = parent,
+                None => return Err(error),
+            },
+            Err(error) => return Err(error),
+        }
+    };
+    let missing = dir.strip_prefix(there).unwrap_or(Path::new(""));
+    if missing.components().any(|part| part == Component::ParentDir) {
+        return Err(not_a_checkpoint(
+            &dir,
+            "its path contains \"..\" after a directory that does not exist".to_owned(),
+        ));
+    }
+    if found.starts_with(&store) {
+        return Err(not_a_checkpoint(&dir, "it is inside the store".to_owned()));
+    }
+    Ok(found.join(missing))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::TopicConfig;
+    use crate::storage::SimDisk;
+    use crate::topic::catalog::TopicId;
+
+    #[test]
+    fn a_crash_never_leaves_a_deleted_partition_in_the_marker_only() {
+        let (sim, root) = (SimDisk::new(1), Path::new("/copy"));
+        sim.create_dir(root).unwrap();
+        sim.sync_dir(Path::new("/")).unwrap();
+        let name = TopicName::new("t").unwrap();
+        let (id, config) = (TopicId::random().unwrap(), TopicConfig::default());
+        let mut catalog = Catalog::empty(root);
+        catalog.topics.insert(name.clone(), CatalogEntry { id, state: TopicState::Ready, config });
+        catalog.write(&sim).unwrap();
+        let tails = BTreeMap::from([("t-0".to_owned(), (0, 0))]);
+        let marker = Marker { complete: true, tails };
+        marker.write(&sim, root).unwrap();
+        let ends = Ends::default();
+        let mut target = Target { storage: &sim, root: root.to_owned(), marker, catalog, ends };
+        // The topic was deleted after it was copied.
+        let source = Entries::new();
+        sim.record_states(true);
+        target.finish(&source, &Ends::default(), BTreeMap::new(), false).unwrap();
+        let (mut there, mut gone) = (0, 0);
+        for state in sim.crash_points().iter().flat_map(|point| point.states(100, 1)) {
+            let vouched = Marker::read(&state, root).unwrap().unwrap().tails.contains_key("t-0");
+            match Catalog::read(&state, root).unwrap().topics.contains_key(&name) {
+                true => there += 1,
+                false => {
+                    assert!(!vouched, "it would be taken for a broker's");
+                    gone += 1;
+                }
+            }
+        }
+        assert!(there > 0 && gone > 0);
+    }
+}
