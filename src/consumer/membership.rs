@@ -310,9 +310,11 @@ impl Consumer {
     }
 
     /// Notes that the library drives this consumer. From now on the offsets of its group do not expire, and it stays a
-    /// member however long it does not poll, unless the program has set `max.poll.interval.ms`.
+    /// member however long it does not poll, unless the program has set `max.poll.interval.ms`. A poll that
+    /// has passed a gap or the marker of a transaction returns at once, even without records.
     pub(crate) fn drive(&mut self) {
         let Some(member) = &self.member else { return };
+        self.is_driven = true;
         self.config.max_poll_interval_ms.get_or_insert(u64::MAX);
         if let Some(seat) = &member.seat {
             member.groups.allow_poll_interval(seat, self.config.max_poll_interval());

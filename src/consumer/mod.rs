@@ -71,6 +71,8 @@ pub struct Consumer {
     /// yet.
     awaits_commits: bool,
     gaps: Gaps,
+    /// The library drives this consumer, and has to learn at once when a position moves without records.
+    is_driven: bool,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
@@ -112,6 +114,7 @@ impl Consumer {
             member,
             awaits_commits: false,
             gaps: Gaps::default(),
+            is_driven: false,
             _store: store,
         })
     }
@@ -426,9 +429,11 @@ impl Consumer {
                 }
                 self.reconcile()?;
             }
+            let before = self.is_driven.then(|| self.sum_of_positions());
             let is_at_end = self.gather(&mut records)?;
             let until = if records.is_empty() { deadline } else { full_by };
-            if self.is_enough(&records) {
+            let has_skipped = records.is_empty() && before.is_some_and(|sum| sum != self.sum_of_positions());
+            if self.is_enough(&records) || has_skipped {
                 return Ok(records);
             }
             // Commit once even if the time is up. Only once, because others may write faster than this
@@ -487,6 +492,11 @@ impl Consumer {
             }
             self.disarm();
         }
+    }
+
+    /// Returns a number that changes when a position moves forward.
+    fn sum_of_positions(&self) -> Offset {
+        self.assigned.iter().filter_map(Assigned::known_position).fold(0, Offset::wrapping_add)
     }
 
     /// Returns `true` if `poll` need not wait for more records.

@@ -86,6 +86,10 @@ impl Assigned {
         Ok(log.read_end(config.isolation_level)? <= self.position(&log, config.auto_offset_reset)?)
     }
 
+    pub(super) fn known_position(&self) -> Option<Offset> {
+        self.position
+    }
+
     /// Returns the position if it is known and not committed yet.
     pub(super) fn uncommitted(&self) -> Option<Offset> {
         self.position.filter(|position| Some(*position) != self.committed)
