@@ -1,5 +1,6 @@
 //! Event stores and their views.
 
 mod load;
+mod resume;
 mod store;
 mod views;

@@ -1,0 +1,252 @@
+//! Disk use follows the limits and the state, and not the history.
+
+use std::time::Duration;
+
+use logstead::{
+    Acks, Cleanup, Durability, ErrorKind, IsolationLevel, ManualClock, ProducerConfig, Record, SimDisk,
+    Store, StoreOptions, Topic, TopicConfig,
+};
+
+use crate::common::manual;
+
+const KIB: u64 = 1 << 10;
+const MIB: u64 = 1 << 20;
+const DAY: Duration = Duration::from_secs(86_400);
+
+struct Bench {
+    disk: SimDisk,
+    clock: ManualClock,
+    store: Store,
+}
+
+impl Bench {
+    fn new(set: impl Fn(StoreOptions) -> StoreOptions) -> Bench {
+        let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(1_700_000_000_000));
+        let store = set(manual(&clock)).disk(&disk).open("/s").unwrap();
+        Bench { disk, clock, store }
+    }
+
+    fn restart(&mut self, set: impl Fn(StoreOptions) -> StoreOptions) {
+        self.store.clone().close().unwrap();
+        self.store = set(manual(&self.clock)).disk(&self.disk).open("/s").unwrap();
+    }
+
+    fn topic(&self, config: TopicConfig) -> Topic {
+        self.store.create_topic("t", config.durability(Durability::PageCache)).unwrap()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.store.stats().total().bytes
+    }
+
+    /// Does a step and the maintenance many times. Returns the largest size of the store in the first tenth of the steps,
+    /// and in all of them. The clock stands still.
+    fn peaks(&self, steps: u64, mut step: impl FnMut(u64)) -> (u64, u64) {
+        let (mut early, mut all) = (0, 0);
+        for n in 0..steps {
+            step(n);
+            all = all.max(self.bytes());
+            early = if n < steps / 10 { all } else { early };
+            self.store.maintain().unwrap();
+        }
+        (early, all)
+    }
+
+    fn keys_of(&self, topic: &str) -> usize {
+        let partition = self.store.topic(topic).unwrap().partition(0).unwrap();
+        partition.scan(partition.log_start_offset()).map(|records| records.unwrap().len()).sum()
+    }
+}
+
+fn put(topic: &Topic, key: u64, bytes: u64) -> logstead::Result<()> {
+    let (key, value) = (key.to_string(), vec![7; bytes as usize]);
+    topic.partition(0)?.append([Record::to(topic).key(&key).value(&value)], None, Acks::All).map(drop)
+}
+
+fn compacted() -> TopicConfig {
+    TopicConfig::default().cleanup_policy(Cleanup::COMPACT)
+}
+
+#[test]
+fn a_limit_in_bytes_holds_without_a_segment_size_and_without_waiting() {
+    let held = TopicConfig::default().retention_bytes(0).hold_for(["g"]).hold_max_bytes(400 * KIB);
+    for config in [TopicConfig::default().retention_bytes(400 * KIB), held] {
+        let bench = Bench::new(|options| options);
+        let topic = bench.topic(config);
+        let (_, peak) = bench.peaks(400, |n| put(&topic, n, 10 * KIB).unwrap());
+        assert!((400 * KIB..=620 * KIB).contains(&peak), "{peak}");
+        assert!(bench.bytes() >= 400 * KIB);
+        put(&topic, 0, 900 * KIB).expect("a small segment does not limit the size of a record");
+    }
+}
+
+#[test]
+fn what_the_program_has_set_is_not_overridden() {
+    let bench = Bench::new(|options| options.retention_check_interval_ms(1_000));
+    let topic = bench.topic(TopicConfig::default().retention_bytes(100 * KIB).segment_bytes(MIB));
+    bench.peaks(25, |n| put(&topic, n, 100 * KIB).unwrap());
+    assert_eq!(bench.store.stats().total().segments, 3);
+    bench.clock.advance(Duration::from_secs(1));
+    bench.store.maintain().unwrap();
+    assert_eq!(bench.store.stats().total().segments, 1);
+}
+
+#[test]
+fn a_limit_in_time_frees_space_while_records_keep_coming() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(TopicConfig::default().retention_ms(3_600_000));
+    let (_, peak) = bench.peaks(120, |n| {
+        put(&topic, n, 256 * KIB).unwrap();
+        bench.clock.advance(Duration::from_secs(300));
+    });
+    assert!((3 * MIB..5 * MIB).contains(&peak), "{peak}");
+}
+
+#[test]
+fn a_compacted_topic_is_as_large_after_ten_times_the_history() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(compacted());
+    let (early, all) = bench.peaks(600, |n| put(&topic, n % 16, 64 * KIB).unwrap());
+    assert!(all <= 2 * early && all < 5 * MIB, "{early} {all}");
+}
+
+#[test]
+fn committed_offsets_are_as_large_after_ten_times_the_history_also_with_the_segments_of_earlier_versions() {
+    for earlier in [false, true] {
+        let mut bench = Bench::new(|options| options);
+        bench.topic(TopicConfig::default());
+        if earlier {
+            let config = TopicConfig::default().segment_bytes(100 * MIB);
+            bench.store.create_topic("__consumer_offsets", config).unwrap();
+        }
+        let group = bench.store.group("g");
+        let offset = |n: u64| logstead::OffsetAndMetadata::from(0).metadata(format!("{n:4000}"));
+        let (early, all) =
+            bench.peaks(160, |n| group.commit_offsets((0..20).map(|_| ("t", 0, offset(n)))).unwrap());
+        assert!(all <= 2 * early && all < 2 * MIB, "{early} {all}");
+        bench.restart(|options| options);
+        assert_eq!(bench.store.group("g").committed().unwrap()[0].1, offset(159));
+        assert!(bench.store.stats().total().read.bytes < 2 * MIB);
+    }
+}
+
+#[test]
+fn deleted_records_free_their_space_without_a_segment_size() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(TopicConfig::keep_all());
+    let (_, peak) = bench.peaks(100, |n| {
+        put(&topic, n, 128 * KIB).unwrap();
+        bench.store.delete_records("t", 0, n.saturating_sub(2) as i64).unwrap();
+    });
+    assert!(peak < 2 * MIB, "{peak}");
+    put(&topic, 0, 1_000 * KIB).unwrap();
+    bench.store.delete_records("t", 0, -1).unwrap();
+    assert_eq!(bench.bytes(), 0);
+}
+
+#[test]
+fn a_store_near_its_limit_compacts_before_it_refuses() {
+    // The state takes most of the store, and no maintenance runs.
+    for config in [compacted(), compacted().segment_bytes(64 * MIB)] {
+        let bench = Bench::new(|options| options.max_store_bytes(MIB));
+        let topic = bench.topic(config);
+        for n in 0..300 {
+            put(&topic, n % 40, 20 * KIB).unwrap();
+            assert!(bench.bytes() <= MIB);
+        }
+        let refused = (40..60).find_map(|key| put(&topic, key, 20 * KIB).err()).unwrap();
+        assert!(matches!(refused.kind(), ErrorKind::StoreFull { .. }), "{refused}");
+        assert_eq!(bench.keys_of("t"), 51, "only the last record of each key is left");
+    }
+}
+
+#[test]
+fn commits_and_transactions_do_not_fill_a_store() {
+    let bench = Bench::new(|options| options.max_store_bytes(64 * KIB));
+    let topic = bench.topic(compacted());
+    let (group, producer) = (bench.store.group("g"), bench.store.producer().unwrap());
+    (0..1_000).for_each(|_| group.commit_offsets([("t", 0, 0)]).unwrap());
+    let member = group.consumer().unwrap().group_metadata().unwrap();
+    for n in 0..1_000 {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to(&topic).key("count").value(&n.to_string())).unwrap();
+        txn.commit_offsets_of(&member, [("t", 0, n)]).unwrap();
+        txn.commit().unwrap();
+    }
+    assert!(bench.bytes() <= 64 * KIB);
+    let killed = manual(&bench.clock).disk(&bench.disk.kill()).open("/s").unwrap();
+    assert_eq!(killed.group("g").committed().unwrap()[0].1.offset, 999);
+    let partition = killed.topic("t").unwrap().partition(0).unwrap();
+    let records = partition.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20).unwrap();
+    assert_eq!(records.iter().last().unwrap().value(), Some(b"999".as_slice()));
+}
+
+#[test]
+fn a_group_can_release_the_records_that_fill_a_store() {
+    let bench = Bench::new(|options| options.max_store_bytes(64 * KIB));
+    let topic = bench.topic(TopicConfig::default().retention_bytes(0).hold_for(["g"]).hold_max_bytes(MIB));
+    let stored = (0..).take_while(|_| put(&topic, 0, 1).is_ok()).count();
+    bench.store.group("g").commit_offsets([("t", 0, stored as i64)]).unwrap();
+    put(&topic, 0, KIB).unwrap();
+}
+
+#[test]
+fn recovering_a_partition_does_not_change_how_full_the_store_is() {
+    let mut bench = Bench::new(|options| options);
+    put(&bench.topic(TopicConfig::keep_all()), 0, 600 * KIB).unwrap();
+    bench.restart(|options| options.max_store_bytes(MIB));
+    // The partition is not open the first time.
+    (0..2).for_each(|_| drop(bench.store.recover("t", 0).unwrap()));
+    let topic = bench.store.topic("t").unwrap();
+    put(&topic, 0, 400 * KIB).unwrap();
+    assert!(put(&topic, 0, 100 * KIB).is_err());
+}
+
+fn transact(store: &Store, name: &str) {
+    let producer = store.producer_with(ProducerConfig::default().producer_name(name)).unwrap();
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("t").value(name)).unwrap();
+    txn.commit().unwrap();
+}
+
+#[test]
+fn transactional_ids_expire_after_a_week_without_use_and_can_be_used_again() {
+    let ways: [fn(&mut Bench); 3] = [
+        |bench| bench.store.maintain().map(drop).unwrap(),
+        |bench| bench.store.run_retention_now().map(drop).unwrap(),
+        |bench| bench.restart(|options| options),
+    ];
+    for expire in ways {
+        let mut bench = Bench::new(|options| options);
+        bench.topic(TopicConfig::keep_all());
+        (0..20).for_each(|n| transact(&bench.store, &format!("job-{n}")));
+        bench.restart(|options| options);
+        for (days, left) in [(6, 20), (2, 20), (2, 0)] {
+            bench.clock.advance(days * DAY);
+            expire(&mut bench);
+            transact(&bench.store, "daily");
+            bench.store.compact_now("__transaction_state").unwrap();
+            let states = bench.store.topic("__transaction_state").unwrap().partition(0).unwrap();
+            let states = states.read(0, 1 << 20).unwrap();
+            let of_jobs = states.iter().filter(|state| state.key().unwrap()[4..].starts_with(b"job-"));
+            assert_eq!(of_jobs.count(), left);
+        }
+        transact(&bench.store, "job-3");
+        let killed = manual(&bench.clock).disk(&bench.disk.kill()).open("/s").unwrap();
+        let partition = killed.topic("t").unwrap().partition(0).unwrap();
+        let records = partition.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20).unwrap();
+        assert_eq!(records.len(), 24);
+    }
+}
+
+#[test]
+fn compact_now_removes_expired_tombstones_without_new_records() {
+    let bench = Bench::new(|options| options);
+    let topic = bench.topic(compacted());
+    (0..2).for_each(|key| put(&topic, key, 1).unwrap());
+    topic.partition(0).unwrap().append([Record::to(&topic).key("0")], None, Acks::All).unwrap();
+    for (hours, passes, left) in [(0, 1, 2), (23, 0, 2), (1, 1, 1), (24, 0, 1)] {
+        bench.clock.advance(Duration::from_secs(hours * 3_600));
+        assert_eq!((bench.store.compact_now("t").unwrap().len(), bench.keys_of("t")), (passes, left));
+    }
+}
