@@ -250,7 +250,7 @@ struct Random(u64);
 impl Random {
     fn new(what: &str) -> Random {
         let seed = std::env::var("LOGSTEAD_SEED").ok().and_then(|seed| seed.parse().ok());
-        let seed = seed.unwrap_or_else(|| u64::from(std::process::id()));
+        let seed = seed.unwrap_or(1);
         println!("{what}: replay with LOGSTEAD_SEED={seed}");
         Random(seed)
     }

@@ -7,7 +7,6 @@
 // Each test program uses only a part of this module.
 #![allow(dead_code)]
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -45,11 +44,9 @@ impl Random {
     }
 }
 
-/// The seed of this run: `LOGSTEAD_SEED`, or a new one. It is printed in both cases.
+/// The seed of this run: `LOGSTEAD_SEED`, or 1.
 pub(crate) fn seed() -> u64 {
-    let given =
-        std::env::var("LOGSTEAD_SEED").ok().map(|text| text.parse().expect("LOGSTEAD_SEED: a number"));
-    let seed = given.unwrap_or_else(|| RandomState::new().build_hasher().finish() >> 16);
+    let seed = std::env::var("LOGSTEAD_SEED").map_or(1, |text| text.parse().expect("LOGSTEAD_SEED: a number"));
     eprintln!("replay with LOGSTEAD_SEED={seed}");
     seed
 }

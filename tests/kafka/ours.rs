@@ -2,7 +2,7 @@
 //! check the files and read the same records.
 //!
 //! The test needs Kafka's classes, see `tests/kafka/support/oracle.rs`, and prints a message when it skips.
-//! `LOGSTEAD_SEED=n` repeats one directory.
+//! `LOGSTEAD_SEED=n` repeats a run. Its first directory is that of the seed `n`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -92,10 +92,7 @@ struct Dir<'s> {
 /// Writes `count` directories and lets each Kafka version check all of them in one run.
 fn judge(oracles: &[Oracle], count: u64) {
     let first = common::seed();
-    let seeds: Vec<u64> = match std::env::var_os("LOGSTEAD_SEED") {
-        Some(_) => vec![first],
-        None => (first..first + count).collect(),
-    };
+    let seeds: Vec<u64> = (first..first + count).collect();
     let home = workplace();
     let told: Mutex<Vec<Story>> = Mutex::default();
     in_parallel(seeds.len(), |i| {

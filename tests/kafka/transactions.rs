@@ -2,7 +2,7 @@
 //! its log classes the files and the records that consumers get, and its transaction coordinator the states.
 //!
 //! The test needs Kafka's classes, see `tests/kafka/support/oracle.rs`, and prints a message when it skips.
-//! `LOGSTEAD_SEED=n` repeats one directory.
+//! `LOGSTEAD_SEED=n` repeats a run. Its first directory is that of the seed `n`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -37,7 +37,6 @@ fn judge(count: u64) {
         return;
     }
     let first = common::seed();
-    let count = if std::env::var_os("LOGSTEAD_SEED").is_some() { 1 } else { count };
     let home = workplace();
     in_parallel(count as usize, |i| {
         let seed = first + i as u64;

@@ -21,7 +21,7 @@ import os, random, re, signal, subprocess, sys, tempfile, time
 
 WRITER = sys.argv[1]
 CUTS, FAILURES = (int(arg) for arg in (sys.argv[2:] + ["20", "4"][len(sys.argv) - 2 :])[:2])
-SEED = int(os.environ.get("LOGSTEAD_SEED", time.time_ns() % 10**9))
+SEED = int(os.environ.get("LOGSTEAD_SEED", 1))
 BLOCK = 4096
 
 

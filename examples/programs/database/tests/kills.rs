@@ -4,7 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::collections::HashMap;
-use std::hash::{BuildHasher, Hasher, RandomState};
+use std::cell::Cell;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -23,8 +24,11 @@ fn kills() -> i64 {
     if std::env::var_os("LOGSTEAD_SOAK").is_some() { 30 } else { 4 }
 }
 
+/// Random numbers that repeat with `LOGSTEAD_SEED`, in each test's own thread.
 fn random(below: u64) -> u64 {
-    RandomState::new().build_hasher().finish() % below
+    thread_local!(static DRAWN: Cell<u64> = const { Cell::new(0) });
+    let input = (std::env::var("LOGSTEAD_SEED").ok(), DRAWN.replace(DRAWN.get() + 1));
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(input) % below
 }
 
 /// Lets some time pass, but not so much that it would be worth a sleep.

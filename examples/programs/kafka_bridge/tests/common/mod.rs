@@ -3,7 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 #![allow(dead_code, reason = "each test uses only a part of this module")]
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -228,9 +227,8 @@ pub(crate) struct Random(u64);
 
 impl Random {
     pub(crate) fn new() -> Random {
-        let given =
-            std::env::var("LOGSTEAD_SEED").ok().map(|text| text.parse().expect("LOGSTEAD_SEED: a number"));
-        let seed = given.unwrap_or_else(|| RandomState::new().build_hasher().finish() >> 16);
+        let seed =
+            std::env::var("LOGSTEAD_SEED").map_or(1, |text| text.parse().expect("LOGSTEAD_SEED: a number"));
         eprintln!("replay with LOGSTEAD_SEED={seed}");
         Random(seed)
     }
