@@ -6,31 +6,40 @@ shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Nothing is built twice here, so preparing for that would only take time.
 export CARGO_INCREMENTAL=0
+# There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
+export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
 shared=$(cd .. && pwd)/shared
 oracle=$shared/tools/kafka/oracle.sh
 host=$(rustc -vV | sed -n 's/^host: //p')
 work=$(mktemp -d "${TMPDIR:-/tmp}/logstead-ci.XXXXXX")
-background=
-trap '[ -z "$background" ] || kill -- "-$background" 2>/dev/null || true; rm -rf "$work"' EXIT
+groups=()
+trap 'for group in "${groups[@]}"; do kill -- "-$group" 2>/dev/null || true; done; rm -rf "$work"' EXIT
+touch "$work/summary" "$work/failures"
 
-passed=0 failed=0 skipped=0 summary= failures=
+# use_seed NUMBER: sets the seed of all random tests: our own, those of proptest, and the schedules of shuttle.
+use_seed() {
+  export LOGSTEAD_SEED=$1 PROPTEST_RNG_SEED=$1 SHUTTLE_RANDOM_SEED=$1
+}
 
-# step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command.
+# step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command. Two steps can
+# run at the same time, so the output is printed when the step has ended.
 step() {
-  local name=$1 began=$SECONDS status word
-  printf '\n==== %s\n' "$name"
+  local name=$1 began=$SECONDS log status word TIMEFORMAT='%0U + %0S'
+  log=$(mktemp "$work/step.XXXXXX")
+  echo "==== $name: started"
   set +e
-  (set -euo pipefail; "${@:2}") 2>&1 | tee "$work/step.log"
-  status=${PIPESTATUS[0]}
+  { time (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; } 2>"$log.cpu"
+  status=$?
   set -e
   case $status in
-    0) word=passed; passed=$((passed + 1)) ;;
-    77) word=skipped; skipped=$((skipped + 1)) ;;
-    *) word=FAILED; failed=$((failed + 1)); failures+="-- $name"$'\n'$(causes "$work/step.log")$'\n' ;;
+    0) word=passed ;;
+    77) word=skipped ;;
+    *) word=FAILED; printf -- '-- %s\n%s\n' "$name" "$(causes "$log")" >>"$work/failures" ;;
   esac
-  summary+=$(printf '%-8s %5d s  %s' "$word" $((SECONDS - began)) "$name")$'\n'
-  printf '==== %s: %s after %d s\n' "$name" "$word" $((SECONDS - began))
+  printf '%-8s %5d s %5d s CPU  %s\n' "$word" $((SECONDS - began)) $(($(tail -n 1 "$log.cpu"))) "$name" >>"$work/summary"
+  printf '==== %s: %s after %d s\n\n' "$name" "$word" $((SECONDS - began)) >>"$log"
+  flock "$work/summary" cat "$log"
 }
 
 # causes LOG: prints the lines of a failed step that most likely tell why it failed, and how to repeat it.
@@ -41,12 +50,12 @@ causes() {
     tail -n 20 | cut -c1-200
 }
 
-# in_background FUNCTION: runs the function beside the following steps, with the lowest priority and without output.
+# in_background FUNCTION: runs the function beside the following steps. `finish` waits for it.
 in_background() {
   # A process group of its own lets the trap end it together with its children.
   set -m
-  (renice -n 19 -p "$BASHPID" && "$1") </dev/null >/dev/null 2>&1 &
-  background=$!
+  "$1" </dev/null &
+  groups+=($!)
   set +m
 }
 
@@ -62,20 +71,27 @@ fail() {
 
 # finish: prints the summary and the causes of failures. Fails if any step failed.
 finish() {
-  printf '\n%s\n%ssteps: %d passed, %d failed, %d skipped\n' "$summary" "$failures" "$passed" "$failed" "$skipped"
-  [ "$failed" -eq 0 ]
+  local group
+  for group in "${groups[@]}"; do
+    wait "$group" || echo "-- the steps in the background ended early" >>"$work/failures"
+  done
+  cat "$work/summary" "$work/failures"
+  local count=(grep -c "$work/summary" -e)
+  echo "steps: $("${count[@]}" ^passed) passed, $("${count[@]}" ^FAILED) failed, $("${count[@]}" ^skipped) skipped, in $SECONDS s"
+  [ ! -s "$work/failures" ]
 }
 
 # need COMMAND PACKAGE: installs the Debian package if the command is missing.
-need() {
+need() (
   command -v "$1" >/dev/null && return
+  exec 9>"$work/apt.lock" && flock 9
   echo "installing $2"
   if [ ! -e "$work/apt-updated" ]; then
     apt-get update -qq
     touch "$work/apt-updated"
   fi
   DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$2" >/dev/null
-}
+)
 
 component() {
   cargo "$1" --version >/dev/null 2>&1 || rustup component add "$2"
@@ -120,7 +136,7 @@ need_prometheus() {
   mkdir -p "$dir"
   dir=$(realpath "$dir")
   if [ ! -x "$dir/usr/bin/prometheus" ]; then
-    (cd "$dir" && apt-get update -qq && apt-get download -qq prometheus && dpkg-deb -x prometheus_*.deb .) || return 0
+    (cd "$dir" && flock "$work/apt.lock" apt-get update -qq && apt-get download -qq prometheus && dpkg-deb -x prometheus_*.deb .) || return 0
   fi
   PATH=$dir/usr/bin:$PATH
 }
@@ -144,53 +160,46 @@ records_only() {
 
 # Runs the code that synchronizes threads under many schedules, each of which can be repeated.
 schedules() {
-  checked logstead_shuttle --features testing schedules "$@"
+  with_cfg logstead_shuttle test --lib --features testing schedules "$@"
 }
 
-# checked CFG ARGUMENT…: runs tests of the library with a tool that only this cfg adds, because the tool takes long to
-# build. The cfg applies to all crates, so these builds have a target directory of their own.
-checked() {
-  RUSTFLAGS="--cfg $1" CARGO_TARGET_DIR=$target/$1 cargo test --lib "${@:2}"
+# with_cfg CFG ARGUMENT…: runs cargo with a cfg that changes the dev-dependencies: see Cargo.toml.
+with_cfg() {
+  RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/cfg/$1 cargo "$2" --config profile.dev.package.logstead.debug=false "${@:3}"
 }
 
-# newest GLOB: the program that was built last.
-newest() {
-  local found
-  found=$(find "${1%/*}" -maxdepth 1 -name "${1##*/}" -executable -type f -printf '%T@ %p\n' | sort -n | tail -n 1)
-  echo "${found#* }"
+# optimized COMMAND ARGUMENT…: runs cargo with all features. Only this crate is optimized, so most dependencies are
+# not built again. Debug assertions stay on.
+optimized() {
+  cargo "$1" --all-features --config profile.dev.package.logstead.opt-level=1 \
+    --config profile.dev.package.logstead.debug=false "${@:2}"
 }
 
-# Builds the targets of fuzz/. fuzz/README.md explains the flags.
-build_fuzz() {
-  local flags="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
-    -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
-    -Cllvm-args=-sanitizer-coverage-trace-compares --cfg fuzzing -Cdebug-assertions=yes"
-  RUSTC_BOOTSTRAP=1 RUSTFLAGS=$flags CARGO_TARGET_DIR=$target/fuzz \
-    cargo build --release --manifest-path fuzz/Cargo.toml --target "$host" --bins
+# test_program NAME: prints the path of an optimized test program. The unit tests have the name `lib`.
+test_program() {
+  local which=--test=$1
+  [ "$1" != lib ] || which=--lib
+  optimized test "$which" --no-run --message-format json-render-diagnostics |
+    sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
 }
 
-# fuzz_all SECONDS: runs every target of fuzz/ for that time, two at once.
-fuzz_all() {
-  [ -d fuzz/fuzz_targets ] || skip "fuzz/ does not exist"
-  need c++ g++
-  build_fuzz
-  local programs=$target/fuzz/$host/release
-  export -f fuzz_one
-  printf '%s\n' fuzz/fuzz_targets/*.rs | xargs -P 2 -I{} bash -euo pipefail -c 'fuzz_one "$@"' - {} "$programs" "$1" ||
-    fail "a target failed; its input is in fuzz/artifacts/TARGET"
+# same_as_kafka_streams COUNT [OPTION]…: random topologies must give the results of Kafka Streams: a stored set, and
+# COUNT more that follow from the seed.
+same_as_kafka_streams() {
+  need_oracle
+  need zstd zstd
+  echo "-- replay with LOGSTEAD_SEED=$LOGSTEAD_SEED"
+  zstd -dc "$shared/data/streams/random-400.jsonl.zst" >"$work/streams.jsonl"
+  "$oracle" streams-random --seed "$LOGSTEAD_SEED" --count "$1" "$work/more.jsonl"
+  cat "$work/more.jsonl" >>"$work/streams.jsonl"
+  optimized run --example topology -- "${@:2}" "$work/streams.jsonl" >"$work/answers" || {
+    grep '"same":false' "$work/answers" | head -n 5 | cut -c1-1000
+    fail "some results differ from those of Kafka Streams"
+  }
 }
 
-# fuzz_one SOURCE PROGRAMS SECONDS: runs one target for that time, and then prints its output.
-fuzz_one() {
-  local name corpus said
-  name=$(basename "$1" .rs)
-  corpus=("fuzz/corpus/$name")
-  mkdir -p "${corpus[0]}" "fuzz/artifacts/$name"
-  [ ! -d "fuzz/seeds/$name" ] || corpus+=("fuzz/seeds/$name")
-  local status=0
-  said=$("$2/$name" "${corpus[@]}" -max_total_time="$3" -timeout=20 -rss_limit_mb=2048 \
-    -print_final_stats=1 -verbosity=0 "-artifact_prefix=fuzz/artifacts/$name/" 2>&1) || status=$?
-  # Leaves out the dictionary entries that libFuzzer recommends.
-  printf -- '-- %s\n%s\n' "$name" "$(grep -v '# Uses: ' <<<"$said")"
-  return "$status"
+# power_cuts [CUTS FAILURES]: power cuts and failed syncs with a real ext4 file system. This needs root and loop devices.
+power_cuts() {
+  command -v python3 >/dev/null || skip "python3 is not installed"
+  python3 tests/process/power_cut.py "$(test_program process)" "$@"
 }

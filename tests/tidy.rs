@@ -27,7 +27,7 @@ const LAYERS: &[(u8, &[&str])] = &[
     (5, &["group", "txn"]),
     (6, &["producer", "consumer"]),
     (7, &["store"]),
-    (8, &["pool", "events", "encryption", "stream", "connect", "inspect", "testing", "fuzzing"]),
+    (8, &["pool", "events", "encryption", "stream", "inspect", "fuzzing"]),
     (9, &["bin"]),
 ];
 const COLUMNS_MAX: usize = 120;

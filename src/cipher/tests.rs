@@ -112,19 +112,30 @@ fn an_envelope_opens_only_in_its_place() {
 
 /// Changes bytes, exchanges envelopes, and repeats records, and makes the batch valid again for Kafka.
 #[test]
+fn of_five_thousand_changes_none_gives_a_wrong_value() {
+    no_change_gives_a_wrong_value(5_000);
+}
+
+#[test]
+#[ignore = "takes long without optimization; .ci/soak runs it"]
 fn of_a_hundred_thousand_changes_none_gives_a_wrong_value() {
+    no_change_gives_a_wrong_value(100_000);
+}
+
+fn no_change_gives_a_wrong_value(changes: usize) {
     let cipher = cipher(keys(), HOME.0, HOME.1);
     let stored = encrypted(&cipher, sample(4, Compression::None, None));
     let header = stored.header();
     let expected = opened(&cipher, header, records_of(&stored)).unwrap();
     let originals: Vec<RawRecord<'_>> = RecordIter::new(records_of(&stored)).collect();
-    let (mut seed, mut noticed) = (std::process::id(), 0);
-    println!("seed {seed}");
+    let seed: u64 = std::env::var("LOGSTEAD_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("replay with LOGSTEAD_SEED={seed}");
+    let (mut seed, mut noticed) = (seed as u32, 0);
     let mut random = |below: usize| {
         seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
         (seed >> 8) as usize % below
     };
-    for _ in 0..100_000 {
+    for _ in 0..changes {
         let (at, other) = (random(originals.len()), random(originals.len()));
         let mut builder = BatchBuilder::new(3_000);
         let mut value = originals[at].value.unwrap_or_default().to_vec();
@@ -156,7 +167,7 @@ fn of_a_hundred_thousand_changes_none_gives_a_wrong_value() {
         assert!(end == at || end == originals.len());
         noticed += usize::from(end == at);
     }
-    assert!(noticed > 80_000, "{noticed}");
+    assert!(noticed > changes / 5 * 4, "{noticed}");
 }
 
 #[test]

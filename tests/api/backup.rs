@@ -11,9 +11,8 @@ use logstead::{
     StoreOptions, TopicConfig,
 };
 
-use crate::common;
 use crate::common::{
-    Random, append_one, check, in_parallel, manual, seed, soak, telling, topic_config, value,
+    self, Random, append_one, check, in_parallel, manual, seed, soak, telling, topic_config, value,
 };
 
 const DATA: &str = "/s/data";
@@ -47,7 +46,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
     // The number of records that each partition may have. The writers append up to it at full speed, and stop
     // at `u64::MAX`.
     let (allowed, more) = (Mutex::new(2_000), Condvar::new());
-    let rounds = if soak() { 300 } else { 10 };
+    let rounds = if soak() { 300 } else { common::cases(4, 10) };
     let (mut linked, mut kept, mut records) = (0, 0, 0);
     std::thread::scope(|scope| {
         for (t, name) in ["disk", "cache"].iter().enumerate() {
@@ -131,7 +130,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
         done.unwrap();
     });
     eprintln!("{rounds} checkpoints, {linked} segments linked, {kept} kept, {records} records read");
-    assert!(linked > 50 && kept > 50, "{linked} linked, {kept} kept");
+    assert!(linked.min(kept) > common::cases(10, 50), "{linked} linked, {kept} kept");
     let report = Store::verify(home.path().join("data")).unwrap();
     assert!(report.is_sound(), "{report}");
     store.close().unwrap();
@@ -315,7 +314,7 @@ fn is_leftover(file: &Path) -> bool {
 fn crash_everywhere(hard_links: bool, limit: usize) {
     let seed = seed();
     let (story, points) = Story::tell(seed, hard_links);
-    let (story, states) = (&story, AtomicUsize::new(0));
+    let (story, points, states) = (&story, common::sample(points, 25), AtomicUsize::new(0));
     let different = common::different_states(&points, limit, seed, |point| {
         story.checkpoints.iter().filter(|(ops, _)| *ops <= point.op()).count()
     });
@@ -364,7 +363,7 @@ fn a_recreated_topic_is_never_mixed_with_the_deleted_one() {
         fill(&store, "t", &mut new, seed ^ 1, 75);
         disk.record_states(true);
         store.checkpoint(COPY).unwrap();
-        let points = disk.crash_points();
+        let points = common::sample(disk.crash_points(), 8);
         disk.record_states(false);
         let (mut olds, mut none, mut news) = (0, 0, 0);
         for point in &points {
@@ -770,7 +769,7 @@ fn verify_names_every_flipped_byte_and_changes_none() {
         let text = !log && !name.ends_with("index");
         // The last byte of a text file is its line end.
         let len = disk.read_file(&file).unwrap().len() as u64 - u64::from(text);
-        let step = if log { 31 } else { 1 };
+        let step = common::cases(if log { 499 } else { 7 }, if log { 31 } else { 1 });
         let mut at = if log { random.below(step) } else { 0 };
         while at < len {
             // In text files only bit 2 is flipped. Flipping bit 5 would change the case of hexadecimal
@@ -794,7 +793,7 @@ fn verify_names_every_flipped_byte_and_changes_none() {
             (at, flips) = (at + step, flips + 1);
         }
     }
-    assert!(verify().is_sound() && flips > 1_000, "{flips} flips");
+    assert!(verify().is_sound() && flips > common::cases(100, 1_000), "{flips} flips");
 }
 
 /// A copy of the disk in which `change` has replaced the content of each file. If it returns `None`, the file
@@ -1028,7 +1027,7 @@ fn groups_and_named_producers_continue_in_a_copy_after_an_interrupted_update() {
     let points = disk.crash_points();
     disk.record_states(false);
     let mut seen = std::collections::HashSet::new();
-    for state in points.iter().flat_map(|point| point.states(20, seed)) {
+    for state in points.iter().flat_map(|point| point.states(common::cases(2, 20), seed)) {
         if !seen.insert(state.content_hash()) {
             continue;
         }

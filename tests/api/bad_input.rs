@@ -14,7 +14,7 @@ use logstead::{
     Maintenance, ProducerConfig, Record, RecoveryEvent, Result, SimDisk, Store, TopicConfig,
 };
 
-use crate::common;
+use crate::common::{self, used};
 
 // ───────── helpers
 
@@ -442,10 +442,6 @@ fn sim() -> (SimDisk, Store) {
     store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
     append(&store, "first");
     (disk, store)
-}
-
-fn used(disk: &SimDisk) -> u64 {
-    disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
 }
 
 #[test]

@@ -11,7 +11,7 @@ use logstead::{
     Acks, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Record, SimDisk, Store, TopicConfig, header,
 };
 
-use crate::common::{in_parallel, manual, seed, soak, telling, value};
+use crate::common::{self, in_parallel, manual, seed, soak, telling, value};
 
 const STORE: &str = "/s/data";
 const BROKER: &str = "/k/data";
@@ -357,9 +357,9 @@ fn after_any_crash_a_broker_has_all_of_a_partition_or_nothing() {
     let expected = rows(&store);
     disk.record_states(true);
     store.hand_to_broker("orders", BROKER).unwrap();
-    let points = disk.crash_points();
+    let points = common::sample(disk.crash_points(), 3);
     disk.record_states(false);
-    let limit = if soak() { 2_000 } else { 12 };
+    let limit = if soak() { 2_000 } else { common::cases(2, 12) };
     let (all, none, part) = (counter(), counter(), counter());
     in_parallel(points.len(), |i| {
         for (n, state) in points[i].states(limit, seed).enumerate() {
@@ -421,10 +421,10 @@ fn after_any_crash_the_store_has_the_whole_topic_or_nothing() {
     let store = open(&disk, "/t/data");
     disk.record_states(true);
     store.take_from_broker(BROKER, "orders", TopicConfig::default()).unwrap();
-    let points = disk.crash_points();
+    let points = common::sample(disk.crash_points(), 3);
     disk.record_states(false);
     assert_eq!(rows(&store), trimmed, "the log's start comes along");
-    let limit = if soak() { 2_000 } else { 12 };
+    let limit = if soak() { 2_000 } else { common::cases(2, 12) };
     let (taken, not) = (counter(), counter());
     in_parallel(points.len(), |i| {
         for (n, state) in points[i].states(limit, seed).enumerate() {

@@ -5,9 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use logstead::{
-    Acks, Compression, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, ProducerConfig,
-    Record, SimDisk, Store, TimestampType, TopicConfig,
+    Acks, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, ProducerConfig, Record,
+    SimDisk, Store, TimestampType, TopicConfig,
 };
+
+use crate::common::codecs;
 
 const ROOT: &str = "/s";
 const MARK: &str = "/s/.kafka_cleanshutdown";
@@ -37,12 +39,6 @@ fn values(store: &Store, topic: &str) -> Vec<String> {
             None => return values,
         }
     }
-}
-
-fn codecs() -> Vec<Compression> {
-    let all =
-        [Compression::None, Compression::Lz4, Compression::Zstd, Compression::Snappy, Compression::Gzip];
-    all.into_iter().filter(|codec| codec.is_built()).collect()
 }
 
 #[test]

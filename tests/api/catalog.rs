@@ -12,7 +12,7 @@ use logstead::{
     ProducerConfig, Record, SimDisk, Store, StoreOptions, Topic, TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, telling, topic_config, value};
+use crate::common::{self, Random, in_parallel, manual, seed, telling, topic_config, used, value};
 
 const DIR: &str = "/s/data";
 
@@ -262,11 +262,6 @@ fn changes_that_are_not_possible_return_the_reason() {
     for refused in [reader.delete_topic("t"), reader.alter_topic("t", TopicConfig::default())] {
         assert!(matches!(refused.unwrap_err().kind(), ErrorKind::ReadOnly { .. }));
     }
-}
-
-/// The total size of all files. As the disk's capacity, it leaves no free space.
-fn used(disk: &SimDisk) -> u64 {
-    disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
 }
 
 #[test]
@@ -608,13 +603,13 @@ fn life(seed: u64) -> Life {
 fn after_any_crash_each_change_is_complete_or_not_made() {
     let seed = seed();
     let life = life(seed);
-    let points = life.disk.crash_points();
+    let points = common::sample(life.disk.crash_points(), 4);
     life.disk.record_states(false);
     let seen = Mutex::new(HashSet::new());
     in_parallel(points.len(), |i| {
         let op = points[i].op();
         let killed = std::iter::once(points[i].killed(seed));
-        for (n, disk) in killed.chain(points[i].states(40, seed)).enumerate() {
+        for (n, disk) in killed.chain(points[i].states(common::cases(4, 40), seed)).enumerate() {
             if seen.lock().unwrap().insert((disk.content_hash(), op)) {
                 telling(
                     || format!("seed {seed}, crash after operation {op}, state {n}"),
@@ -625,7 +620,7 @@ fn after_any_crash_each_change_is_complete_or_not_made() {
     });
     let states = seen.into_inner().unwrap().len();
     eprintln!("{states} different states");
-    assert!(states >= 2_000, "only {states}");
+    assert!(states >= common::cases(100, 2_000), "only {states}");
 }
 
 #[test]
@@ -639,7 +634,9 @@ fn after_a_change_fails_at_any_operation_the_store_works() {
         FaultOp::Create,
         FaultOp::Open,
     ];
-    in_parallel(ops.len() * 2 * 60, |i| {
+    let faults = common::sample(0..ops.len() * 2 * 60, 6);
+    in_parallel(faults.len(), |i| {
+        let i = faults[i];
         let (op, sticky, nth) =
             (ops[i % ops.len()], i / ops.len() % 2 == 1, 1 + i as u64 / (2 * ops.len() as u64));
         telling(

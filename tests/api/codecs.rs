@@ -7,12 +7,7 @@ use std::time::Duration;
 use logstead::*;
 use proptest::prelude::*;
 
-/// The codecs in this build.
-fn codecs() -> Vec<Compression> {
-    let all =
-        [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
-    all.into_iter().filter(|codec| codec.is_built()).collect()
-}
+use crate::common::codecs;
 
 /// A value that compresses well, like JSON, or not at all.
 fn value(len: usize, noise: bool, seed: u32) -> Vec<u8> {
@@ -96,6 +91,7 @@ fn accepted_is_read(codec: Compression, level: Option<i32>, values: &[Vec<u8>]) 
 }
 
 #[test]
+#[ignore = "takes long without optimization; .ci/run runs it"]
 fn large_values_can_be_read_with_every_codec() {
     for codec in codecs() {
         accepted_is_read(codec, None, &[value(17 << 20, false, 1)]);
@@ -107,7 +103,7 @@ fn large_values_can_be_read_with_every_codec() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(24))]
+    #![proptest_config(ProptestConfig::with_cases(crate::common::cases(6, 24)))]
 
     #[test]
     fn accepted_records_can_be_read_with_every_codec_and_level(

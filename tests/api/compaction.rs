@@ -13,7 +13,7 @@ use logstead::{
     SimDisk, Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
 
 const DIR: &str = "/s/data";
 const RETENTION_MS: u64 = 10_000;
@@ -296,7 +296,7 @@ fn options(clock: &ManualClock) -> StoreOptions {
 
 #[test]
 fn the_latest_value_of_each_key_is_kept_and_seen_by_every_reader() {
-    run_schedules(500);
+    run_schedules(common::cases(25, 500));
 }
 
 #[test]
@@ -514,7 +514,7 @@ static OPERATIONS: AtomicUsize = AtomicUsize::new(0);
 #[test]
 fn every_operation_of_a_compaction_may_fail_and_nothing_is_lost() {
     for (kind, sticky) in [(FaultKind::Io, false), (FaultKind::Io, true), (FaultKind::NoSpace, true)] {
-        for nth in 1.. {
+        for nth in (1..).step_by(common::cases(11, 1)) {
             let (disk, clock) = (SimDisk::new(nth), ManualClock::new(1_700_000_000_000));
             let mut run = Run { disk, clock, history: Vec::new() };
             let store = manual(&run.clock).disk(&run.disk).open(DIR).unwrap();
@@ -593,7 +593,7 @@ fn a_reader_of_another_process_follows_through_compactions() {
         }
         let mut random = Random(3);
         let mut compactions = 0;
-        while compactions < 60 || rounds.load(Ordering::Relaxed) < 50 {
+        while compactions < common::cases(15, 60) || rounds.load(Ordering::Relaxed) < common::cases(12, 50) {
             for _ in 0..20 {
                 let key = format!("k{}", random.below(40));
                 let value = Some("z".repeat(random.below(100) as usize)).filter(|_| !random.one_in(9));
@@ -634,7 +634,7 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
         fill(&mut run, &store, 3, &mut random);
         run.disk.record_states(true);
         store.checkpoint(copy).unwrap();
-        let points = run.disk.crash_points();
+        let points = common::sample(run.disk.crash_points(), 12);
         run.disk.record_states(false);
         let opened = manual(&run.clock).disk(&run.disk).open_read_only(copy).unwrap();
         run.holds(&opened);

@@ -13,7 +13,7 @@ use logstead::{
     OfKey, Partition, Record, SimDisk, Store, TopicConfig, header,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
 
 const DIR: &str = "/s/data";
 const KEYS: u64 = 12;
@@ -296,7 +296,7 @@ fn run_schedules(schedules: usize) {
 
 #[test]
 fn every_answer_is_that_of_a_scan() {
-    run_schedules(30);
+    run_schedules(common::cases(4, 30));
 }
 
 #[test]
@@ -634,7 +634,7 @@ fn after_a_crash_at_any_operation_every_answer_is_right() {
     drop(topic);
     store.close().unwrap();
     let points = disk.crash_points();
-    let step = if soak() { 1 } else { points.len() / 150 + 1 };
+    let step = if soak() { 1 } else { points.len() / common::cases(15, 150) + 1 };
     let first = (seed % step as u64) as usize;
     let chosen: Vec<_> = points.iter().skip(first).step_by(step).collect();
     in_parallel(chosen.len(), |i| {

@@ -602,7 +602,7 @@ fn readers_get_records_in_order_or_an_out_of_range_error() {
                 }
             });
         }
-        append(&topic, 3_000, NOW);
+        append(&topic, crate::common::cases(1_000, 3_000), NOW);
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     assert!(*seen.lock().unwrap() > 0);

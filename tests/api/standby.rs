@@ -10,8 +10,7 @@ use logstead::{
     ManualClock, Partition, Record, Result, SimDisk, Store, TopicConfig,
 };
 
-use crate::common;
-use crate::common::{Random, manual, prove, seed, soak, value};
+use crate::common::{self, Random, manual, prove, seed, soak, value};
 
 const DATA: &str = "/s/data";
 const COPY: &str = "/b/copy";
@@ -248,7 +247,7 @@ fn while_a_checkpoint_is_updated_its_reader_sees_a_consistent_prefix() {
             })
         });
         let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for round in 0..12 {
+            for round in 0..common::cases(5, 12) {
                 for (name, _) in names {
                     append(&source.topic(name).unwrap().partition(0).unwrap(), name, 1, 1 + round * 7 % 40);
                 }

@@ -12,7 +12,7 @@ use logstead::{
     Transaction, TransactionState,
 };
 
-use crate::common::{Random, different_states, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, different_states, in_parallel, manual, seed, soak, telling};
 
 const DIR: &str = "/s/data";
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -119,9 +119,10 @@ fn ids_used(rounds: i32, open: usize, partitions: i32, lifetime: i32) -> usize {
 #[test]
 fn the_number_of_ids_does_not_grow_with_the_number_of_transactions() {
     assert_eq!(ids_used(400, 1, 1, i32::MAX), 3);
-    for (open, partitions) in [(1, 1), (1, 5), (6, 1), (3, 3)] {
+    for &(open, partitions) in common::cases(&[(1, 1)][..], &[(1, 1), (1, 5), (6, 1), (3, 3)]) {
         for lifetime in [1, 7, i32::MAX] {
-            let [short, long] = [50, 300].map(|rounds| ids_used(rounds, open, partitions, lifetime));
+            let [short, long] =
+                [50, common::cases(100, 300)].map(|rounds| ids_used(rounds, open, partitions, lifetime));
             assert_eq!(short, long, "{open} open, {partitions} partitions, lifetime {lifetime}");
         }
     }
@@ -831,7 +832,7 @@ fn crash_everywhere(seed: u64, steps: usize, limit: usize) -> usize {
     let begun = run.go(seed, steps);
     let points: Vec<CrashPoint> = run.disk.crash_points();
     run.disk.record_states(false);
-    let points: Vec<_> = points.into_iter().filter(|point| point.op() >= begun).collect();
+    let points = common::sample(points.into_iter().filter(|point| point.op() >= begun), 10);
     let different = different_states(&points, limit, seed, |point| point.op());
     let states = AtomicUsize::new(0);
     in_parallel(points.len(), |i| {
@@ -861,5 +862,5 @@ fn no_crash_leaves_a_part_of_a_transaction_or_loses_a_committed_one() {
     let seed = seed();
     let (runs, steps, limit) = if soak() { (20, 60, 12) } else { (1, 16, 1) };
     let states: usize = (seed..seed + runs).map(|seed| crash_everywhere(seed, steps, limit)).sum();
-    assert!(states > 50, "only {states}");
+    assert!(states > common::cases(20, 50), "only {states}");
 }

@@ -46,7 +46,8 @@ impl Random {
 
 /// The seed of this run: `LOGSTEAD_SEED`, or 1.
 pub(crate) fn seed() -> u64 {
-    let seed = std::env::var("LOGSTEAD_SEED").map_or(1, |text| text.parse().expect("LOGSTEAD_SEED: a number"));
+    let seed =
+        std::env::var("LOGSTEAD_SEED").map_or(1, |text| text.parse().expect("LOGSTEAD_SEED: a number"));
     eprintln!("replay with LOGSTEAD_SEED={seed}");
     seed
 }
@@ -54,6 +55,20 @@ pub(crate) fn seed() -> u64 {
 /// Whether the long version of the tests should run.
 pub(crate) fn soak() -> bool {
     std::env::var_os("LOGSTEAD_SOAK").is_some()
+}
+
+/// Returns `few` in a plain `cargo test`, which is not optimized, and `all` with `LOGSTEAD_FULL` or `LOGSTEAD_SOAK`.
+pub(crate) fn cases<T>(few: T, all: T) -> T {
+    if soak() || std::env::var_os("LOGSTEAD_FULL").is_some() { all } else { few }
+}
+
+/// In a plain `cargo test`, returns the first item, the last one, and one in `n` of the others, which the seed
+/// chooses. Otherwise returns all items: see [`cases`].
+pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, n: u64) -> Vec<T> {
+    let (items, mut random) = (Vec::from_iter(items), Random(seed()));
+    let (last, n) = (items.len().saturating_sub(1), cases(n, 1));
+    let chosen = items.into_iter().enumerate().filter(|(i, _)| random.one_in(n) || [0, last].contains(i));
+    chosen.map(|(_, item)| item).collect()
 }
 
 /// The value with the number `seq`, with about `len` random bytes.
@@ -83,6 +98,23 @@ pub(crate) fn prove(seed: u64, bytes: &[u8]) -> u64 {
 pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
     let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
     options.keyring(logstead::encryption::Key::from_bytes([7; 32]))
+}
+
+/// The codecs of this build.
+pub(crate) fn codecs() -> Vec<Compression> {
+    let all =
+        [Compression::None, Compression::Lz4, Compression::Zstd, Compression::Snappy, Compression::Gzip];
+    all.into_iter().filter(|codec| codec.is_built()).collect()
+}
+
+/// The size of all files.
+pub(crate) fn used(disk: &logstead::SimDisk) -> u64 {
+    disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
+}
+
+pub(crate) fn sorted(mut lines: Vec<String>) -> Vec<String> {
+    lines.sort();
+    lines
 }
 
 pub(crate) fn topic_config(durability: Durability) -> TopicConfig {

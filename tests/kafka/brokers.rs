@@ -13,7 +13,7 @@ use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
 use serde_json::json;
 
 use crate::adopt;
-use crate::common;
+use crate::common::{self, sorted};
 use crate::dump;
 use crate::support::oracle::{Oracle, Seen, compare, keep, problems, workplace};
 use crate::support::stories;
@@ -98,11 +98,6 @@ fn read(dir: &Path, topic: &str) -> Vec<String> {
     let mut lines = Vec::new();
     assert_eq!(dump::dump(dir, Some(topic), &mut lines).unwrap(), 0, "{}", dir.display());
     sorted(String::from_utf8(lines).unwrap().lines().map(str::to_owned).collect())
-}
-
-fn sorted(mut lines: Vec<String>) -> Vec<String> {
-    lines.sort();
-    lines
 }
 
 /// A single-node broker whose files are all in one directory.

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use logstead::inspect::batch_size;
 
-use crate::common;
+use crate::common::{self, sorted};
 use crate::support::oracle::{Oracle, Seen, compare, problems, unpacked, workplace};
 
 #[test]
@@ -109,11 +109,6 @@ fn topics_move_between_a_store_and_the_directory_of_a_broker() {
     assert_eq!(verdicts[0]["ok"], true, "{}", problems(&verdicts[0]));
     let theirs = Seen::of(&oracle.ask(["view"], &[broker.join("data/empty-0")])).records;
     assert_eq!((theirs.len(), &theirs), (2, &read("empty")));
-}
-
-fn sorted(mut lines: Vec<String>) -> Vec<String> {
-    lines.sort();
-    lines
 }
 
 /// The `.log` files of all partitions.

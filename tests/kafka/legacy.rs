@@ -11,8 +11,7 @@ use logstead::{
     Acks, Compression, ErrorKind, Maintenance, ManualClock, Partition, Record, RecoveryEvent, SimDisk, Store,
 };
 
-use crate::common;
-use crate::common::Random;
+use crate::common::{self, Random};
 
 const T: i64 = 1_700_000_000_000;
 
@@ -387,9 +386,8 @@ fn damaged_records_are_never_returned_and_the_others_can_be_read() {
         assert_eq!(starts.len(), batches.len(), "{name}");
         // The checksum does not cover the offset, and a wrong offset can look valid. So these bytes are left
         // out.
-        for byte in
-            (0..log.len()).filter(|byte| starts.iter().all(|start| !(*start..start + 8).contains(byte)))
-        {
+        let covered = |byte: &usize| starts.iter().all(|start| !(*start..start + 8).contains(byte));
+        for byte in common::sample((0..log.len()).filter(covered), 20) {
             let hit = batches[starts.partition_point(|start| *start <= byte) - 1];
             let mut rotten = log.clone();
             // The highest bit is never flipped: a format byte with that bit is an unknown format, not damage.

@@ -11,8 +11,7 @@ use std::sync::Mutex;
 use logstead::Store;
 use serde_json::{Value, json};
 
-use crate::common;
-use crate::common::{in_parallel, telling};
+use crate::common::{self, in_parallel, telling};
 use crate::dump;
 use crate::support::oracle::{Oracle, compare, keep, problems, workplace};
 use crate::support::stories::{KINDS, State, Story, tell};

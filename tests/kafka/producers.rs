@@ -15,6 +15,7 @@ use logstead::{
 };
 use serde_json::{Value, json};
 
+use crate::common::Random;
 use crate::support::oracle::{Oracle, unpacked};
 
 // ───────── what Kafka wrote
@@ -278,18 +279,6 @@ fn batches(dir: &Path) -> Vec<Vec<u8>> {
 fn entries(snapshot: &[u8]) -> (Vec<u8>, BTreeSet<Vec<u8>>) {
     let entries = snapshot[10..].chunks(46).map(<[u8]>::to_vec).collect();
     ([&snapshot[..2], &snapshot[6..10]].concat(), entries)
-}
-
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, n: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % n
-    }
 }
 
 const SEGMENT_BYTES: u64 = 6_000;

@@ -6,8 +6,7 @@ use std::path::Path;
 
 use logstead::{Acks, Durability, Record, Store, TopicConfig};
 
-use crate::common;
-use crate::common::Random;
+use crate::common::{self, Random};
 use crate::dump;
 use crate::support::oracle::{Oracle, compare, problems};
 

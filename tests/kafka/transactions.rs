@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use logstead::{ConsumerConfig, ManualClock, Producer, ProducerConfig, Record, TopicConfig, Transaction};
 
-use crate::common;
-use crate::common::{Random, copy_dir, in_parallel, manual, telling};
+use crate::common::{self, Random, copy_dir, in_parallel, manual, telling};
 use crate::dump;
 use crate::support::oracle::{Oracle, compare, keep, problems, workplace};
 

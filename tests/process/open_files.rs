@@ -4,7 +4,7 @@
 use logstead::{Acks, Durability, Maintenance, ProducerConfig, Record, Store, TopicConfig};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::common::ran_alone;
+use crate::common::{cases, ran_alone};
 
 const LIMIT: u64 = 200;
 const PARTITIONS: u32 = 500;
@@ -95,6 +95,7 @@ fn many_partitions_need_few_open_files() {
 
     // One partition starts a new segment every few records. Only a few closed segments may be open and wait
     // for their sync.
+    let records = cases(300, 1_000);
     for (durability, acks) in [
         (Durability::PageCache, Acks::All),
         (Durability::PageCache, Acks::Leader),
@@ -106,11 +107,11 @@ fn many_partitions_need_few_open_files() {
         let config = TopicConfig::default().durability(durability).segment_bytes(400);
         let topic = store.create_topic("t", config).unwrap();
         let partition = topic.partition(0).unwrap();
-        for _ in 0..1_000 {
+        for _ in 0..records {
             partition.append([Record::to(&topic).value(&[7; 100][..])], None, acks).unwrap();
         }
         assert!(open_files() - before <= 100, "{durability}: {}", open_files() - before);
-        assert_eq!(partition.log_end_offset(), 1_000);
+        assert_eq!(partition.log_end_offset(), records);
         store.close().unwrap();
     }
 }

@@ -11,8 +11,8 @@ use logstead::{
 };
 
 use crate::common::{
-    Random, append_one, check, check_polled, different_states, in_parallel, manual, producer_config, seed,
-    soak, telling, topic_config, value,
+    self, Random, append_one, check, check_polled, different_states, in_parallel, manual, producer_config,
+    seed, soak, telling, topic_config, value,
 };
 
 const RECORDS: u64 = 108;
@@ -264,7 +264,7 @@ fn all_crashes_of(mut run: Run, limit: usize, twice_one_in: u64) -> (usize, usiz
     let (seed, durability) = (run.seed, run.durability);
     run.disk.record_states(true);
     run.go().unwrap();
-    let points: Vec<CrashPoint> = run.disk.crash_points();
+    let points: Vec<CrashPoint> = common::sample(run.disk.crash_points(), 3);
     run.disk.record_states(false);
     let logs = run.disk.files().iter().filter(|f| f.extension().is_some_and(|e| e == "log")).count();
     assert_eq!(logs, 3, "two rolls");
@@ -291,21 +291,21 @@ fn all_crashes_of(mut run: Run, limit: usize, twice_one_in: u64) -> (usize, usiz
 #[test]
 fn no_crash_takes_a_committed_record_or_invents_one() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 20) } else { (200, 1) };
+    let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(20, 200), 1) };
     let (mut states, mut twice) = (0, 0);
     for run in 0..runs {
-        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, 100);
+        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, common::cases(50, 100));
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");
-    assert!(states >= 5_000, "only {states}");
-    assert!(twice >= 500, "only {twice}");
+    assert!(states >= common::cases(200, 5_000), "only {states}");
+    assert!(twice >= common::cases(1, 500), "only {twice}");
 }
 
 #[test]
 fn no_crash_beside_zeros_written_ahead_takes_a_committed_record_or_invents_one() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 5) } else { (12, 1) };
+    let (limit, runs) = if soak() { (1_000, 5) } else { (common::cases(3, 12), 1) };
     for run in 0..runs {
         let small_commits = || Run { records_a_commit: 2, ..Run::new(seed + run, Durability::Disk) };
         let mut first = small_commits();
@@ -326,7 +326,7 @@ fn no_crash_beside_zeros_written_ahead_takes_a_committed_record_or_invents_one()
 #[test]
 fn no_crash_of_an_encrypted_topic_takes_a_committed_record_or_makes_one_unreadable() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 5) } else { (12, 1) };
+    let (limit, runs) = if soak() { (1_000, 5) } else { (common::cases(3, 12), 1) };
     for run in 0..runs {
         let config = topic_config(Durability::Disk).encrypted();
         let (states, _) =
@@ -338,7 +338,7 @@ fn no_crash_of_an_encrypted_topic_takes_a_committed_record_or_makes_one_unreadab
 #[test]
 fn a_power_cut_leaves_a_prefix_of_a_page_cache_topic() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 20) } else { (8, 1) };
+    let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(3, 8), 1) };
     let mut states = 0;
     for run in 0..runs {
         states += all_crashes(seed + run, Durability::PageCache, limit, 40).0;
@@ -353,7 +353,7 @@ fn kill_everywhere(durability: Durability) {
     let mut run = Run::new(seed, durability);
     run.disk.record_states(true);
     run.go().unwrap();
-    let points = run.disk.crash_points();
+    let points = common::sample(run.disk.crash_points(), 3);
     let run = &run;
     in_parallel(points.len(), |i| {
         let point = &points[i];

@@ -13,7 +13,7 @@ use logstead::{
     Record, SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, producer_config, prove, seed, soak, telling, value};
+use crate::common::{self, Random, in_parallel, manual, producer_config, prove, seed, soak, telling, value};
 
 const DIR: &str = "/data";
 const PARTITIONS: u64 = 2;
@@ -293,7 +293,7 @@ impl World {
 
 #[test]
 fn restarted_programs_store_each_record_once() {
-    run_schedules(1_000);
+    run_schedules(common::cases(50, 1_000));
 }
 
 #[test]
@@ -389,7 +389,7 @@ fn last_offset_survives_retention_and_power_cuts() {
     points.extend(sim.crash_points());
     assert!(points.len() > 10, "{}", points.len());
     for point in points {
-        for disk in point.states(16, 1) {
+        for disk in point.states(common::cases(2, 16), 1) {
             let store = manual(&clock).disk(&disk).open(DIR).unwrap();
             let last = store.producer_with(named()).unwrap().last_offset("lines", 0).unwrap();
             assert_eq!(last, Some(19), "before operation {}", point.op());

@@ -10,7 +10,7 @@ use logstead::{
 };
 
 use crate::common::{
-    Random, append_one, check, in_parallel, manual, producer_config, prove, seed, soak, telling,
+    self, Random, append_one, check, in_parallel, manual, producer_config, prove, seed, soak, telling,
     topic_config, value,
 };
 
@@ -480,6 +480,7 @@ fn any_operation_may_fail_once_or_for_ever_and_nothing_acknowledged_is_lost() {
         }
     }
     let count = std::sync::atomic::AtomicU64::new(0);
+    let cases = common::sample(cases, 12);
     in_parallel(cases.len(), |i| {
         let (op, kind, sticky, durability) = cases[i];
         count.fetch_add(sweep(op, kind, sticky, durability), std::sync::atomic::Ordering::Relaxed);

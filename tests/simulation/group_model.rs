@@ -13,7 +13,7 @@ use logstead::{
     TopicConfig, TopicPartition,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
 
 const DIR: &str = "/data";
 const PARTITIONS: usize = 32;
@@ -441,7 +441,7 @@ fn run(schedules: usize) {
 
 #[test]
 fn random_schedules_of_a_group_agree_with_the_model() {
-    run(if soak() { 50_000 } else { 40 });
+    run(if soak() { 50_000 } else { common::cases(15, 40) });
 }
 
 #[test]

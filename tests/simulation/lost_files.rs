@@ -16,7 +16,7 @@ use logstead::{
     TopicConfig,
 };
 
-use crate::common::{in_parallel, manual};
+use crate::common::{self, in_parallel, manual};
 
 const DIR: &str = "/s";
 
@@ -275,6 +275,7 @@ fn damage_all(made: &Made, chosen: impl Fn(&str, &str, Damage) -> bool) {
         }
     }
     let wrong = Mutex::new(Vec::new());
+    let cases = common::sample(cases, 8);
     in_parallel(cases.len() * 2, |case| {
         let (left, name, damage, files) = &cases[case / 2];
         let read_only = case % 2 == 1;

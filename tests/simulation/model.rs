@@ -14,7 +14,7 @@ use logstead::{
 };
 
 use crate::common::{
-    Random, in_parallel, manual, producer_config, prove, seed, soak, telling, topic_config, value,
+    self, Random, in_parallel, manual, producer_config, prove, seed, soak, telling, topic_config, value,
 };
 
 const DIR: &str = "/data";
@@ -435,7 +435,7 @@ fn hands(store: &Store, threads: bool) -> (Producer, Consumer) {
 #[test]
 fn random_schedules_agree_with_the_model() {
     let seed = seed();
-    let schedules = if soak() { 500_000 } else { 5_000 };
+    let schedules = if soak() { 500_000 } else { common::cases(150, 5_000) };
     in_parallel(schedules, |i| {
         let seed = seed.wrapping_add(i as u64);
         telling(

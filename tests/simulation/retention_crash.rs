@@ -12,7 +12,7 @@ use logstead::{
     Acks, CrashPoint, Durability, ManualClock, Partition, Record, RecoveryEvent, SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, soak, telling, value};
+use crate::common::{self, Random, in_parallel, manual, seed, soak, telling, value};
 
 const DIR: &str = "/s/data";
 const HOUR: u64 = 3_600_000;
@@ -234,7 +234,7 @@ impl Run {
 fn all_crashes(seed: u64, durability: Durability, limit: usize, twice_one_in: u64) -> (usize, usize) {
     let mut run = Run::new(seed, durability);
     run.go();
-    let points: Vec<CrashPoint> = run.disk.crash_points();
+    let points: Vec<CrashPoint> = common::sample(run.disk.crash_points(), 6);
     run.disk.record_states(false);
     let (run, seen, twice) = (&run, Mutex::new(HashSet::new()), AtomicUsize::new(0));
     in_parallel(points.len(), |i| {
@@ -263,21 +263,21 @@ fn all_crashes(seed: u64, durability: Durability, limit: usize, twice_one_in: u6
 #[test]
 fn no_crash_moves_the_start_back_or_loses_a_committed_record_after_it() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 20) } else { (16, 1) };
+    let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(6, 16), 1) };
     let (mut states, mut twice) = (0, 0);
     for run in 0..runs {
-        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, 60);
+        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, common::cases(30, 60));
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");
-    assert!(states >= 2_000, "only {states}");
-    assert!(twice >= 200, "only {twice}");
+    assert!(states >= common::cases(100, 2_000), "only {states}");
+    assert!(twice >= common::cases(1, 200), "only {twice}");
 }
 
 #[test]
 fn a_start_is_durable_in_a_page_cache_topic_too() {
     let seed = seed();
-    let (limit, runs) = if soak() { (1_000, 20) } else { (12, 1) };
+    let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(3, 12), 1) };
     let mut states = 0;
     for run in 0..runs {
         states += all_crashes(seed + run, Durability::PageCache, limit, 40).0;

@@ -10,7 +10,7 @@ use logstead::{
     TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, prove, seed, soak, telling, value};
+use crate::common::{self, Random, in_parallel, manual, prove, seed, soak, telling, value};
 
 const DIR: &str = "/data";
 const NOW: u64 = 1_700_000_000_000;
@@ -468,7 +468,7 @@ impl World {
 
 #[test]
 fn retention_and_delete_records_follow_kafkas_rule() {
-    run(500, 40);
+    run(common::cases(30, 500), 40);
 }
 
 #[test]

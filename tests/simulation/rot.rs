@@ -8,7 +8,7 @@ use logstead::{
     Acks, Durability, Error, ErrorKind, ManualClock, Partition, Record, SimDisk, StoreOptions, TopicConfig,
 };
 
-use crate::common::{in_parallel, manual, producer_config, soak, telling, value};
+use crate::common::{self, in_parallel, manual, producer_config, soak, telling, value};
 
 const DIR: &str = "/data";
 const RECORDS: u64 = 40;
@@ -161,7 +161,7 @@ const BATCH_RECORDS: usize = 4;
 
 fn flip_every_bit(durability: Durability, clean: bool) {
     let sample = Sample::new(durability, clean);
-    let stride = if soak() { 1 } else { 31 };
+    let stride = if soak() { 1 } else { common::cases(499, 31) };
     let mut flips = Vec::new();
     for file in sample.files() {
         let bits = sample.disk.read_file(&file).unwrap().len() * 8;
@@ -240,7 +240,9 @@ fn a_log_truncated_at_any_length_is_reported_and_the_rest_can_be_read() {
         let mut cuts = Vec::new();
         for (i, log) in sample.logs().into_iter().enumerate() {
             let len = sample.disk.read_file(&log).unwrap().len();
-            cuts.extend((i..len).step_by(if soak() { 1 } else { 23 }).map(|to| (log.clone(), to)));
+            cuts.extend(
+                (i..len).step_by(if soak() { 1 } else { common::cases(97, 23) }).map(|to| (log.clone(), to)),
+            );
         }
         in_parallel(cuts.len(), |i| {
             let (log, to) = &cuts[i];
@@ -274,7 +276,7 @@ fn a_truncated_or_missing_index_or_small_file_loses_no_record() {
                     let found = sample.holds(&without(&sample, std::slice::from_ref(file)), None);
                     assert_eq!(found.lost, [0_i64; 0], "deleted");
                     let len = sample.disk.read_file(file).unwrap().len();
-                    for to in 0..len {
+                    for to in common::sample(0..len, 10) {
                         let found = sample.holds(&with(&sample, file, |bytes| bytes.truncate(to)), None);
                         assert_eq!(found.lost, [0_i64; 0], "cut to {to}\n{}", found.report);
                     }

@@ -9,7 +9,7 @@ use logstead::{
     SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
 
 const TOPICS: [&str; 2] = ["a", "b"];
 const ALL_TOPICS: [&str; 4] = ["a", "b", "__transaction_state", "__consumer_offsets"];
@@ -175,7 +175,7 @@ impl Run {
 #[test]
 fn no_sequence_of_faults_and_restarts_changes_the_outcome_of_a_transaction() {
     let first = seed();
-    let runs = if soak() { 20_000 } else { 200 };
+    let runs = if soak() { 20_000 } else { common::cases(12, 200) };
     in_parallel(runs, |i| {
         let seed = first.wrapping_add(i as u64);
         let go = || {

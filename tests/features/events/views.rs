@@ -10,7 +10,7 @@ use std::time::Duration;
 use logstead::events::{Event, Events, Expected, Query, Recorded, Rows, View};
 use logstead::{Durability, Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
 
-use crate::common::{CHILD_BEGINS, Random, in_parallel, manual, run_and_kill, seed, soak, telling};
+use crate::common::{self, CHILD_BEGINS, Random, in_parallel, manual, run_and_kill, seed, soak, telling};
 
 type Failure = Box<dyn StdError + Send + Sync>;
 
@@ -226,7 +226,8 @@ fn after_a_power_cut_at_any_operation_each_event_counts_once() {
         }
         store.close().unwrap();
         let points = disk.crash_points();
-        let (every, states) = if soak() { (1, 20) } else { (points.len().div_ceil(60), 3) };
+        let (every, states) =
+            if soak() { (1, 20) } else { (points.len().div_ceil(common::cases(15, 60)), 3) };
         let points: Vec<_> = points.iter().skip(seed as usize % every).step_by(every).collect();
         in_parallel(points.len(), |i| {
             for (n, disk) in points[i].states(states, seed).enumerate() {

@@ -13,7 +13,7 @@ use logstead::{
 };
 use serde_json::json;
 
-use crate::common::{Random, manual};
+use crate::common::{Random, codecs, manual};
 use crate::dump::{json_bytes, json_text};
 use crate::support::oracle::compare;
 
@@ -142,6 +142,7 @@ impl Story {
         format!("{}-{:?}", self.seed, self.kind)
     }
 
+    #[cfg(feature = "cli")]
     pub(crate) fn topic_names(&self) -> Vec<String> {
         self.topics.keys().cloned().collect()
     }
@@ -621,11 +622,4 @@ fn bytes(random: &mut Random, max: u64) -> Vec<u8> {
     let len = random.below(max + 1);
     let noise = random.one_in(2);
     (0..len).map(|i| if noise { random.next() as u8 } else { b"{\"key\": 12}"[i as usize % 11] }).collect()
-}
-
-/// The codecs in this build.
-pub(crate) fn codecs() -> Vec<Compression> {
-    let all =
-        [Compression::None, Compression::Lz4, Compression::Zstd, Compression::Snappy, Compression::Gzip];
-    all.into_iter().filter(|codec| codec.is_built()).collect()
 }
