@@ -33,6 +33,8 @@ pub struct ProducerConfig {
     pub(crate) delivery_timeout_ms: u64,
     pub(crate) transaction_timeout_ms: u64,
     pub(crate) partitioner_ignore_keys: bool,
+    /// Whether `send` refuses a record that is too large for its topic, instead of failing its batch later.
+    pub(crate) checks_sizes: bool,
     pub(crate) partitioner: Option<SharedPartitioner>,
 }
 
@@ -88,6 +90,7 @@ impl Default for ProducerConfig {
             delivery_timeout_ms: 120_000,
             transaction_timeout_ms: 60_000,
             partitioner_ignore_keys: false,
+            checks_sizes: false,
             partitioner: None,
         }
     }
@@ -233,7 +236,8 @@ impl ProducerConfig {
     /// lost because a function is slow or the process was frozen, and only the topic limits their size.
     pub(crate) fn driven(self) -> Self {
         const CENTURY_MS: u64 = 100 * 365 * 86_400_000;
-        let waits = self.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
+        let checked = ProducerConfig { checks_sizes: true, ..self };
+        let waits = checked.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
         waits.transaction_timeout_ms(i32::MAX as u64).max_request_size(BATCH_BYTES_MAX)
     }
 

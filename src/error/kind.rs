@@ -669,6 +669,23 @@ pub enum ErrorKind {
         /// The name of the application.
         app: String,
     },
+    /// An application cannot continue with the state that it has stored, because its topology or its topics have
+    /// changed. Nothing was deleted.
+    #[error(
+        "{app:?} cannot continue: {why}. stream::reset deletes its state and makes it process its topics again"
+    )]
+    AppChanged {
+        /// The name of the application.
+        app: String,
+        /// What has changed, and what can be done about it.
+        why: String,
+    },
+    /// A table was read after its application had ended.
+    #[error("{app:?} has stopped, so its tables cannot be read; start it again and call Running::table")]
+    AppStopped {
+        /// The name of the application.
+        app: String,
+    },
     /// An application could not process a record.
     #[error(
         "{app:?} stopped at {place}: {why}; fix the cause and start it again, or choose an OnError that skips such records or sends them to a dead-letter topic"

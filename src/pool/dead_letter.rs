@@ -69,11 +69,19 @@ impl DeadLetters {
         self.topic.name()
     }
 
-    /// Sends the record and waits until it is committed. If the topic rejects the record, this leaves out
-    /// what does not fit and names it in a header. The pool must not stop at a record that can never fit.
+    /// Sends the record in the transaction, or waits until it is committed. If the topic rejects the record, this
+    /// leaves out what does not fit and names it in a header. The pool must not stop at a record that can never fit.
     #[cfg(feature = "stream")]
-    pub(crate) fn send(&self, record: RecordRef<'_>, failed: &Failed<'_>) -> Result<()> {
-        self.send_with(record, failed, None)
+    pub(crate) fn send(
+        &self,
+        record: RecordRef<'_>,
+        failed: &Failed<'_>,
+        transaction: Option<&crate::Transaction>,
+    ) -> Result<()> {
+        match transaction {
+            Some(transaction) => self.send_by(record, failed, &|dead| transaction.send(dead).map(drop)),
+            None => self.send_with(record, failed, None),
+        }
     }
 
     /// Like [`DeadLetters::send`]. With `once`, the record and its offset are committed together.
@@ -83,13 +91,20 @@ impl DeadLetters {
         failed: &Failed<'_>,
         once: Option<&ExactlyOnce>,
     ) -> Result<()> {
+        self.send_by(record, failed, &|dead| match once {
+            Some(once) => once.process(record, |txn| txn.send(dead).map(drop)),
+            None => self.producer.send(dead)?.wait().map(drop),
+        })
+    }
+
+    fn send_by(&self, record: RecordRef<'_>, failed: &Failed<'_>, send: &SendRecord<'_>) -> Result<()> {
         // A pattern can match an encrypted topic that was created after the start.
         if let Ok(source) = self.store.topic(record.topic()) {
             self.check_secrecy(&source)?;
         }
         let mut form = Form { parts: Parts::All, own_time: record.timestamp_ms() >= 0, own_key: true };
         loop {
-            let Err(error) = self.send_as(record, failed, form, once) else { return Ok(()) };
+            let Err(error) = self.send_as(record, failed, form, send) else { return Ok(()) };
             form = match (error.kind(), form.parts) {
                 (ErrorKind::RecordTooLarge { .. }, Parts::All) => Form { parts: Parts::NoValue, ..form },
                 (ErrorKind::RecordTooLarge { .. }, Parts::NoValue) => Form { parts: Parts::Place, ..form },
@@ -106,7 +121,7 @@ impl DeadLetters {
         record: RecordRef<'_>,
         failed: &Failed<'_>,
         form: Form,
-        once: Option<&ExactlyOnce>,
+        send: &SendRecord<'_>,
     ) -> Result<()> {
         let (partition, offset) = (record.partition().to_string(), record.offset().to_string());
         let (timestamp, worker) = (record.timestamp_ms().to_string(), failed.worker.to_string());
@@ -150,12 +165,11 @@ impl DeadLetters {
         if form.own_time {
             dead = dead.timestamp_ms(record.timestamp_ms());
         }
-        match once {
-            Some(once) => once.process(record, |txn| txn.send(dead).map(drop)),
-            None => self.producer.send(dead)?.wait().map(drop),
-        }
+        send(dead)
     }
 }
+
+type SendRecord<'a> = dyn Fn(Record<'_>) -> Result<()> + 'a;
 
 /// Which parts of a record are sent to the dead-letter topic.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -242,7 +242,7 @@ impl Lane {
         if let Some(failure) = log.failure() {
             return Err(failure.clone());
         }
-        if with_header > largest && self.is_named() {
+        if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
         self.shared.context.upkeep.check_room()?;

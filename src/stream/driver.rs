@@ -7,10 +7,11 @@ use parking_lot::Mutex;
 
 use super::builder::Builder;
 use super::fault::{Done, Fault};
-use super::graph::{TopicId, Topology};
+use super::graph::{TimerClock, TopicId, Topology};
+use super::messages::Message;
 use super::serde::{Data, Stored, publish};
 use super::state::{MemoryStore, SharedState, State};
-use super::task::{Outgoing, Task};
+use super::task::Task;
 use super::view::View;
 use crate::{ErrorKind, Result};
 
@@ -35,7 +36,8 @@ pub struct TestDriver {
     topology: Topology,
     states: Vec<SharedState>,
     task: Task,
-    sent: Sent,
+    /// The records that the task has sent and that the driver has not looked at yet.
+    sent: VecDeque<Raw>,
     /// The records that went to topics of the user and were not read yet.
     results: Vec<Raw>,
     now: i64,
@@ -62,18 +64,6 @@ struct Raw {
     time: i64,
 }
 
-/// The records that a task has sent and that the driver has not looked at yet.
-#[derive(Clone, Default)]
-struct Sent(Arc<Mutex<VecDeque<Raw>>>);
-
-impl Outgoing for Sent {
-    fn send(&mut self, topic: TopicId, key: Option<&[u8]>, value: Option<&[u8]>, time: i64) -> Done {
-        let (key, value) = (key.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
-        self.0.lock().push_back(Raw { topic, key, value, time });
-        Ok(())
-    }
-}
-
 impl TestDriver {
     /// Starts a topology with empty states, at the time 0.
     ///
@@ -88,10 +78,10 @@ impl TestDriver {
                 Arc::new(Mutex::new(State::new(&state.name, store, false)))
             })
             .collect();
-        let sent = Sent::default();
         let shared = states.iter().cloned().map(Some).collect();
-        let task = Task::new(&topology, shared, Box::new(sent.clone()), 0);
-        Ok(TestDriver { topology, states, task, sent, results: Vec::new(), now: 0 })
+        let mut task = Task::new(&topology, shared);
+        task.start_timers(&topology, 0);
+        Ok(TestDriver { topology, states, task, sent: VecDeque::new(), results: Vec::new(), now: 0 })
     }
 
     /// Adds a record to a topic and processes it.
@@ -105,7 +95,7 @@ impl TestDriver {
         let value = publish(&value, &mut value_bytes).map(|()| &value_bytes[..]);
         let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
         let topic = self.source(topic).ok_or_else(unknown)?;
-        let done = self.task.process(&self.topology, topic, key, value, timestamp_ms, false);
+        let done = self.process(&Message::new(topic, key, value, timestamp_ms));
         self.finish(done)
     }
 
@@ -123,19 +113,31 @@ impl TestDriver {
     /// Returns [`ErrorKind::StreamFailed`] if a function panics.
     pub fn advance_ms(&mut self, ms: u64) -> Result<()> {
         self.now = self.now.saturating_add_unsigned(ms);
-        let done = self.task.advance_wall_clock(&self.topology, self.now);
+        let done = self.task.fire(&self.topology, TimerClock::Wall, self.now);
         self.finish(done)
+    }
+
+    fn process(&mut self, message: &Message<'_>) -> Done {
+        self.task.process(&self.topology, message)?;
+        self.task.fire(&self.topology, TimerClock::Stream, message.time)
     }
 
     /// Processes the records that the task has sent to topics that it reads itself.
     fn finish(&mut self, mut done: Done) -> Result<()> {
         loop {
+            self.sent.extend(self.task.sent.iter().map(|Message { topic, key, value, time, .. }| Raw {
+                topic,
+                key: key.map(<[u8]>::to_vec),
+                value: value.map(<[u8]>::to_vec),
+                time,
+            }));
+            self.task.sent.clear();
             done.map_err(|fault| self.error(*fault))?;
-            let Some(record) = self.sent.0.lock().pop_front() else { return Ok(()) };
+            let Some(record) = self.sent.pop_front() else { return Ok(()) };
             done = match self.topology.sources.iter().any(|source| source.topic == record.topic) {
                 true => {
                     let (key, value) = (record.key.as_deref(), record.value.as_deref());
-                    self.task.process(&self.topology, record.topic, key, value, record.time, false)
+                    self.process(&Message::new(record.topic, key, value, record.time))
                 }
                 false => Ok(()),
             };
@@ -186,6 +188,6 @@ impl TestDriver {
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
         let states = self.states.clone();
-        View::find(&self.topology, name, move |state| vec![Arc::clone(&states[state.0])])
+        View::find(&self.topology, name, move |state| Ok(vec![Arc::clone(&states[state.0])]))
     }
 }

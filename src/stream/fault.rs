@@ -11,6 +11,8 @@ pub(super) type Done<T = ()> = Result<T, Box<Fault>>;
 pub(super) enum Fault {
     /// The record cannot be decoded, or a function of the user panicked. The error policy decides.
     Record(String),
+    /// A topic does not take a result, for example because it is too large. The error policy decides.
+    Refused(Error),
     /// The state cannot be read or written. The application stops.
     State { table: String, why: String },
     /// The store returned an error. The application stops.
@@ -32,10 +34,15 @@ impl Fault {
 }
 
 impl Fault {
+    /// Whether this concerns one record only, so that the application can go on without it.
+    pub(super) fn is_of_record(&self) -> bool {
+        matches!(self, Fault::Record(_) | Fault::Refused(_))
+    }
+
     /// The error for the user. `place` is the record that was being processed, if it is known.
     pub(super) fn into_error(self, app: &str, place: Option<String>) -> Error {
         let why = match self {
-            Fault::Store(error) => return error,
+            Fault::Store(error) | Fault::Refused(error) => return error,
             Fault::Record(why) => why,
             Fault::State { table, why } => format!("the state {table:?} cannot be used: {why}"),
         };

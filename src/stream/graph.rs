@@ -43,14 +43,18 @@ pub(super) struct Source {
 pub(super) struct Topic {
     /// The name, for an internal topic without the name of the application.
     pub(super) name: String,
-    /// Internal topics belong to the application, which creates them.
+    /// An internal topic takes records from one part of the topology to another. The store does not have it.
     pub(super) internal: bool,
 }
 
 pub(super) struct StateSpec {
     pub(super) name: String,
     pub(super) layout: Layout,
+    /// How the rows are computed, as far as the kind of the step and the layout do not tell it.
+    pub(super) method: String,
     pub(super) step: StepId,
+    /// Whether the program has chosen the name.
+    pub(super) is_named: bool,
     /// The internal topic from which the state is filled. It gets the same name.
     pub(super) fed_by: Option<TopicId>,
 }
@@ -126,13 +130,15 @@ impl Graph {
         let name = &self.steps[step.0].name;
         let name =
             name.rsplit_once('-').map_or(String::new(), |(kind, id)| format!("{kind}-STATE-STORE-{id}"));
-        self.states.push(StateSpec { name, layout, step, fed_by: None });
+        let method = String::new();
+        self.states.push(StateSpec { name, layout, method, step, is_named: false, fed_by: None });
         StateId(self.states.len() - 1)
     }
 
     /// Gives a state the name that the user chose.
     pub(super) fn rename_state(&mut self, state: StateId, name: &str) {
         self.states[state.0].name = name.to_owned();
+        self.states[state.0].is_named = true;
         if let Some(topic) = self.states[state.0].fed_by {
             self.topics[topic.0].name = format!("{name}-repartition");
         }
@@ -146,6 +152,42 @@ impl Graph {
     pub(super) fn topic_name(&self, topic: TopicId) -> String {
         let Topic { name, internal } = &self.topics[topic.0];
         if *internal { format!("{}-{name}", self.name) } else { name.clone() }
+    }
+
+    /// The topic that a step reads, if it is a source.
+    pub(super) fn source(&self, step: StepId) -> Option<TopicId> {
+        match self.steps[step.0].kind {
+            StepKind::Source(topic) => Some(topic),
+            _ => None,
+        }
+    }
+
+    /// The steps that write to a topic.
+    pub(super) fn sinks(&self, topic: TopicId) -> impl Iterator<Item = StepId> {
+        let writes = move |id: &StepId| matches!(self.steps[id.0].kind, StepKind::Sink(to) if to == topic);
+        (0..self.steps.len()).map(StepId).filter(writes)
+    }
+
+    /// A step and all steps whose results reach it, sorted. `crosses` says through which topics they can go.
+    pub(super) fn upstream(&self, step: StepId, crosses: impl Fn(TopicId) -> bool) -> Vec<StepId> {
+        let (mut seen, mut open) = (vec![false; self.steps.len()], vec![step]);
+        while let Some(step) = open.pop() {
+            if !std::mem::replace(&mut seen[step.0], true) {
+                open.extend(&self.steps[step.0].after);
+                if let Some(topic) = self.source(step).filter(|topic| crosses(*topic)) {
+                    open.extend(self.sinks(topic));
+                }
+            }
+        }
+        (0..seen.len()).filter(|step| seen[*step]).map(StepId).collect()
+    }
+
+    /// The topics that these steps read, sorted.
+    pub(super) fn sources_of(&self, steps: &[StepId]) -> Vec<TopicId> {
+        let mut topics: Vec<TopicId> = steps.iter().filter_map(|step| self.source(*step)).collect();
+        topics.sort();
+        topics.dedup();
+        topics
     }
 
     /// The steps that depend on each other without a topic between them, each group sorted. Kafka calls them

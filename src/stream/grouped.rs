@@ -27,6 +27,8 @@ pub(super) type Reduce<V> = Arc<dyn Fn(V, &V) -> V + Send + Sync>;
 /// How a record changes the result of its group. `K` and `V` are the types of the stream, and `R` that of the
 /// result.
 pub(super) struct Fold<K: Data, V, R> {
+    /// The name of the method that the program has called.
+    pub(super) name: &'static str,
     /// Returns the new result. A missing result means that the group has none.
     pub(super) add: Box<Add<K, V, R>>,
     /// What counts as the old result of a new group.
@@ -35,7 +37,8 @@ pub(super) struct Fold<K: Data, V, R> {
 
 impl<K: Data, V: Data> Fold<K, V, u64> {
     pub(super) fn count() -> Self {
-        Fold { add: Box::new(|_, _, count| Ok(Some(count.unwrap_or(0) + 1))), first: Box::new(|| Some(0)) }
+        let add = |_: &K::Inner, _: &V, count: Option<u64>| Ok(Some(count.unwrap_or(0) + 1));
+        Fold { name: "count", add: Box::new(add), first: Box::new(|| Some(0)) }
     }
 }
 
@@ -45,7 +48,7 @@ impl<K: Data, V: Data> Fold<K, V, V::Inner> {
             Some(result) => Ok(reduce(data(Some(result))?, value).into_inner()),
             None => stored(value.inner().map(copy).transpose()),
         };
-        Fold { add: Box::new(add), first: Box::new(|| None) }
+        Fold { name: "reduce", add: Box::new(add), first: Box::new(|| None) }
     }
 }
 
@@ -59,7 +62,7 @@ impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
             let result = if result.is_some() { data(result)? } else { init() };
             Ok(add(key, value, result).into_inner())
         };
-        Fold { add: Box::new(add), first: Box::new(move || first().into_inner()) }
+        Fold { name: "aggregate", add: Box::new(add), first: Box::new(move || first().into_inner()) }
     }
 }
 
@@ -103,6 +106,7 @@ impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
         let step = app.graph().step(name, &[self.stream.step], StepKind::Processor);
         let node = TableNode::new();
         let rows = node.keep_rows(app, step);
+        app.graph().states[rows.state().0].method = fold.name.to_owned();
         let results = Arc::clone(&node);
         self.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };

@@ -29,14 +29,15 @@
 //! things in memory, and rows in a state (`task`, `state`). So all threads share one topology, and a task can
 //! move to another thread.
 //!
-//! Records that need another partition go through an internal topic. It divides the topology into parts, and
-//! each part has a task for each partition (`graph`, `app::plan`).
+//! Records that need another partition go through an internal topic, which exists only in memory. It divides the
+//! topology into parts, and each part has a task for each partition (`graph`, `app::plan`).
 //!
 //! This module uses the public API of the crate. From inside it uses only the store's clock, the dead letters of
-//! worker pools, and a cheaper way to share records.
+//! worker pools, Kafka's hash of keys, and the settings for groups and transactions that never time out.
 
 mod app;
 mod builder;
+mod clock;
 mod describe;
 mod driver;
 mod edge;
@@ -45,6 +46,7 @@ mod foreign_key;
 mod graph;
 mod grouped;
 mod join;
+mod messages;
 mod pair;
 mod processor;
 mod serde;
@@ -61,7 +63,7 @@ mod time_windows;
 mod view;
 mod windows;
 
-pub use app::{AppConfig, Running};
+pub use app::{AppConfig, Dropped, Running, reset};
 pub use builder::Builder;
 pub use describe::Description;
 pub use driver::{Sample, TestDriver};

@@ -94,7 +94,8 @@ impl Every {
         Every::stream_time(Duration::from_secs(minutes.saturating_mul(60)))
     }
 
-    /// At intervals of the clock of the store, which advances without records too.
+    /// At intervals of the clock of the store, which advances without records too. They count from the first start
+    /// of the application. If a call became due while the application did not run, it comes at the next start.
     pub fn wall_clock(interval: Duration) -> Self {
         Every::new(TimerClock::Wall, interval)
     }
@@ -180,6 +181,9 @@ struct Site<P, K, V, M> {
 
 impl<P: Send + 'static, K, V, M: Fn() -> P> Site<P, K, V, M> {
     fn call(&self, task: &mut Task, act: impl FnOnce(&mut P, &mut Output<'_, K, V>)) -> Done {
+        if task.is_rebuilding() {
+            return Ok(());
+        }
         // The processor is out of the task while it works, because its results go through the task.
         let mut processor = task.memory(&self.place).0.take().unwrap_or_else(&self.make);
         let mut output = Output { task, next: &self.next, state: self.state, done: Ok(()) };
@@ -205,7 +209,12 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             if every.every == 0 {
                 graph.mistake("a processor acts at intervals of 0 ms".to_owned());
             }
-            (step, Rows::new(graph.state(Layout::Plain, step)))
+            let state = graph.state(Layout::Plain, step);
+            graph.states[state.0].method = match every.clock {
+                TimerClock::Stream => "by stream time".to_owned(),
+                TimerClock::Wall => "by the wall clock".to_owned(),
+            };
+            (step, Rows::new(state))
         };
         let next: Arc<Records<P::Key, P::Value>> = Arc::clone(&out);
         let site = Arc::new(Site { place: app.memory(), next, state, make });

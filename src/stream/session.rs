@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use super::clock::TIME_MAX;
 use super::fault::Done;
-use super::graph::StepKind;
+use super::graph::{StateId, StepKind};
 use super::grouped::{Fold, Grouped, Reduce, data};
 use super::serde::{Data, Serde, Stored};
 use super::state::{Layout, Span, Spans, SpansOf};
 use super::table::{Table, TableNode};
-use super::task::{Memory, Task};
-use super::time_windows::{Clock, copied};
+use super::task::Task;
+use super::time_windows::copied;
 use super::windows::{Session, Windowed};
 
 /// Grouped records that are aggregated in sessions: see [`Grouped::by_session`].
@@ -38,7 +39,7 @@ where
     /// Keeps the results of old sessions for this long, so that programs can read them. At least, and by
     /// default, sessions are kept until they close.
     pub fn retention_ms(mut self, ms: u64) -> Self {
-        let ms = i64::try_from(ms).unwrap_or(i64::MAX / 8);
+        let ms = i64::try_from(ms).unwrap_or(TIME_MAX).min(TIME_MAX);
         if ms < self.retention {
             let why = format!(
                 "the retention of {ms} ms is shorter than the {} ms that sessions need",
@@ -102,7 +103,10 @@ where
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention: self.retention };
-            (step, graph.state(layout, step))
+            let state = graph.state(layout, step);
+            graph.states[state.0].method =
+                format!("{} in sessions with a gap of {} ms", fold.name, self.session.gap);
+            (step, state)
         };
         let rows = Spans::<K::Inner, R>::new(state, self.retention);
         let rows = Arc::new(if self.on_close { rows.in_segments() } else { rows });
@@ -111,7 +115,7 @@ where
         let Session { gap, grace } = self.session;
         let work = Work {
             rows: Arc::clone(&rows),
-            clock: app.memory(),
+            state,
             node: Arc::clone(&node),
             fold,
             merge,
@@ -137,7 +141,7 @@ where
     K::Inner: Serde,
 {
     rows: Arc<Spans<K::Inner, R>>,
-    clock: Memory<Clock>,
+    state: StateId,
     node: Arc<TableNode<Windowed<K::Inner>, R>>,
     fold: Fold<K, V, R>,
     merge: Merge<R>,
@@ -151,9 +155,7 @@ where
     K::Inner: Serde,
 {
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> Done {
-        let clock = task.memory(&self.clock);
-        clock.now = clock.now.max(time);
-        let closed = clock.now - self.closes_after;
+        let closed = task.clock(self.state).advance(time, self.closes_after)?;
         let mut merged = self.rows.of_key(task, key, time - self.gap, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let (mut start, mut end) = (time, time);
@@ -161,6 +163,7 @@ where
             (start, end) = (start.min(*old_start), end.max(*old_end));
         }
         if end < closed {
+            task.count_late();
             return Ok(());
         }
         let mut result = None;
@@ -189,7 +192,7 @@ where
     }
 
     fn emit_closed(&self, task: &mut Task) -> Done {
-        let clock = task.memory(&self.clock);
+        let clock = task.clock(self.state);
         let closed = clock.now - self.closes_after;
         if !self.on_close || closed <= clock.closed {
             return Ok(());

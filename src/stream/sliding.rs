@@ -6,14 +6,15 @@
 
 use std::sync::Arc;
 
+use super::clock::UNKNOWN;
 use super::fault::Done;
 use super::graph::{StateId, StepId};
 use super::grouped::Fold;
 use super::serde::{Data, Serde, Stored};
 use super::state::{Span, Spans};
 use super::table::{Table, TableNode};
-use super::task::{Memory, Task, UNKNOWN};
-use super::time_windows::{ByStart, Clock, Results, Windows, copied};
+use super::task::Task;
+use super::time_windows::{ByStart, Results, Windows, copied};
 use super::windows::Windowed;
 
 pub(super) fn aggregate<'b, K: Data, V: Data, R: Stored>(
@@ -30,8 +31,7 @@ where
     let (size, grace) = (windows.windows.size, windows.windows.grace);
     let node = TableNode::new();
     let results = Results { node: Arc::clone(&node), fold, size, on_close: windows.on_close };
-    let clock = windows.grouped.stream.app.memory::<Clock>();
-    let sliding = Sliding { rows: Arc::clone(&rows), clock, results, size, grace };
+    let sliding = Sliding { rows: Arc::clone(&rows), state, results, size, grace };
     windows.grouped.stream.out.add(Box::new(move |task, key, value, time| {
         let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
         sliding.add(task, &Added { key, value, time })
@@ -51,7 +51,7 @@ where
     K::Inner: Serde,
 {
     rows: Arc<Spans<K::Inner, R>>,
-    clock: Memory<Clock>,
+    state: StateId,
     results: Results<K, V, R>,
     /// The greatest difference between the times of two records in one window.
     size: i64,
@@ -72,9 +72,9 @@ where
     K::Inner: Serde,
 {
     fn add(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
-        let clock = task.memory(&self.clock);
-        clock.now = clock.now.max(added.time);
-        if added.time + self.size < clock.now - self.grace {
+        let closed = task.clock(self.state).advance(added.time, self.grace)?;
+        if added.time + self.size < closed {
+            task.count_late();
             return Ok(());
         }
         match added.time < self.size {
@@ -94,7 +94,7 @@ where
         start: i64,
         before: Option<Row<R>>,
     ) -> Done {
-        let clock = task.memory(&self.clock);
+        let clock = task.clock(self.state);
         if start + self.size < clock.now - self.grace {
             return Ok(());
         }
@@ -187,7 +187,7 @@ where
     }
 
     fn emit_closed(&self, task: &mut Task) -> Done {
-        let clock = task.memory(&self.clock);
+        let clock = task.clock(self.state);
         let closed = clock.now - self.grace;
         if !self.results.on_close || closed <= clock.closed {
             return Ok(());

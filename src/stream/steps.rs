@@ -62,7 +62,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     /// Replaces the key and the value of each record.
     ///
     /// If only the value changes, use [`Stream::map_values`]: after a change of the key, a later group or join
-    /// has to send the records through another topic.
+    /// has to repartition the records.
     pub fn map<K2: 'static, V2: 'static>(
         &self,
         map: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
@@ -111,7 +111,9 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     pub fn peek(&self, look: impl Fn(&K, &V) + Send + Sync + 'static) -> Stream<'b, K, V> {
         self.step("KSTREAM-PEEK", self.rekeyed, |next| {
             Box::new(move |task, key, value, time| {
-                look(key, value);
+                if !task.is_rebuilding() {
+                    look(key, value);
+                }
                 next.send(task, key, value, time)
             })
         })
@@ -120,8 +122,10 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     /// Calls `act` for each record.
     pub fn for_each(&self, act: impl Fn(&K, &V) + Send + Sync + 'static) {
         self.app.graph().step("KSTREAM-FOREACH", &[self.step], StepKind::Processor);
-        self.out.add(Box::new(move |_, key, value, _| {
-            act(key, value);
+        self.out.add(Box::new(move |task, key, value, _| {
+            if !task.is_rebuilding() {
+                act(key, value);
+            }
             Ok(())
         }));
     }
@@ -220,12 +224,15 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 
     /// Writes the records to a topic, and continues with the records of this topic, including those of other
     /// programs.
+    ///
+    /// The application passes its own records on in memory. In the topic they have the header `logstead.stream.app`,
+    /// so that it does not process them a second time.
     pub fn through(&self, topic: &str) -> Stream<'b, K, V> {
         self.to(topic);
         self.app.stream(topic)
     }
 
-    /// Sends the records through an internal topic, so that all records with the same key are in the same
+    /// Passes each record to the task of its key, so that all records with the same key are in the same
     /// partition. Groups and joins do this themselves where it is necessary.
     pub fn repartition(&self) -> Stream<'b, K, V> {
         self.repartitioned(true).0
@@ -265,7 +272,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         Grouped { stream, fed_by }
     }
 
-    /// Groups the records by another key, for an aggregation. The records go through an internal topic, so
+    /// Groups the records by another key, for an aggregation. The records are repartitioned, so
     /// that each group is in one partition. Records for which `select` returns `None` are left out.
     pub fn group_by<K2: Data>(
         &self,

@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use super::edge::{Edge, Records};
 use super::fault::{Done, stored};
-use super::graph::StepKind;
+use super::graph::{StateId, StepKind};
 use super::serde::{Data, Stored};
 use super::state::{Layout, Rows, Span, Spans, SpansOf};
 use super::steps::Stream;
-use super::task::{Memory, Task, UNKNOWN};
+use super::task::Task;
 use super::time_windows::copied;
 use super::windows::JoinWithin;
 use crate::HandlerError;
@@ -97,7 +97,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let lonely = Lonely { left: Arc::clone(&join), right: Arc::clone(&turned) };
         let shared = Arc::new(Shared {
             waiting,
-            clock: app.memory(),
+            clock: states[0],
             next: Arc::clone(&out),
             alone: Box::new(move |is_left, value| lonely.result(is_left, value)),
             later: [before, after],
@@ -145,25 +145,13 @@ type Alone<R> = dyn Fn(bool, &[u8]) -> Done<Option<R>> + Send + Sync;
 struct Shared<K: Data, R> {
     /// The records that wait for their first partner, if they give a result without one.
     waiting: Option<Rows<Waiting<K::Inner>, Vec<u8>>>,
-    clock: Memory<Clock>,
+    /// The state whose clock both sides use.
+    clock: StateId,
     next: Arc<Records<K, R>>,
     alone: Box<Alone<R>>,
     /// How much later than a record its partner can be, for records of the right and of the left side.
     later: [i64; 2],
     grace: i64,
-}
-
-struct Clock {
-    /// The greatest timestamp of both sides.
-    now: i64,
-    /// The timestamp of the waiting record where the last search ended. `None` until the state was read.
-    oldest: Option<i64>,
-}
-
-impl Default for Clock {
-    fn default() -> Self {
-        Clock { now: UNKNOWN, oldest: None }
-    }
 }
 
 /// The key of a waiting record. The records leave in the order of these keys.
@@ -210,8 +198,8 @@ struct Side<K: Data, A, B, R> {
 impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
     fn add(&self, task: &mut Task, key: &K, value: Option<&A>, time: i64) -> Done {
         let shared = &*self.shared;
-        let clock = task.memory(&shared.clock);
-        clock.now = clock.now.max(time);
+        let clock = task.clock(shared.clock);
+        clock.advance(time, shared.grace)?;
         let now = clock.now;
         let Some(value) = value else { return Ok(()) };
         let Some(row_key) = key.inner() else {
@@ -224,6 +212,9 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let number = self.mine.add(task, row_key, time, value)?;
         let partners = self.theirs.of_key(task, row_key, (time - earlier).max(0), time + later)?;
         let found = !partners.is_empty();
+        if !found && !self.alone && time + earlier + later + shared.grace < now {
+            task.count_late();
+        }
         for (Span(partner_time, _), partner, _) in partners {
             if let Some(waiting) = &shared.waiting {
                 let key = copied(row_key)?;
@@ -237,7 +228,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
                 if time + later < now {
                     return self.emit(task, key, value, None, time);
                 }
-                let clock = task.memory(&shared.clock);
+                let clock = task.clock(shared.clock);
                 clock.oldest = clock.oldest.map(|oldest| oldest.min(time));
                 let row = Waiting { time, is_left: self.is_left, key: copied(row_key)?, number };
                 let mut bytes = Vec::new();
@@ -263,7 +254,7 @@ impl<K: Data, R: 'static> Shared<K, R> {
     /// not repeated before that record can leave, judged by `later` of the side whose record arrives.
     fn let_go(&self, task: &mut Task, now: i64, later: i64) -> Done {
         let Some(waiting) = &self.waiting else { return Ok(()) };
-        let oldest = match task.memory(&self.clock).oldest {
+        let oldest = match task.clock(self.clock).oldest {
             Some(oldest) => oldest,
             None => {
                 let mut oldest = i64::MAX;
@@ -279,7 +270,7 @@ impl<K: Data, R: 'static> Shared<K, R> {
             }
         };
         if oldest.saturating_add(later + self.grace) >= now {
-            task.memory(&self.clock).oldest = Some(oldest);
+            task.clock(self.clock).oldest = Some(oldest);
             return Ok(());
         }
         let (mut oldest, mut open, mut leaving) = (i64::MAX, [false; 2], Vec::new());
@@ -299,7 +290,7 @@ impl<K: Data, R: 'static> Shared<K, R> {
                 true
             },
         )?;
-        task.memory(&self.clock).oldest = Some(oldest);
+        task.clock(self.clock).oldest = Some(oldest);
         for (row, value) in leaving {
             waiting.put(task, &row, &None, 0)?;
             if let Some(result) = (self.alone)(row.is_left, &value)? {

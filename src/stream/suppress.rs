@@ -12,25 +12,12 @@ use super::pair::Pair;
 use super::serde::{Serde, Stored};
 use super::state::{Layout, Rows};
 use super::table::{Table, TableNode};
-use super::task::{Task, UNKNOWN};
+use super::task::Task;
 use super::time_windows::copied;
 use super::windows::Windowed;
 
 /// The bytes of each key in the state, by the time that decides when it leaves, and by its bytes in a topic.
 type Keys = BTreeMap<(i64, Vec<u8>), Vec<u8>>;
-
-/// The progress of time, and the keys that wait.
-struct Waiting {
-    now: i64,
-    /// `None` until they were read from the state.
-    keys: Option<Keys>,
-}
-
-impl Default for Waiting {
-    fn default() -> Self {
-        Waiting { now: UNKNOWN, keys: None }
-    }
-}
 
 /// When a key leaves.
 struct Until<K> {
@@ -71,20 +58,22 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     fn suppress(&self, until: Until<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
         let rows = Rows::<K, Pair<V, V>>::new(self.app.graph().state(Layout::Plain, step));
-        let place = self.app.memory::<Waiting>();
+        // The keys that wait are read from the state with the first change.
+        let place = self.app.memory::<Option<Keys>>();
         let node = TableNode::new();
         let out = Arc::clone(&node.out);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            if task.memory(&place).keys.is_none() {
-                task.memory(&place).keys = Some(read(task, rows)?);
+            if task.memory(&place).is_none() {
+                *task.memory(&place) = Some(read(task, rows)?);
             }
-            let waiting = task.memory(&place);
-            waiting.now = waiting.now.max(time);
+            let clock = task.clock(rows.state());
+            clock.now = clock.now.max(time);
+            let now = clock.now;
             let begins = match rows.value(task, key)? {
                 Some(row) => row.mark,
                 None => {
                     let begins = (until.begins)(key, time);
-                    let keys = task.memory(&place).keys.get_or_insert_default();
+                    let keys = task.memory(&place).get_or_insert_default();
                     keys.insert(place_of(begins, key), bytes(key));
                     begins
                 }
@@ -93,8 +82,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let second = change.old.as_ref().map(copied).transpose()?;
             rows.put(task, key, &Some(Pair { mark: begins, first, second }), time)?;
             loop {
-                let Waiting { now, keys } = task.memory(&place);
-                let keys = keys.get_or_insert_default();
+                let keys = task.memory(&place).get_or_insert_default();
                 let Some(first) = keys.first_entry() else { return Ok(()) };
                 let due = first.key().0 <= now.saturating_sub(until.wait);
                 if !due && keys.len() <= until.max_keys {

@@ -190,9 +190,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     /// Gives the table a name, under which the program can read its rows while the application runs.
     ///
-    /// The names of the internal topics of this table contain the name. Without one they contain the number of
-    /// the step, which changes when steps are added or removed. So name the tables of an application whose
-    /// topology will change, because otherwise a new version does not find the state of the old one.
+    /// The name of the table's changelog topic contains the name. Without one it contains the number of the step,
+    /// which changes when steps are added or removed. So name the tables of an application whose topology will
+    /// change. Otherwise a new version has to compute them again, or refuses to start if it cannot.
     pub fn named(self, name: &str) -> Self {
         if self.node.state.get().is_none() {
             self.node.keep_rows(self.app, self.step);

@@ -30,6 +30,8 @@ type Remove<V, R> = dyn Fn(&V, R) -> Done<Option<R>> + Send + Sync;
 
 /// How a change of a row changes the result of its group.
 struct Fold<V, R> {
+    /// The name of the method that the program has called.
+    name: &'static str,
     init: Box<dyn Fn() -> Option<R> + Send + Sync>,
     add: Box<Add<V, R>>,
     remove: Box<Remove<V, R>>,
@@ -39,7 +41,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// Groups the rows by another key, for an aggregation. `select` returns the new key and the value that
     /// counts in the group. Rows for which one of them is `None` are left out.
     ///
-    /// The changes go through an internal topic, so that each group is in one partition.
+    /// The changes are repartitioned, so that each group is in one partition.
     pub fn group_by<K2: Data, V2: Data>(
         &self,
         select: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
@@ -113,6 +115,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
     /// Counts the rows of each group. The count of a group without rows is 0.
     pub fn count(&self) -> Table<'b, K, u64> {
         self.fold(Fold {
+            name: "count",
             init: Box::new(|| Some(0)),
             add: Box::new(|_, count| Ok(Some(count.unwrap_or(0) + 1))),
             remove: Box::new(|_, count| Ok(Some(count.saturating_sub(1)))),
@@ -131,7 +134,12 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
             None => copied(value).map(Some),
         };
         let remove = move |value: &V, result| Ok(remove(result, value).into_inner());
-        self.fold(Fold { init: Box::new(|| None), add: Box::new(add), remove: Box::new(remove) })
+        self.fold(Fold {
+            name: "reduce",
+            init: Box::new(|| None),
+            add: Box::new(add),
+            remove: Box::new(remove),
+        })
     }
 
     /// Combines the values of each group into a result of another type. `init` returns the result of a group
@@ -145,13 +153,19 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         let add = move |value: &V, result| Ok(add(value, data(result)?).into_inner());
         let remove = move |value: &V, result| Ok(remove(value, data(Some(result))?).into_inner());
         let init = move || init().into_inner();
-        self.fold(Fold { init: Box::new(init), add: Box::new(add), remove: Box::new(remove) })
+        self.fold(Fold {
+            name: "aggregate",
+            init: Box::new(init),
+            add: Box::new(add),
+            remove: Box::new(remove),
+        })
     }
 
     fn fold<R: Stored>(&self, fold: Fold<V, R>) -> Table<'b, K, R> {
         let step = self.app.graph().step("KTABLE-AGGREGATE", &[self.step], StepKind::Processor);
         let node = TableNode::new();
         let rows = node.keep_rows(self.app, step);
+        self.app.graph().states[rows.state().0].method = fold.name.to_owned();
         let results = Arc::clone(&node);
         self.out.add(Box::new(move |task, key, change, time| {
             let (before, before_time) = rows.get(task, key)?.unzip();

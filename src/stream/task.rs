@@ -4,30 +4,27 @@ use std::any::Any;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use super::clock::Clock;
 use super::fault::{Done, Fault};
 use super::graph::{StateId, TimerClock, TopicId, Topology};
+use super::messages::{Message, Messages};
 use super::serde::{Data, publish};
 use super::state::{SharedState, State};
-
-/// Where the results of a task go.
-pub(super) trait Outgoing: Send {
-    fn send(&mut self, to: TopicId, key: Option<&[u8]>, value: Option<&[u8]>, time: i64) -> Done;
-}
 
 pub(super) struct Task {
     memories: Vec<Option<Box<dyn Any + Send>>>,
     /// The states of this task. Those of other parts of the topology are missing.
     states: Vec<Option<SharedState>>,
-    out: Box<dyn Outgoing>,
-    /// The greatest timestamp that was processed.
-    stream_time: i64,
-    /// When each timer fires next.
-    timers: Vec<i64>,
-    key: Vec<u8>,
-    value: Vec<u8>,
+    /// The clock of each state.
+    clocks: Vec<Clock>,
+    /// What the steps have sent to topics. The owner of the task takes it away.
+    pub(super) sent: Messages,
+    /// How often a step has dropped a record because it came too late. The owner of the task resets this.
+    pub(super) late: u64,
+    is_rebuilding: bool,
 }
 
-/// The place in a task where a step keeps what it remembers.
+/// The place in a task where a step keeps what it remembers until the application stops.
 pub(super) struct Memory<T>(usize, PhantomData<fn() -> T>);
 
 impl<T> Memory<T> {
@@ -36,32 +33,26 @@ impl<T> Memory<T> {
     }
 }
 
-/// The time of a clock that nothing has moved yet.
-pub(super) const UNKNOWN: i64 = -1;
-
 impl Task {
-    /// `now` is the wall clock in milliseconds.
-    pub(super) fn new(
-        topology: &Topology,
-        states: Vec<Option<SharedState>>,
-        out: Box<dyn Outgoing>,
-        now: i64,
-    ) -> Self {
-        let timers = topology.timers.iter().map(|timer| match timer.clock {
-            _ if states[timer.state.0].is_none() => i64::MAX,
-            TimerClock::Stream => 0,
-            TimerClock::Wall => now + timer.every,
-        });
-        let timers = timers.collect();
+    pub(super) fn new(topology: &Topology, states: Vec<Option<SharedState>>) -> Self {
         Task {
             memories: (0..topology.memories).map(|_| None).collect(),
+            clocks: vec![Clock::default(); states.len()],
             states,
-            out,
-            stream_time: UNKNOWN,
-            timers,
-            key: Vec::new(),
-            value: Vec::new(),
+            sent: Messages::default(),
+            late: 0,
+            is_rebuilding: false,
         }
+    }
+
+    /// Makes this a task that processes old records again, only to fill its states.
+    pub(super) fn rebuilding(self) -> Self {
+        Task { is_rebuilding: true, ..self }
+    }
+
+    /// If this is `true`, steps must have no effects outside of the application.
+    pub(super) fn is_rebuilding(&self) -> bool {
+        self.is_rebuilding
     }
 
     pub(super) fn memory<T: Default + Send + 'static>(&mut self, place: &Memory<T>) -> &mut T {
@@ -72,6 +63,14 @@ impl Task {
     pub(super) fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, State> {
         let state = self.states[state.0].as_ref();
         state.expect("a task has the states of its steps").lock()
+    }
+
+    pub(super) fn clock(&mut self, state: StateId) -> &mut Clock {
+        &mut self.clocks[state.0]
+    }
+
+    pub(super) fn count_late(&mut self) {
+        self.late += 1;
     }
 
     /// Sends a record to a topic of the user, in the bytes of Kafka's serializers.
@@ -88,43 +87,26 @@ impl Task {
         value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
         time: i64,
     ) -> Done {
-        self.key.clear();
-        self.value.clear();
-        let key = key(&mut self.key).map(|()| &self.key[..]);
-        let value = value(&mut self.value).map(|()| &self.value[..]);
-        self.out.send(to, key, value, time)
+        self.sent.write(to, key, value, time);
+        Ok(())
     }
 
-    /// Processes a record of a topic completely. A panic in a function of the user becomes an error. `erased` says that
-    /// the key with which the value was encrypted has been deleted.
-    pub(super) fn process(
-        &mut self,
-        topology: &Topology,
-        from: TopicId,
-        key: Option<&[u8]>,
-        value: Option<&[u8]>,
-        time: i64,
-        erased: bool,
-    ) -> Done {
+    /// Processes a record of a topic. A panic in a function of the user becomes an error.
+    pub(super) fn process(&mut self, topology: &Topology, message: &Message<'_>) -> Done {
+        let Message { topic, key, value, time, erased, .. } = *message;
+        if time < 0 {
+            return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
+        }
         self.guard(|task| {
-            if time < 0 {
-                return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
-            }
-            for source in topology.sources.iter().filter(|source| source.topic == from) {
+            for source in topology.sources.iter().filter(|source| source.topic == topic) {
                 match (source.read)(task, key, value, time) {
                     // A table deletes the row, and a stream that needs a value leaves out the record.
                     Err(fault) if erased && matches!(*fault, Fault::Record(_)) => {}
                     done => done?,
                 }
             }
-            task.stream_time = task.stream_time.max(time);
-            task.fire(topology, TimerClock::Stream, task.stream_time)
+            Ok(())
         })
-    }
-
-    /// Fires the timers that follow the wall clock.
-    pub(super) fn advance_wall_clock(&mut self, topology: &Topology, now: i64) -> Done {
-        self.guard(|task| task.fire(topology, TimerClock::Wall, now))
     }
 
     fn guard(&mut self, work: impl FnOnce(&mut Self) -> Done) -> Done {
@@ -133,17 +115,43 @@ impl Task {
         catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
     }
 
-    /// A timer fires once, however many intervals have passed.
-    fn fire(&mut self, topology: &Topology, clock: TimerClock, now: i64) -> Done {
-        for (i, timer) in topology.timers.iter().enumerate().filter(|(_, timer)| timer.clock == clock) {
-            let due = self.timers[i];
+    /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
+    pub(super) fn start_timers(&mut self, topology: &Topology, now: i64) {
+        for timer in topology.timers.iter().filter(|timer| self.states[timer.state.0].is_some()) {
+            self.clocks[timer.state.0].due.get_or_insert(match timer.clock {
+                TimerClock::Stream => 0,
+                TimerClock::Wall => now.saturating_add(timer.every),
+            });
+        }
+    }
+
+    /// When the next timer that follows the wall clock is due.
+    pub(super) fn next_due(&self, topology: &Topology) -> Option<i64> {
+        let timers = topology.timers.iter().filter(|timer| timer.clock == TimerClock::Wall);
+        timers.filter_map(|timer| self.clocks[timer.state.0].due).min()
+    }
+
+    /// Fires the timers of a clock that are due, each once, however many intervals have passed. `time` is that of the
+    /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
+    pub(super) fn fire(&mut self, topology: &Topology, by: TimerClock, time: i64) -> Done {
+        let mut done = Ok(());
+        for timer in topology.timers.iter().filter(|timer| timer.clock == by) {
+            let clock = &mut self.clocks[timer.state.0];
+            let Some(due) = clock.due else { continue };
+            let mut now = time;
+            if by == TimerClock::Stream {
+                now = now.max(clock.now);
+                clock.now = now;
+            }
             if now < due {
+                // The wall clock may have been set back, or the program may have a shorter interval now.
+                clock.due = Some(due.min(now.saturating_add(timer.every)));
                 continue;
             }
-            // Stream time counts its intervals from 0, and the wall clock from the start of the task.
-            self.timers[i] = due + ((now - due) / timer.every + 1) * timer.every;
-            (timer.fire)(self, now)?;
+            let passed = now.saturating_sub(due) % timer.every;
+            clock.due = Some((now - passed).saturating_add(timer.every));
+            done = done.and(self.guard(|task| (timer.fire)(task, now)));
         }
-        Ok(())
+        done
     }
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::clock::{TIME_MAX, UNKNOWN};
 use super::fault::{Done, stored};
 use super::graph::{StateId, StepId, StepKind};
 use super::grouped::{Fold, Grouped};
@@ -9,7 +10,7 @@ use super::serde::{Data, Serde, Stored, copy};
 use super::sliding;
 use super::state::{Layout, SpansOf, WindowRows};
 use super::table::{Table, TableNode};
-use super::task::{Task, UNKNOWN};
+use super::task::Task;
 use super::windows::{TimeWindows, Windowed};
 
 /// Grouped records that are aggregated in windows: see [`Grouped::windowed_by`].
@@ -22,20 +23,6 @@ pub struct Windows<'b, K, V> {
     pub(super) windows: TimeWindows,
     pub(super) retention: i64,
     pub(super) on_close: bool,
-}
-
-/// The progress of time in a step with windows.
-pub(super) struct Clock {
-    /// The greatest timestamp that the step has seen.
-    pub(super) now: i64,
-    /// The time up to which closed windows have been emitted.
-    pub(super) closed: i64,
-}
-
-impl Default for Clock {
-    fn default() -> Self {
-        Clock { now: UNKNOWN, closed: UNKNOWN }
-    }
 }
 
 impl<'b, K: Data, V: Data> Windows<'b, K, V>
@@ -57,7 +44,7 @@ where
     /// Keeps the results of old windows for this long, so that programs can read them. At least, and by
     /// default, windows are kept until they close.
     pub fn retention_ms(mut self, ms: u64) -> Self {
-        let ms = i64::try_from(ms).unwrap_or(i64::MAX / 8);
+        let ms = i64::try_from(ms).unwrap_or(TIME_MAX).min(TIME_MAX);
         if ms < self.retention {
             let why = format!(
                 "the retention of {ms} ms is shorter than the {} ms that windows need",
@@ -111,7 +98,12 @@ where
         let (step, state) = {
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
-            (step, graph.state(layout, step))
+            let state = graph.state(layout, step);
+            graph.states[state.0].method = match self.windows.advance {
+                Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.name),
+                None => format!("{} in sliding windows of {size} ms", fold.name),
+            };
+            (step, state)
         };
         match self.windows.advance {
             Some(advance) => self.regular(step, state, retention, advance, fold),
@@ -128,16 +120,16 @@ where
         fold: Fold<K, V, R>,
     ) -> Table<'b, Windowed<K::Inner>, R> {
         let rows = Arc::new(WindowRows::<K::Inner, R>::new(state, retention));
-        let clock = self.grouped.stream.app.memory::<Clock>();
         let node = TableNode::new();
         let TimeWindows { size, grace, .. } = self.windows;
         let results = Results { node: Arc::clone(&node), fold, size, on_close: self.on_close };
         let windows = Arc::clone(&rows);
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            let clock_now = task.memory(&clock);
-            clock_now.now = clock_now.now.max(time);
-            let closed = clock_now.now - grace;
+            let closed = task.clock(state).advance(time, grace)?;
+            if time / advance * advance + size <= closed {
+                task.count_late();
+            }
             let mut start = (time - size + advance).max(0) / advance * advance;
             while start <= time {
                 if start + size > closed {
@@ -146,7 +138,7 @@ where
                 }
                 start += advance;
             }
-            let clock = task.memory(&clock);
+            let clock = task.clock(state);
             if results.on_close && closed > clock.closed {
                 let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
                 clock.closed = closed;

@@ -10,11 +10,12 @@ use crate::{ErrorKind, Result};
 
 /// The current rows of a table. It can be read while the application runs, from any thread.
 ///
-/// A row can change with the next record, and before its change is committed.
+/// A row can change with the next record, and before its change is committed. While the application restores its
+/// tables, the calls wait.
 pub struct View<K, V> {
     app: String,
-    /// Returns the states of all partitions that are there now.
-    states: Box<dyn Fn() -> Vec<SharedState> + Send + Sync>,
+    /// Returns the states of all partitions.
+    states: Box<dyn Fn() -> Result<Vec<SharedState>> + Send + Sync>,
     layout: Layout,
     types: PhantomData<fn(K) -> V>,
 }
@@ -36,7 +37,7 @@ impl<K: Stored, V: Stored> View<K, V> {
     pub(super) fn find(
         topology: &Topology,
         name: &str,
-        states: impl Fn(StateId) -> Vec<SharedState> + Send + Sync + 'static,
+        states: impl Fn(StateId) -> Result<Vec<SharedState>> + Send + Sync + 'static,
     ) -> Result<Self> {
         let index = topology.states.iter().position(|state| state.name == name);
         let index = index.ok_or_else(|| ErrorKind::UnknownTable {
@@ -52,7 +53,9 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// Returns the value of a key, or `None`.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::StreamFailed`] if the state cannot be read, or has values of another type.
+    /// - [`ErrorKind::StreamFailed`] if the state cannot be read, or has values of another type
+    /// - [`ErrorKind::AppStopped`] if the application was stopped, or the error that has ended it
+    /// - [`ErrorKind::WouldWaitForItself`] if a function of the application calls this while tables are rebuilt
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         self.find_row(key).map_err(|fault| fault.into_error(&self.app, None))
     }
@@ -61,7 +64,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         let mut bytes = Vec::new();
         key.store(&mut bytes);
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
-        for state in (self.states)() {
+        for state in (self.states)()? {
             let mut state = state.lock();
             if let Some((value, _)) = state.read(&row)?
                 && self.is_visible(&row, &state)
@@ -81,10 +84,10 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// by the start of the window first.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::StreamFailed`] if the state cannot be read, or has keys or values of another type.
+    /// Returns the errors of [`View::get`].
     pub fn rows(&self) -> Result<Vec<Row<K, V>>> {
         let mut rows = Vec::new();
-        for state in (self.states)() {
+        for state in (self.states)()? {
             let state = state.lock();
             let read = state.read_all(&[], |key, value, time| {
                 if self.is_visible(key, &state)

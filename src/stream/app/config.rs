@@ -23,6 +23,7 @@ pub struct AppConfig {
     pub(super) commit_interval_ms: Option<u64>,
     pub(super) exactly_once: bool,
     pub(super) on_error: OnError,
+    max_future_ms: Option<u64>,
     pub(super) open_state: Arc<OpenState>,
 }
 
@@ -34,13 +35,15 @@ impl Default for AppConfig {
             commit_interval_ms: None,
             exactly_once: false,
             on_error: OnError::Stop,
+            max_future_ms: None,
             open_state: Arc::new(open_state),
         }
     }
 }
 
 impl AppConfig {
-    /// The number of threads, at least 1. More threads than partitions are of no use. Default 1.
+    /// The number of threads, at least 1. More threads than partitions are of no use. The results are the same
+    /// with any number. Default 1.
     #[must_use]
     pub fn threads(mut self, threads: usize) -> Self {
         self.threads = threads;
@@ -84,8 +87,9 @@ impl AppConfig {
         }
     }
 
-    /// What happens to a record that cannot be decoded, or for which a function of the program panics.
-    /// Default [`OnError::Stop`].
+    /// What happens to a record that cannot be decoded, for which a function of the program panics, or whose result
+    /// a topic refuses. Default [`OnError::Stop`]. If a timer panics, there is no record for a dead letter, so it is
+    /// only counted.
     ///
     /// A record that is skipped or sent to a dead-letter topic can have caused results before the panic. These
     /// stay.
@@ -93,6 +97,25 @@ impl AppConfig {
     pub fn on_error(mut self, on_error: OnError) -> Self {
         self.on_error = on_error;
         self
+    }
+
+    pub(super) fn skips(&self) -> bool {
+        self.on_error != OnError::Stop
+    }
+
+    /// How far the timestamp of a record may be ahead of the store's clock. A later record is not processed, and
+    /// [`on_error`](AppConfig::on_error) decides what happens to it. By default there is no limit.
+    ///
+    /// Set this if the application has windows and does not control the timestamps. Otherwise one record with a wrong
+    /// time closes all windows of its task, and the records after it are dropped as late.
+    #[must_use]
+    pub fn max_future_ms(mut self, ms: u64) -> Self {
+        self.max_future_ms = Some(ms);
+        self
+    }
+
+    pub(super) fn latest_timestamp(&self, now_ms: i64) -> i64 {
+        self.max_future_ms.map_or(i64::MAX, |ms| now_ms.saturating_add_unsigned(ms))
     }
 
     /// Sets where the application keeps the rows of its tables. `open` gets the name of a state and the number

@@ -1,15 +1,21 @@
 //! Running applications: threads that process the topics of a store.
 //!
-//! An application is a consumer group. `plan` prepares its topics, `assignor` distributes its tasks, `worker`
-//! is the loop of a thread, and `active` a task with its partitions and states.
+//! A start makes a `plan` of the tasks and compares it with what is stored (`resume`, `progress`). Then the main
+//! thread (`run`) restores the `states`, merges the `inputs`, and has the `engine` pass their records through the
+//! tasks (`unit`) into the `outbox`.
 
-mod active;
-mod assignor;
 mod config;
+mod engine;
+mod inputs;
 mod outbox;
 mod plan;
+mod progress;
+mod reset;
+mod resume;
+mod run;
 mod shared;
-mod worker;
+mod states;
+mod unit;
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
@@ -20,19 +26,17 @@ use parking_lot::Mutex;
 use super::builder::Builder;
 use super::serde::Stored;
 use super::view::View;
-use crate::{Clock, ConsumerConfig, DeadLetters, Error, ErrorKind, OnError, Result, Store};
-use assignor::ByTask;
+use crate::{DeadLetters, Error, ErrorKind, Group, OnError, Result, Store};
 use plan::Plan;
+use run::Prepared;
 use shared::Shared;
-use worker::Worker;
 
 pub use config::AppConfig;
+pub use reset::reset;
+pub use shared::Dropped;
 
-/// How many records a poll returns at most.
-const POLL_RECORDS: usize = 10_000;
-
-/// The applications that run in this process, each with the clock of its store, which identifies the store.
-static RUNNING: Mutex<Vec<(Arc<dyn Clock>, String)>> = Mutex::new(Vec::new());
+/// The groups of the applications that run in this process.
+static RUNNING: Mutex<Vec<Group>> = Mutex::new(Vec::new());
 
 impl Builder {
     /// Starts the application on a store, with one thread and the default settings of [`AppConfig`].
@@ -65,8 +69,8 @@ impl Builder {
     /// - [`ErrorKind::UnknownTopic`] if a topic that the application reads or writes does not exist
     /// - [`ErrorKind::PartitionsDiffer`] if it joins topics with different numbers of partitions
     /// - [`ErrorKind::AppRuns`] if an application with this name already runs on this store
-    /// - [`ErrorKind::TopicDiffers`] if one of its internal topics exists with another number of partitions
-    /// - [`ErrorKind::InvalidTopic`] if one of them exists and is not encrypted, but a topic that it reads is
+    /// - [`ErrorKind::AppChanged`] if it cannot continue with the state that it has stored
+    /// - [`ErrorKind::InvalidTopic`] if one of its changelogs exists and is not encrypted, but a topic that it reads is
     /// - [`ErrorKind::Closed`], [`ErrorKind::ReadOnly`], or an I/O error
     pub fn start(self, store: &Store) -> Result<Running> {
         self.start_with(store, AppConfig::default())
@@ -75,89 +79,89 @@ impl Builder {
     /// Starts the application on a store.
     ///
     /// # Errors
-    /// Returns the errors of [`Builder::start`], and [`ErrorKind::InvalidConfig`] if a setting is invalid.
+    /// Returns the errors of [`Builder::start`], and [`ErrorKind::InvalidConfig`] if a setting is invalid, or
+    /// if the application reads its own dead-letter topic.
     pub fn start_with(self, store: &Store, config: AppConfig) -> Result<Running> {
         config.validate()?;
         let topology = self.build()?;
         let name = Name::take(store, &topology.name)?;
-        let plan = Arc::new(Plan::new(&topology, store)?);
-        let group = store.group(&topology.name).from_beginning().assignor(ByTask(Arc::clone(&plan)));
-        let inputs = plan.parts.iter().flat_map(|part| &part.inputs);
-        let inputs: Vec<&str> = inputs.map(|topic| plan.topics[topic.0].name()).collect();
-        let dead_letters = match &config.on_error {
-            OnError::DeadLetter(topic) => {
-                Some(DeadLetters::new(&group, topic, "stream", |topic| inputs.contains(&topic))?)
-            }
-            _ => None,
-        };
-        let consumers = (0..config.threads).map(|_| {
-            let reads = ConsumerConfig::default().isolation_level(config.isolation_level());
-            let mut consumer = group.consumer_with(reads.max_poll_records(POLL_RECORDS))?;
-            consumer.subscribe(inputs.iter().copied())?;
-            Ok(consumer)
+        let plan = Plan::new(&topology, store)?;
+        let dead_letters = dead_letters(&plan, &name.0, &config)?;
+        let shared = Arc::new(Shared::new(topology, config, store, dead_letters));
+        let (prepared, own) = (Prepared::new(&shared, plan)?, Arc::clone(&shared));
+        let thread_name = "logstead-stream-0";
+        let spawned = std::thread::Builder::new().name(thread_name.to_owned()).spawn(move || {
+            // The name stays taken until the last commit, also if nobody waits for this thread.
+            let _name = name;
+            run::run(&own, prepared);
         });
-        let consumers = consumers.collect::<Result<Vec<_>>>()?;
-        let wakers = consumers.iter().map(crate::Consumer::waker).collect();
-        let shared = Arc::new(Shared::new(Arc::clone(&plan), config, store.clock(), dead_letters, wakers));
-        let workers = consumers.into_iter().map(|consumer| Worker::new(&shared, store, consumer));
-        let workers = workers.collect::<Result<Vec<_>>>()?;
-        // From here on, dropping the application stops and joins the threads that were started.
-        let mut running = Running { shared, threads: Vec::new(), _name: name };
-        for (thread, worker) in workers.into_iter().enumerate() {
-            let name = format!("logstead-stream-{thread}");
-            let spawned = std::thread::Builder::new().name(name.clone()).spawn(move || worker.run(thread));
-            running.threads.push(spawned.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
-        }
-        Ok(running)
+        let thread = spawned.map_err(|error| Error::io(thread_name.as_ref(), "start thread", &error))?;
+        Ok(Running { shared, thread: Some(thread) })
     }
 }
 
+fn dead_letters(plan: &Plan, group: &Group, config: &AppConfig) -> Result<Option<DeadLetters>> {
+    let OnError::DeadLetter(topic) = &config.on_error else { return Ok(None) };
+    let reads = |name: &str| plan.inputs().any(|(_, input)| input.name() == name);
+    if reads(topic) {
+        let why =
+            "the application reads this topic, so it would get each dead letter again; use another topic";
+        return Err(ErrorKind::InvalidConfig { name: "on_error", value: topic.clone(), why }.into());
+    }
+    DeadLetters::new(group, topic, "stream", reads).map(Some)
+}
+
 /// The name of a running application. No other one on the same store can have it.
-struct Name(Arc<dyn Clock>, String);
+struct Name(Group);
 
 impl Name {
     fn take(store: &Store, name: &str) -> Result<Self> {
-        let (clock, mut running) = (store.clock(), RUNNING.lock());
-        if running.iter().any(|(other, taken)| Arc::ptr_eq(other, &clock) && taken == name) {
+        let group = store.group(name);
+        let mut running = RUNNING.lock();
+        if running.iter().any(|other| is_same(other, &group)) {
             return Err(ErrorKind::AppRuns { app: name.to_owned() }.into());
         }
-        running.push((Arc::clone(&clock), name.to_owned()));
-        Ok(Name(clock, name.to_owned()))
+        running.push(group.clone());
+        Ok(Name(group))
     }
+}
+
+fn is_same(one: &Group, other: &Group) -> bool {
+    Arc::ptr_eq(&one.groups, &other.groups) && one.id() == other.id()
 }
 
 impl Drop for Name {
     fn drop(&mut self) {
-        RUNNING.lock().retain(|(clock, name)| !Arc::ptr_eq(clock, &self.0) || *name != self.1);
+        RUNNING.lock().retain(|other| !is_same(other, &self.0));
     }
 }
 
 /// An application that runs: see [`Builder::start`].
 ///
 /// **Tasks.** There is a task for each partition of the topics that the application reads. Each task has its
-/// own part of the tables. The threads share the tasks, and a task moves to another thread with its tables.
+/// own part of the tables. The results do not depend on the number of threads that run the tasks.
 ///
 /// **State.** The changes of a table go to the topic `<application>-<table>-changelog` when the application
 /// commits. When it starts again, it reads its tables from there.
 ///
 /// **Once or at least once.** The application commits every
 /// [`commit_interval_ms`](AppConfig::commit_interval_ms) and when it stops. After a crash it processes the
-/// records since the last commit again. With [`exactly_once`](AppConfig::exactly_once), nothing of their first
-/// processing is left.
+/// records since the last commit again, with the tables of that commit. With
+/// [`exactly_once`](AppConfig::exactly_once), no result of their first processing is left.
 ///
 /// Dropping this stops the application as [`Running::stop`] does, but errors are ignored.
 #[must_use = "an application that is dropped stops"]
 pub struct Running {
     shared: Arc<Shared>,
-    threads: Vec<JoinHandle<()>>,
-    _name: Name,
+    thread: Option<JoinHandle<()>>,
 }
 
 impl Running {
-    /// Stops the application: each thread finishes the record that it processes, and commits what is done.
+    /// Stops the application: it finishes the records that it has begun, and commits.
     ///
     /// # Errors
-    /// Returns the error that ended the application, or that of the last commit.
+    /// Returns the error that ended the application, or that of the last commit. The next start continues from the
+    /// last commit that succeeded.
     pub fn stop(self) -> Result<()> {
         self.shared.stop();
         self.join()
@@ -168,31 +172,28 @@ impl Running {
     /// # Errors
     /// - [`ErrorKind::StreamFailed`] if a record could not be processed and the application uses
     ///   [`OnError::Stop`]
-    /// - any error of reading, writing or committing
+    /// - [`ErrorKind::AppChanged`] if an input got more partitions, and a table depends on their number
+    /// - any error of reading, writing or committing. If the error may pass, such as a full disk, the application has
+    ///   first started again from its last commit three times.
     pub fn join(mut self) -> Result<()> {
-        self.join_threads()?;
+        self.join_thread()?;
         self.shared.outcome()
     }
 
-    fn join_threads(&mut self) -> Result<()> {
-        let own = std::thread::current().id();
-        if self.threads.iter().any(|thread| thread.thread().id() == own) {
-            self.threads.clear();
+    fn join_thread(&mut self) -> Result<()> {
+        let Some(thread) = self.thread.take() else { return Ok(()) };
+        if self.shared.status.is_inside() {
             return Err(ErrorKind::WouldWaitForItself { call: "Running::join" }.into());
         }
-        let mut panicked = None;
-        for thread in self.threads.drain(..) {
-            panicked = thread.join().err().or(panicked);
-        }
         // Panics of the program's functions are caught, so this one is a bug.
-        match panicked {
-            Some(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
+        match thread.join() {
+            Err(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
             _ => Ok(()),
         }
     }
 
-    /// Waits until the application has processed all records of its topics and written the results. Returns
-    /// `false` if that did not happen in time, or if the application was stopped.
+    /// Waits until the application has processed all records of its topics, has called the timers that are due, and
+    /// has written the results. Returns `false` if that did not happen in time.
     ///
     /// # Errors
     /// Returns the error that ended the application.
@@ -206,19 +207,26 @@ impl Running {
     /// # Errors
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
-        let shared = Arc::clone(&self.shared);
-        View::find(&self.shared.plan.topology, name, move |state| shared.states(state))
+        let (status, app) = (Arc::clone(&self.shared.status), self.shared.name().to_owned());
+        View::find(&self.shared.topology, name, move |state| status.states(&app, state))
     }
 
-    /// Returns how many records could not be processed and were skipped or sent to a dead-letter topic.
+    /// Returns how many records are missing in the results since this start: the sum of [`Running::dropped`].
     pub fn skipped(&self) -> u64 {
-        self.shared.skipped()
+        let Dropped { failed, late, missed } = self.dropped();
+        failed + late + missed
+    }
+
+    /// Returns how many records are missing in the results since this start, by the reason.
+    pub fn dropped(&self) -> Dropped {
+        self.shared.dropped()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
         self.shared.stop();
-        let _ = self.join_threads();
+        let _ = self.join_thread();
+        self.shared.hide_tables();
     }
 }

@@ -1,59 +1,62 @@
-//! Where the results of a thread go, and how they are committed.
+//! Where the results of an application go, and how they are committed.
 
-use parking_lot::Mutex;
+use crate::{Consumer, Offset, Producer, ProducerConfig, Record, Result, Store, Transaction};
 
-use crate::{Consumer, Offset, Producer, Record, Result, Store, Transaction};
-
-/// Sends the records of all tasks of a thread.
 pub(super) struct Outbox {
     producer: Producer,
-    /// The open transaction, if each record is to be processed exactly once. It begins with the first record.
-    transaction: Option<Mutex<Option<Transaction>>>,
+    exactly_once: bool,
+    /// The transaction of the next commit. It begins with its first record, and is aborted if it is dropped.
+    transaction: Option<Transaction>,
 }
 
 impl Outbox {
     pub(super) fn new(store: &Store, exactly_once: bool) -> Result<Self> {
-        let transaction = exactly_once.then(Mutex::default);
-        Ok(Outbox { producer: store.producer()?, transaction })
+        let producer = store.producer_with(ProducerConfig::default().driven())?;
+        Ok(Outbox { producer, exactly_once, transaction: None })
     }
 
-    pub(super) fn send(&self, record: Record<'_>) -> Result<()> {
-        match &self.transaction {
-            None => self.producer.send(record)?,
-            Some(open) => {
-                let mut open = open.lock();
-                let transaction = match &mut *open {
-                    Some(transaction) => transaction,
-                    none => none.insert(self.producer.begin()?),
-                };
-                transaction.send(record)?
-            }
-        };
-        Ok(())
+    pub(super) fn transaction(&mut self) -> Result<&Transaction> {
+        Ok(match &mut self.transaction {
+            Some(transaction) => transaction,
+            none => none.insert(self.producer.begin()?),
+        })
     }
 
-    /// Makes the results visible that were sent so far, unless they belong to a transaction.
+    /// The transaction to which results and dead letters belong, if they belong to one.
+    pub(super) fn for_results(&mut self) -> Result<Option<&Transaction>> {
+        if self.exactly_once { self.transaction().map(Some) } else { Ok(None) }
+    }
+
+    pub(super) fn send_result(&mut self, record: Record<'_>) -> Result<()> {
+        match self.for_results()? {
+            Some(transaction) => transaction.send(record).map(drop),
+            None => self.producer.send(record).map(drop),
+        }
+    }
+
+    /// Makes the results visible that were sent so far, unless they belong to the transaction.
     pub(super) fn flush(&self) -> Result<()> {
         self.producer.flush()
     }
 
-    /// Commits the results and the offsets. With a transaction, either both are committed or nothing is, and the
-    /// positions of the consumer must be these offsets.
-    pub(super) fn commit(&self, consumer: &mut Consumer, offsets: &[(&str, i32, Offset)]) -> Result<()> {
-        let Some(open) = &self.transaction else {
-            self.producer.flush()?;
-            return if offsets.is_empty() {
-                Ok(())
-            } else {
-                consumer.commit_offsets(offsets.iter().copied())
-            };
-        };
-        let transaction = match open.lock().take() {
-            Some(transaction) => transaction,
-            None if offsets.is_empty() => return Ok(()),
-            None => self.producer.begin()?,
-        };
-        transaction.commit_offsets(consumer)?;
-        transaction.commit()
+    /// Commits the transaction and these offsets together, after the results outside of it. Returns `false` if there
+    /// was nothing to commit.
+    pub(super) fn commit(
+        &mut self,
+        consumer: &mut Consumer,
+        offsets: &[(&str, i32, Offset)],
+    ) -> Result<bool> {
+        self.flush()?;
+        match self.transaction.take() {
+            None if offsets.is_empty() => return Ok(false),
+            None => consumer.commit_offsets(offsets.iter().copied())?,
+            Some(transaction) => {
+                if !offsets.is_empty() {
+                    transaction.commit_offsets_of(&consumer.group_metadata()?, offsets.iter().copied())?;
+                }
+                transaction.commit()?;
+            }
+        }
+        Ok(true)
     }
 }

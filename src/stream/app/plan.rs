@@ -1,160 +1,176 @@
-//! What an application needs in the store: the topics that it reads and writes, with equal numbers of
-//! partitions where records have to meet.
+//! How a topology runs on the topics of a store: its tasks, with equal numbers of partitions where records have to
+//! meet, and the ways that records take from one task to another.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::stream::graph::{Graph, StateId, StepId, StepKind, TopicId, Topology};
-use crate::{Cleanup, ErrorKind, Result, Store, Topic, TopicConfig};
+use crate::stream::graph::{Graph, StateId, StepId, TopicId, Topology};
+use crate::{ErrorKind, Partition, Result, Store, TimestampType, Topic};
 
 /// The steps that run together, and what they use. There is a task for each partition.
 pub(super) struct Part {
+    pub(super) steps: Vec<StepId>,
     pub(super) inputs: Vec<TopicId>,
     pub(super) states: Vec<StateId>,
     pub(super) partitions: u32,
 }
 
+/// A topic of the topology.
+pub(super) struct Planned {
+    /// The topic in the store. `None` for internal topics.
+    pub(super) stored: Option<Topic>,
+    pub(super) partitions: u32,
+    /// The part that reads it.
+    pub(super) reader: Option<usize>,
+    /// Whether the records that the application sends there are passed to that part in memory.
+    pub(super) is_passed_on: bool,
+}
+
 pub(super) struct Plan {
     pub(super) topology: Topology,
     pub(super) parts: Vec<Part>,
-    /// The topics, in the order of [`Graph::topics`].
-    pub(super) topics: Vec<Topic>,
-    /// The changelog topics, in the order of [`Graph::states`].
-    pub(super) changelogs: Vec<Topic>,
+    /// In the order of [`Graph::topics`].
+    pub(super) topics: Vec<Planned>,
 }
 
 impl Plan {
-    /// Checks the topics of the user, and creates the internal ones.
+    /// Checks the topics of the user. This changes nothing in the store.
     pub(super) fn new(topology: &Topology, store: &Store) -> Result<Plan> {
-        let mut partitions = BTreeMap::new();
-        for (id, topic) in topology.topics.iter().enumerate().filter(|(_, topic)| !topic.internal) {
-            partitions.insert(TopicId(id), store.topic(&topic.name)?.partitions());
+        let mut names = BTreeSet::new();
+        if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
+            let why = format!("two tables have the name {:?}", state.name);
+            return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
         }
-        let partitions = count_partitions(topology, partitions)?;
-        let read = topology.sources.iter().filter(|source| !topology.topics[source.topic.0].internal);
-        let mut encrypted = false;
-        for source in read {
-            encrypted |= store.topic(&topology.topic_name(source.topic))?.config().encrypted;
+        let mut parts: Vec<Part> = topology.parts().into_iter().map(|steps| part(topology, steps)).collect();
+        let mut topics = Vec::new();
+        for (id, topic) in topology.topics.iter().enumerate() {
+            let id = TopicId(id);
+            let stored = (!topic.internal).then(|| store.topic(&topic.name)).transpose()?;
+            let reader = parts.iter().position(|part| part.inputs.contains(&id));
+            topics.push(Planned {
+                partitions: stored.as_ref().map_or(1, Topic::partitions),
+                is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
+                reader,
+                stored,
+            });
         }
-        let open = |name: &str, config: TopicConfig, partitions: u32| {
-            open(store, name, config.partitions(partitions).encrypted_if(encrypted))
-        };
-        let topics = (0..topology.topics.len()).map(|id| {
-            let (name, id) = (topology.topic_name(TopicId(id)), TopicId(id));
-            match topology.topics[id.0].internal {
-                true => open(&name, TopicConfig::keep_all(), partitions[&id]),
-                false => store.topic(&name),
+        count_partitions(topology, &mut topics)?;
+        for part in &mut parts {
+            // Tables that only get repartitioned records do not depend on the partitions of any input.
+            if part.inputs.iter().all(|topic| topics[topic.0].stored.is_none())
+                && let Some(count) = stored_partitions(topology, part, store)?
+                && part.inputs.iter().map(|topic| topics[topic.0].partitions).max() != Some(count)
+            {
+                part.inputs.iter().for_each(|topic| topics[topic.0].partitions = count);
             }
-        });
-        let topics = topics.collect::<Result<Vec<_>>>()?;
+            part.partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+        }
+        Ok(Plan { topology: Arc::clone(topology), parts, topics })
+    }
 
-        let parts: Vec<Part> =
-            topology.parts().iter().map(|steps| part(topology, steps, &partitions)).collect();
-        let changelogs = topology.states.iter().enumerate().map(|(id, state)| {
-            let part = parts.iter().find(|part| part.states.contains(&StateId(id)));
-            let name = format!("{}-{}-changelog", topology.name, state.name);
-            open(&name, changelog(state.layout.retention()), part.map_or(1, |part| part.partitions))
-        });
-        let changelogs = changelogs.collect::<Result<Vec<_>>>()?;
-        Ok(Plan { topology: Arc::clone(topology), parts, topics, changelogs })
+    pub(super) fn name(&self) -> &str {
+        &self.topology.name
+    }
+
+    /// The topics of the user that the application reads.
+    pub(super) fn inputs(&self) -> impl Iterator<Item = (TopicId, &Topic)> {
+        let read = self.topics.iter().enumerate().filter(|(_, topic)| topic.reader.is_some());
+        read.filter_map(|(id, topic)| Some((TopicId(id), topic.stored.as_ref()?)))
+    }
+
+    /// The number of tasks that have this state.
+    pub(super) fn partitions_of(&self, state: StateId) -> u32 {
+        self.parts.iter().find(|part| part.states.contains(&state)).map_or(1, |part| part.partitions)
     }
 }
 
-fn part(topology: &Graph, steps: &[StepId], partitions: &BTreeMap<TopicId, u32>) -> Part {
-    let mut inputs: Vec<TopicId> = steps.iter().filter_map(|step| source(topology, *step)).collect();
-    inputs.sort();
-    inputs.dedup();
+pub(super) fn changelog_name(app: &str, state: &str) -> String {
+    format!("{app}-{state}-changelog")
+}
+
+/// Returns a topic, or `None` if it does not exist.
+pub(super) fn find_topic(store: &Store, name: &str) -> Result<Option<Topic>> {
+    match store.topic(name) {
+        Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// The numbers of this many partitions.
+pub(super) fn numbers(partitions: u32) -> std::ops::Range<i32> {
+    0..i32::try_from(partitions).unwrap_or(i32::MAX)
+}
+
+/// The offset after the last record that was written to a partition.
+pub(super) fn end_of(partition: &Partition) -> Result<i64> {
+    // Unlike the end, this offset comes with an error if the partition cannot be opened.
+    let stable = partition.last_stable_offset()?;
+    Ok(partition.log_end_offset().max(stable))
+}
+
+/// Whether anything was ever written to a topic.
+pub(super) fn is_used(topic: &Topic) -> Result<bool> {
+    for number in numbers(topic.partitions()) {
+        if end_of(&topic.partition(number)?)? > 0 {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn part(topology: &Graph, steps: Vec<StepId>) -> Part {
     let states = topology.states.iter().enumerate();
     let states = states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
-    let partitions = inputs.iter().map(|topic| partitions[topic]).max().unwrap_or(0);
-    Part { inputs, states, partitions }
+    Part { inputs: topology.sources_of(&steps), steps, states, partitions: 0 }
 }
 
-fn source(topology: &Graph, step: StepId) -> Option<TopicId> {
-    match topology.steps[step.0].kind {
-        StepKind::Source(topic) => Some(topic),
-        _ => None,
-    }
+/// Records have to go through the store if they can come back to the same topic, because that may never end, and if
+/// the topic gives them other timestamps.
+fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool {
+    let Some(stored) = stored else { return true };
+    let is_loop = |sink| topology.sources_of(&topology.upstream(sink, |_| true)).contains(&topic);
+    topology.sinks(topic).next().is_some()
+        && !topology.sinks(topic).any(is_loop)
+        && stored.config().timestamp_type == TimestampType::CreateTime
 }
 
-/// A changelog has the last value of each row. Rows of windows are deleted a day after they have expired, as
-/// in Kafka.
-fn changelog(retention: Option<i64>) -> TopicConfig {
-    const ADDITIONAL_MS: u64 = 86_400_000;
-    match retention {
-        None => TopicConfig::default().cleanup_policy(Cleanup::COMPACT),
-        Some(ms) => TopicConfig::default()
-            .cleanup_policy(Cleanup::COMPACT_DELETE)
-            .retention_ms(ms.unsigned_abs().saturating_add(ADDITIONAL_MS)),
-    }
-}
-
-/// Opens an internal topic, or creates it.
-fn open(store: &Store, name: &str, config: TopicConfig) -> Result<Topic> {
-    match store.open_topic(name, config.clone()) {
-        Err(error) if matches!(error.kind(), ErrorKind::TopicDiffers { .. }) => {
-            // The settings can have been changed by hand, but these two have to fit.
-            let topic = store.topic(name)?;
-            if config.encrypted && !topic.config().encrypted {
-                let why = "it is not encrypted, and the application reads an encrypted topic; delete it, or give the \
-                           application another name";
-                return Err(ErrorKind::InvalidTopic { topic: name.to_owned(), why }.into());
-            }
-            if topic.partitions() == config.partitions { Ok(topic) } else { Err(error) }
+/// The number of partitions with which the states of a part were stored.
+fn stored_partitions(topology: &Graph, part: &Part, store: &Store) -> Result<Option<u32>> {
+    for state in &part.states {
+        let name = changelog_name(&topology.name, &topology.states[state.0].name);
+        if let Some(changelog) = find_topic(store, &name)?
+            && is_used(&changelog)?
+        {
+            return Ok(Some(changelog.partitions()));
         }
-        opened => opened,
     }
+    Ok(None)
 }
 
-/// Returns the number of partitions of each topic. `known` has those of the user's topics.
-///
-/// An internal topic gets as many partitions as the topics whose records it takes, but topics that are joined
+/// Gives each internal topic as many partitions as the topics whose records it takes, but topics that are joined
 /// must have the same number.
-fn count_partitions(topology: &Graph, known: BTreeMap<TopicId, u32>) -> Result<BTreeMap<TopicId, u32>> {
-    let mut partitions = known;
+fn count_partitions(topology: &Graph, topics: &mut [Planned]) -> Result<()> {
+    let sources_before = |step| topology.sources_of(&topology.upstream(step, |_| false));
     let internal: Vec<TopicId> =
         (0..topology.topics.len()).map(TopicId).filter(|topic| topology.topics[topic.0].internal).collect();
     // Each pass decides at least one topic, or repeats the result of the last one.
     for _ in 0..=internal.len() {
         for topic in &internal {
-            let sinks = topology.steps.iter().enumerate().filter(|(_, step)| match step.kind {
-                StepKind::Sink(to) => to == *topic,
-                _ => false,
-            });
-            let sources = sinks.flat_map(|(step, _)| sources_before(topology, StepId(step)));
-            let most = sources.filter_map(|source| partitions.get(&source)).max().copied();
-            partitions.insert(*topic, most.unwrap_or(1));
+            let sources = topology.sinks(*topic).flat_map(sources_before);
+            topics[topic.0].partitions = sources.map(|source| topics[source.0].partitions).max().unwrap_or(1);
         }
         for join in &topology.joins {
-            let sources = sources_before(topology, *join);
             let (made, given): (Vec<TopicId>, Vec<TopicId>) =
-                sources.into_iter().partition(|topic| topology.topics[topic.0].internal);
-            let counts: Vec<u32> = given.iter().map(|topic| partitions[topic]).collect();
+                sources_before(*join).into_iter().partition(|topic| topology.topics[topic.0].internal);
+            let counts: Vec<u32> = given.iter().map(|topic| topics[topic.0].partitions).collect();
             if counts.windows(2).any(|two| two[0] != two[1]) {
-                let topics = given.iter().map(|topic| (topology.topic_name(*topic), partitions[topic]));
-                let (app, topics) = (topology.name.clone(), topics.collect());
-                return Err(ErrorKind::PartitionsDiffer { app, topics }.into());
+                let topics = given.iter().map(|topic| topology.topic_name(*topic)).zip(counts).collect();
+                return Err(ErrorKind::PartitionsDiffer { app: topology.name.clone(), topics }.into());
             }
-            let most = made.iter().map(|topic| partitions[topic]).max().unwrap_or(1);
+            let most = made.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
             let count = counts.first().copied().unwrap_or(most);
-            made.into_iter().for_each(|topic| {
-                partitions.insert(topic, count);
-            });
+            made.iter().for_each(|topic| topics[topic.0].partitions = count);
         }
     }
-    Ok(partitions)
-}
-
-/// The topics whose records reach a step without passing through another topic.
-fn sources_before(topology: &Graph, step: StepId) -> Vec<TopicId> {
-    let (mut found, mut seen, mut open) = (Vec::new(), vec![false; topology.steps.len()], vec![step]);
-    while let Some(step) = open.pop() {
-        if !std::mem::replace(&mut seen[step.0], true) {
-            found.extend(source(topology, step));
-            open.extend(&topology.steps[step.0].after);
-        }
-    }
-    found.sort();
-    found.dedup();
-    found
+    Ok(())
 }

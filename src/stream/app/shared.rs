@@ -1,194 +1,252 @@
-//! What the threads of a running application share with each other and with the program.
+//! What the threads of a running application share with the program.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use super::active::{Active, Input, TaskId};
 use super::config::AppConfig;
-use super::plan::Plan;
-use crate::stream::graph::{StateId, TopicId};
+use super::plan::{end_of, numbers};
+use crate::stream::graph::{StateId, TopicId, Topology};
 use crate::stream::state::SharedState;
-use crate::{Clock, DeadLetters, Error, Failed, HandlerError, Offset, OnError, RecordRef, Result, Waker};
+use crate::{Clock, DeadLetters, Error, ErrorKind, Offset, Result, Store, Waker};
 
 /// How long a thread that waits for the application sleeps before it looks again.
 const LOOK: Duration = Duration::from_millis(10);
 
-pub(super) struct Shared {
-    pub(super) plan: Arc<Plan>,
-    pub(super) config: AppConfig,
-    pub(super) clock: Arc<dyn Clock>,
-    dead_letters: Option<DeadLetters>,
-    skipped: AtomicU64,
-    stopping: AtomicBool,
-    wakers: Vec<Waker>,
-    failure: Mutex<Option<Error>>,
-    /// The states of the tasks that run now.
-    states: Mutex<HashMap<(StateId, i32), SharedState>>,
-    /// The offset after the last processed record of each partition that is read now.
-    reached: Mutex<HashMap<(TopicId, i32), Offset>>,
-    rest: Mutex<Rest>,
-    rested: Condvar,
+thread_local! {
+    /// The address of the application to which this thread belongs.
+    static APP: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Which threads have nothing to do, and have written all their results.
+/// How many records are missing in the results of an application since it was started: see
+/// [`Running::dropped`](super::Running::dropped).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Dropped {
+    /// Records that were skipped or sent to the dead-letter topic by
+    /// [`AppConfig::on_error`](super::AppConfig::on_error), and calls of a timer that failed.
+    pub failed: u64,
+    /// Records that came too late for all their windows, or for a join. A record counts once for each step that
+    /// drops it.
+    pub late: u64,
+    /// Offsets that retention had deleted before the application could read them.
+    pub missed: u64,
+}
+
+pub(super) struct Shared {
+    pub(super) topology: Topology,
+    pub(super) config: AppConfig,
+    pub(super) store: Store,
+    pub(super) clock: Arc<dyn Clock>,
+    pub(super) dead_letters: Option<DeadLetters>,
+    stopping: AtomicBool,
+    pub(super) status: Arc<Status>,
+}
+
+/// What the program can see of an application. Views keep it, so it does not hold the store.
 #[derive(Default)]
+pub(super) struct Status {
+    now: Mutex<Now>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct Now {
+    /// The states, by their index and their partition. `None` while they are restored, and after the end.
+    tables: Option<Arc<[Vec<SharedState>]>>,
+    /// How far the application was when it last had nothing to do and had written all results.
+    rest: Option<Rest>,
+    waker: Option<Waker>,
+    /// Whether it waits for records.
+    is_asleep: bool,
+    dropped: Dropped,
+    failure: Option<Error>,
+    has_ended: bool,
+}
+
 struct Rest {
-    resting: Vec<bool>,
-    /// Increases when a thread begins to work.
-    begun: u64,
+    positions: HashMap<(TopicId, i32), Offset>,
+    /// When the next timer that follows the wall clock is due.
+    due: Option<i64>,
+}
+
+impl Status {
+    /// Whether the calling thread belongs to the application.
+    pub(super) fn is_inside(&self) -> bool {
+        APP.get() == std::ptr::from_ref(self).addr()
+    }
+
+    /// The states of a table, by partition. Waits while they are restored.
+    pub(super) fn states(&self, app: &str, id: StateId) -> Result<Vec<SharedState>> {
+        let mut now = self.now.lock();
+        loop {
+            match &now.tables {
+                Some(tables) => return Ok(tables[id.0].clone()),
+                None if now.has_ended => {
+                    return Err(now
+                        .failure
+                        .clone()
+                        .unwrap_or_else(|| ErrorKind::AppStopped { app: app.to_owned() }.into()));
+                }
+                None if self.is_inside() => {
+                    return Err(ErrorKind::WouldWaitForItself { call: "View::get" }.into());
+                }
+                None => self.changed.wait(&mut now),
+            }
+        }
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Now) -> T) -> T {
+        let done = change(&mut self.now.lock());
+        self.changed.notify_all();
+        done
+    }
 }
 
 impl Shared {
     pub(super) fn new(
-        plan: Arc<Plan>,
+        topology: Topology,
         config: AppConfig,
-        clock: Arc<dyn Clock>,
+        store: &Store,
         dead_letters: Option<DeadLetters>,
-        wakers: Vec<Waker>,
     ) -> Self {
-        let rest = Rest { resting: vec![false; config.threads], begun: 0 };
-        Shared {
-            plan,
-            config,
-            clock,
-            dead_letters,
-            skipped: AtomicU64::new(0),
-            stopping: AtomicBool::new(false),
-            wakers,
-            failure: Mutex::new(None),
-            states: Mutex::default(),
-            reached: Mutex::default(),
-            rest: Mutex::new(rest),
-            rested: Condvar::new(),
-        }
+        let (clock, store, stopping) = (store.clock(), store.clone(), AtomicBool::new(false));
+        Shared { topology, config, store, clock, dead_letters, stopping, status: Arc::default() }
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.plan.topology.name
+        &self.topology.name
     }
+
+    /// Notes that the calling thread belongs to the application.
+    pub(super) fn enter(&self) {
+        APP.set(Arc::as_ptr(&self.status).addr());
+    }
+
+    // ───────── the end
 
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
-        self.wakers.iter().for_each(Waker::wake);
-        self.rested.notify_all();
+        self.status.change(|now| now.waker.clone()).iter().for_each(Waker::wake);
     }
 
     pub(super) fn is_stopping(&self) -> bool {
         self.stopping.load(Ordering::Relaxed)
     }
 
-    /// Stops the application with its first error.
     pub(super) fn fail(&self, error: Error) {
-        self.failure.lock().get_or_insert(error);
-        self.stop();
+        self.status.change(|now| now.failure = Some(error));
+    }
+
+    pub(super) fn end(&self) {
+        if std::thread::panicking() {
+            self.hide_tables();
+        }
+        self.status.change(|now| now.has_ended = true);
     }
 
     pub(super) fn outcome(&self) -> Result<()> {
-        self.failure.lock().clone().map_or(Ok(()), Err)
+        self.status.now.lock().failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Whether the application goes on after a record that cannot be processed.
-    pub(super) fn skips(&self) -> bool {
-        self.config.on_error != OnError::Stop
+    /// Waits for this time. Returns `false` if the application is stopped before.
+    pub(super) fn pause(&self, time: Duration) -> bool {
+        self.status.changed.wait_while_for(&mut self.status.now.lock(), |_| !self.is_stopping(), time);
+        !self.is_stopping()
     }
 
-    /// Skips a record, or sends it to the dead-letter topic.
-    pub(super) fn give_up(&self, record: RecordRef<'_>, error: &HandlerError) -> Result<()> {
-        self.skipped.fetch_add(1, Ordering::Relaxed);
-        let failed = Failed { error, worker: 0 };
-        self.dead_letters.as_ref().map_or(Ok(()), |dead| dead.send(record, &failed))
+    // ───────── tables and counts
+
+    pub(super) fn show_tables(&self, tables: Arc<[Vec<SharedState>]>) {
+        self.status.change(|now| now.tables = Some(tables));
     }
 
-    pub(super) fn skipped(&self) -> u64 {
-        self.skipped.load(Ordering::Relaxed)
+    pub(super) fn hide_tables(&self) {
+        // The stores of the rows are the program's, so they are dropped without the lock.
+        drop(self.status.change(|now| (now.tables.take(), now.rest.take())));
     }
 
-    // ───────── states
-
-    pub(super) fn show(&self, active: &Active) {
-        let states = active.work.iter().flat_map(|work| &work.states);
-        self.states.lock().extend(states.map(|(id, state)| ((*id, active.id.1), Arc::clone(state))));
+    pub(super) fn count(&self, count: impl FnOnce(&mut Dropped)) {
+        count(&mut self.status.now.lock().dropped);
     }
 
-    pub(super) fn hide(&self, task: TaskId) {
-        let part = &self.plan.parts[task.0];
-        self.states
-            .lock()
-            .retain(|(state, partition), _| *partition != task.1 || !part.states.contains(state));
-    }
-
-    /// The states of a table, by partition.
-    pub(super) fn states(&self, id: StateId) -> Vec<SharedState> {
-        let states = self.states.lock();
-        let mut found: Vec<_> = states.iter().filter(|((state, _), _)| *state == id).collect();
-        found.sort_by_key(|((_, partition), _)| *partition);
-        found.into_iter().map(|(_, state)| Arc::clone(state)).collect()
+    pub(super) fn dropped(&self) -> Dropped {
+        self.status.now.lock().dropped
     }
 
     // ───────── progress
 
-    pub(super) fn reached(&self, input: &Input) {
-        if let Some(next) = input.next {
-            self.reached.lock().insert((input.topic, input.partition.number()), next);
-        }
+    pub(super) fn wake_with(&self, waker: Waker) {
+        self.status.now.lock().waker = Some(waker);
     }
 
-    pub(super) fn rest(&self, thread: usize) {
-        self.rest.lock().resting[thread] = true;
-        self.rested.notify_all();
+    /// Notes that everything before these positions is processed. Returns whether the application may sleep.
+    pub(super) fn rest(
+        &self,
+        positions: impl Iterator<Item = (TopicId, i32, Offset)>,
+        due: Option<i64>,
+    ) -> bool {
+        let positions = positions.map(|(topic, number, offset)| ((topic, number), offset)).collect();
+        self.status.change(|now| (now.rest, now.is_asleep) = (Some(Rest { positions, due }), true));
+        !self.is_stopping()
     }
 
-    pub(super) fn work(&self, thread: usize) {
-        let mut rest = self.rest.lock();
-        rest.resting[thread] = false;
-        rest.begun += 1;
+    pub(super) fn wake_up(&self) {
+        self.status.now.lock().is_asleep = false;
     }
 
-    /// Waits until all records have been processed that were in the topics when this was called, and
-    /// everything that followed from them.
+    /// Waits until all records of the topics have been processed, with everything that followed from them, and the
+    /// timers that were due when this was called.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
-        let start = Instant::now();
+        let (start, called_ms) = (Instant::now(), self.clock.now_ms());
+        let mut woken_at: Option<Instant> = None;
         loop {
-            let begun = {
-                let mut rest = self.rest.lock();
-                while !rest.resting.iter().all(|resting| *resting) {
-                    if self.is_stopping() {
-                        return self.outcome().map(|()| false);
-                    }
-                    let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
-                    self.rested.wait_for(&mut rest, left.min(LOOK));
-                }
-                rest.begun
+            // The application can write to its own input, so the ends must not have moved while it is asked.
+            let ends = self.ends()?;
+            let is_there = |rest: &Rest| {
+                rest.due.is_none_or(|due| due > called_ms)
+                    && ends
+                        .iter()
+                        .all(|(at, end)| rest.positions.get(at).is_some_and(|position| position >= end))
             };
-            let caught_up = self.is_caught_up()?;
-            if caught_up && self.rest.lock().begun == begun {
-                return Ok(true);
+            let mut now = self.status.now.lock();
+            if now.has_ended {
+                return now.failure.clone().map_or(Ok(false), Err);
             }
-            if self.is_stopping() || start.elapsed() >= timeout {
-                return self.outcome().map(|()| false);
+            if now.rest.as_ref().is_some_and(is_there) {
+                drop(now);
+                if self.ends()? == ends {
+                    return Ok(true);
+                }
+                now = self.status.now.lock();
             }
-            let mut rest = self.rest.lock();
-            self.rested.wait_for(&mut rest, LOOK);
+            // Neither the end of a transaction nor a timer ends its sleep.
+            if woken_at.is_none_or(|at| at.elapsed() >= LOOK) && std::mem::take(&mut now.is_asleep) {
+                woken_at = Some(Instant::now());
+                let waker = now.waker.clone();
+                parking_lot::MutexGuard::unlocked(&mut now, || waker.iter().for_each(Waker::wake));
+            }
+            let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
+            self.status.changed.wait_for(&mut now, left.min(LOOK));
         }
     }
 
-    fn is_caught_up(&self) -> Result<bool> {
-        for part in &self.plan.parts {
-            for id in &part.inputs {
-                let topic = &self.plan.topics[id.0];
-                for number in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
-                    let end = topic.partition(number)?.log_end_offset();
-                    let reached = self.reached.lock().get(&(*id, number)).copied();
-                    if reached.is_none_or(|reached| reached < end) {
-                        return Ok(false);
-                    }
-                }
+    /// The end of each partition that the application reads.
+    fn ends(&self) -> Result<Vec<((TopicId, i32), Offset)>> {
+        let steps: Vec<_> = self.topology.sources.iter().map(|source| source.step).collect();
+        let mut ends = Vec::new();
+        for id in
+            self.topology.sources_of(&steps).into_iter().filter(|id| !self.topology.topics[id.0].internal)
+        {
+            let topic = self.store.topic(&self.topology.topics[id.0].name)?;
+            for number in numbers(topic.partitions()) {
+                ends.push(((id, number), end_of(&topic.partition(number)?)?));
             }
         }
-        Ok(true)
+        Ok(ends)
     }
 }

@@ -70,7 +70,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Writes a row that can be derived from others, or removes one that has expired. This is no change that
+    /// Writes or removes a row that is restored, or that can be derived from others. This is no change that
     /// [`take`](Changes::take) returns.
     pub(super) fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
         if let Some(changed) = self.changed.as_mut().and_then(|changed| changed.get_mut(key)) {

@@ -1,7 +1,7 @@
 //! How the keys of a state are built, and how they follow from the keys of the table.
 
 use super::spans::{BY_KEY, BY_TIME, TIMES};
-use crate::stream::task::UNKNOWN;
+use crate::stream::clock::UNKNOWN;
 
 /// How the keys of a state are built.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

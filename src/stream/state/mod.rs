@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::clock::UNKNOWN;
 use super::fault::{Done, Fault};
 use super::serde::Stored;
-use super::task::UNKNOWN;
 use crate::{HandlerError, Offset};
 use changes::Changes;
 
@@ -59,6 +59,8 @@ pub trait StateStore: Send {
     /// Returns the position that the last [`commit`](StateStore::commit) had, if the rows are still there after
     /// a restart. Then the application reads only the newer part of its changelog. By default it reads all.
     ///
+    /// If there is no position, or if it does not fit the changelog, the application first deletes all rows.
+    ///
     /// # Errors
     /// Returns an error if the position cannot be read. The application stops.
     fn position(&self) -> Result<Option<Offset>, HandlerError> {
@@ -67,6 +69,8 @@ pub trait StateStore: Send {
 
     /// Called when everything that was written is committed. A store that keeps its rows on a disk makes them
     /// durable here, together with `position`.
+    ///
+    /// The position 0 says that the rows must not be used again, for example after a commit has failed.
     ///
     /// # Errors
     /// Returns an error if this fails. The application stops.
@@ -80,9 +84,9 @@ pub(super) struct State {
     name: Arc<str>,
     rows: Changes,
     /// The greatest time of a row that was ever written. States with windows forget rows by this clock.
-    top: i64,
+    pub(super) top: i64,
     /// The number of the last row of a stream that waits for partners.
-    sequence: i64,
+    pub(super) sequence: i64,
     key: Vec<u8>,
     value: Vec<u8>,
 }
@@ -125,17 +129,11 @@ impl State {
         })
     }
 
-    /// Calls `write` with the key of each row that has changed since the last call, and with its bytes and its
-    /// timestamp, or `None` if it was removed.
-    pub(super) fn take_changes(
-        &mut self,
-        mut write: impl FnMut(&[u8], Option<(&[u8], i64)>) -> Done,
-    ) -> Done {
+    /// Calls `write` with the key of each row that has changed since the last call, and with its bytes, or `None`
+    /// if it was removed.
+    pub(super) fn take_changes(&mut self, write: impl FnMut(&[u8], Option<&[u8]>) -> Done) -> Done {
         let State { rows, name, .. } = self;
-        let visit = |key: &[u8], value: Option<&[u8]>| {
-            write(key, value.map(|value| (value, read_time(value).map_or(0, |(time, _)| time))))
-        };
-        rows.take(visit, |error| fault(name, &error))
+        rows.take(write, |error| fault(name, &error))
     }
 
     /// The number of rows that have changed since the last commit.
@@ -154,6 +152,37 @@ impl State {
         match second_row {
             Some(row) => self.set_unlogged(&row, value.map(|_| &[][..])),
             None => Ok(()),
+        }
+    }
+
+    /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.
+    pub(super) fn adopt(&mut self, layout: Layout) -> Done<i64> {
+        let (mut top, mut sequence, mut latest) = (self.top, self.sequence, UNKNOWN);
+        self.scan_from(&[], |key, value| {
+            if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
+                (top, sequence, latest) = (top.max(first), sequence.max(number), latest.max(time));
+            }
+            Ok(true)
+        })?;
+        (self.top, self.sequence) = (top, sequence);
+        Ok(latest)
+    }
+
+    /// Removes all rows from the store. The changelog stays as it is.
+    pub(super) fn clear(&mut self) -> Done {
+        const KEYS_AT_ONCE: usize = 10_000;
+        let mut from = Vec::new();
+        loop {
+            let mut keys = Vec::new();
+            self.scan_from(&from, |key, _| {
+                keys.push(key.to_owned());
+                Ok(keys.len() < KEYS_AT_ONCE)
+            })?;
+            keys.iter().try_for_each(|key| self.set_unlogged(key, None))?;
+            match keys.pop() {
+                Some(last) => from = last,
+                None => return Ok(()),
+            }
         }
     }
 
@@ -197,6 +226,11 @@ impl State {
             &self.value[..]
         });
         self.rows.set(&self.key, value).map_err(|error| self.fault(&error))
+    }
+
+    /// Removes a row that has expired.
+    fn remove(&mut self, key: &[u8]) -> Done {
+        self.rows.set(key, None).map_err(|error| self.fault(&error))
     }
 
     /// Writes or removes a row that the changelog does not need to have.

@@ -144,7 +144,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         }
         for row in times(state, 0, last)? {
             let (times, key) = row[1..].split_at(TIMES);
-            state.set_unlogged(&[&[BY_KEY], key, times].concat(), None)?;
+            state.remove(&[&[BY_KEY], key, times].concat())?;
             state.set_unlogged(&row, None)?;
         }
         Ok(())

@@ -88,7 +88,7 @@ fn split(key: &[u8]) -> (i64, &[u8]) {
     (i64::from_be_bytes(*start), key)
 }
 
-/// Removes the rows that are no longer visible. The changelog forgets them by its own retention.
+/// Removes the rows that are no longer visible.
 fn expire(state: &mut State, retention: i64) -> Done {
     let last = state.expired(retention);
     if last < 0 {
@@ -103,5 +103,5 @@ fn expire(state: &mut State, retention: i64) -> Done {
         }
         Ok(is_expired)
     })?;
-    expired.iter().try_for_each(|key| state.set_unlogged(key, None))
+    expired.iter().try_for_each(|key| state.remove(key))
 }

@@ -165,7 +165,7 @@ fn a_new_subject_gets_its_key_also_from_a_delivery_hook() {
     assert!(home.keys.contains("hook-true").unwrap());
 }
 
-/// Counts letters by their text, which goes through a repartition topic, and keeps the last letter of each person.
+/// Counts letters by their text, which needs a repartition, and keeps the last letter of each person.
 fn letters(store: &Store, config: AppConfig) -> logstead::Result<Running> {
     let app = Builder::new("post");
     app.stream::<String, String>("letters").group_by(|_, text| text.len() as u64).count().named("by-length");

@@ -2,47 +2,11 @@
 //! in which they take records from several topics.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Running, Session, Tumbling, Windowed};
 use logstead::{ErrorKind, OnError, Record, SimDisk, Store, TopicConfig};
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const DIR: &str = "/data";
-
-fn store(topics: &[(&str, u32)]) -> Store {
-    let store = Store::in_memory().unwrap();
-    for (topic, partitions) in topics {
-        store.create_topic(topic, TopicConfig::keep_all().partitions(*partitions)).unwrap();
-    }
-    store
-}
-
-fn send(store: &Store, topic: &str, records: &[(&str, &str, i64)]) {
-    let records = records
-        .iter()
-        .map(|(key, value, time)| Record::to(topic).key(*key).value(*value).timestamp_ms(*time));
-    store.producer().unwrap().send_all(records).unwrap();
-}
-
-/// The values of a topic, by key. The values of a key are in their order.
-fn values(store: &Store, topic: &str) -> BTreeMap<String, Vec<String>> {
-    let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap_or(b"null").to_vec()).unwrap();
-    let topic = store.topic(topic).unwrap();
-    let mut values: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for number in 0..topic.partitions() as i32 {
-        for records in topic.partition(number).unwrap().scan(0) {
-            for record in &records.unwrap() {
-                values.entry(text(record.key())).or_default().push(text(record.value()));
-            }
-        }
-    }
-    values
-}
-
-fn caught_up(running: &Running) {
-    assert!(running.wait_caught_up(PATIENCE).unwrap(), "the application was too slow");
-}
+use super::{DIR, caught_up, send, store, values};
 
 /// Counts the words of all lines, which needs another partition for each word than for its line.
 fn words() -> Builder {

@@ -1,0 +1,302 @@
+//! Passes input records through the tasks, and their results to the store.
+//!
+//! Records are processed in rounds. After a round, no message is on its way, so the positions of the inputs and the
+//! states of all tasks belong together and can be committed.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::thread::Scope;
+use std::time::{Duration, Instant};
+
+use crossbeam_channel::{Receiver, Sender, unbounded};
+
+use super::inputs::{Inputs, Origin, PASSED_ON};
+use super::outbox::Outbox;
+use super::shared::Shared;
+use super::unit::{Failure, Order, Routes, Unit};
+use crate::stream::fault::Fault;
+use crate::stream::messages::{Message, Messages};
+use crate::stream::task::Task;
+use crate::{Error, ErrorKind, Failed, HandlerError, Record, Result, header};
+
+/// How long records are processed before the application looks at its timers and whether it has to commit.
+const SLICE: Duration = Duration::from_millis(50);
+/// How many records, and how many bytes of them, are processed in that time at most.
+const RECORDS_MAX: usize = 8_192;
+const BYTES_MAX: usize = 8 << 20;
+/// The smallest round has this many records for each thread, so that slow functions still run at the same time.
+const RECORDS_PER_THREAD: usize = 4;
+
+pub(super) struct Engine<'a> {
+    shared: &'a Shared,
+    routes: &'a Routes<'a>,
+    units: Vec<Unit>,
+    /// `None` while states are rebuilt. Then results are dropped, and failures are not reported again.
+    pub(super) outbox: Option<Outbox>,
+    /// The input records of this round, by their numbers.
+    origins: Vec<Origin>,
+    /// How many records the next round takes. It follows the time that the last one needed.
+    round_size: usize,
+    results: Messages,
+    failures: Vec<Failure>,
+    /// The units that wait for a thread, and those that other threads have finished.
+    waiting: (Sender<Unit>, Receiver<Unit>),
+    finished: (Sender<std::thread::Result<Unit>>, Receiver<std::thread::Result<Unit>>),
+}
+
+impl<'a> Engine<'a> {
+    pub(super) fn new(
+        shared: &'a Shared,
+        routes: &'a Routes<'a>,
+        units: Vec<Unit>,
+        outbox: Option<Outbox>,
+    ) -> Self {
+        Engine {
+            shared,
+            routes,
+            units,
+            outbox,
+            origins: Vec::new(),
+            round_size: 0,
+            results: Messages::default(),
+            failures: Vec::new(),
+            waiting: unbounded(),
+            finished: unbounded(),
+        }
+    }
+
+    /// How many threads can work at the same time, including the one that calls the engine.
+    fn threads(&self) -> usize {
+        self.routes.stages.iter().map(Vec::len).max().unwrap_or(1).min(self.shared.config.threads)
+    }
+
+    /// Starts the other threads. They end when the engine is dropped.
+    pub(super) fn start_threads<'scope>(&self, scope: &'scope Scope<'scope, '_>) -> Result<()>
+    where
+        'a: 'scope,
+    {
+        for number in 1..self.threads() {
+            let (shared, routes) = (self.shared, self.routes);
+            let (waiting, finished) = (self.waiting.1.clone(), self.finished.0.clone());
+            let work = move || {
+                shared.enter();
+                for mut unit in waiting {
+                    // Panics of the program's functions are caught earlier, so this one would be a bug.
+                    let done = catch_unwind(AssertUnwindSafe(|| unit.run(routes)));
+                    let _ = finished.send(done.map(|()| unit));
+                }
+            };
+            let name = format!("logstead-stream-{number}");
+            let spawned = std::thread::Builder::new().name(name.clone()).spawn_scoped(scope, work);
+            spawned.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn task(&mut self, part: usize, partition: i32) -> &mut Task {
+        let (unit, place) = self.routes.place(part, partition);
+        &mut self.units[unit].tasks[place].task
+    }
+
+    /// When the next timer that follows the wall clock is due.
+    pub(super) fn next_due(&self) -> Option<i64> {
+        let tasks = self.units.iter().flat_map(|unit| &unit.tasks);
+        tasks.filter_map(|placed| placed.task.next_due(&self.routes.plan.topology)).min()
+    }
+
+    /// Fires the timers that follow the wall clock, if they are due.
+    pub(super) fn fire(&mut self, now: i64) -> Result<()> {
+        self.units.iter_mut().for_each(|unit| unit.fire(self.routes, now));
+        self.finish_round()
+    }
+
+    /// Processes records for a short time. Returns `false` if there were none.
+    pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
+        let shared = self.shared;
+        let (start, real_start) = (shared.clock.monotonic(), Instant::now());
+        let elapsed = || shared.clock.monotonic().saturating_sub(start);
+        let threads = self.threads();
+        if threads == 1 {
+            // With one record in each round, the application can commit or stop after any record.
+            let slice = SLICE.min(shared.config.commit_interval());
+            for done in 0..RECORDS_MAX {
+                if self.round(inputs, 1)? == 0 {
+                    return Ok(done > 0);
+                }
+                if shared.is_stopping() || elapsed() >= slice {
+                    break;
+                }
+            }
+            return Ok(true);
+        }
+        let size = self.round_size.max(threads * RECORDS_PER_THREAD);
+        let taken = self.round(inputs, size)?;
+        if taken > 0 {
+            let took = elapsed().max(real_start.elapsed());
+            let in_time = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
+            self.round_size = usize::try_from(in_time).unwrap_or(usize::MAX).min(2 * taken).min(RECORDS_MAX);
+        }
+        Ok(taken > 0)
+    }
+
+    /// Processes up to `size` records completely, and returns their number.
+    fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
+        let mut bytes = 0;
+        while self.origins.len() < size && bytes < BYTES_MAX {
+            let Some(taken) = inputs.next()? else { break };
+            let (input, message) = (self.origins.len(), taken.message);
+            self.origins.push(taken.origin);
+            if taken.is_too_new {
+                let why =
+                    format!("the timestamp {} is further ahead than AppConfig::max_future_ms", message.time);
+                self.failures.push(Failure {
+                    input,
+                    is_of_timer: false,
+                    fault: Box::new(Fault::Record(why)),
+                });
+                continue;
+            }
+            bytes += message.value.map_or(0, <[u8]>::len);
+            let (unit, _) = self.routes.reader(message.topic, message.partition);
+            self.units[unit].inbox.push(&Message { order: &Order::of_input(input as u32), ..message });
+        }
+        let taken = self.origins.len();
+        self.finish_round().map(|()| taken)
+    }
+
+    fn finish_round(&mut self) -> Result<()> {
+        for stage in &self.routes.stages {
+            self.run_stage(stage);
+            for index in stage {
+                self.collect(*index);
+            }
+            self.check_failures()?;
+        }
+        if !self.results.is_empty() {
+            self.send_results()?;
+            self.check_failures()?;
+        }
+        if !self.failures.is_empty() {
+            self.give_up()?;
+        }
+        self.origins.clear();
+        Ok(())
+    }
+
+    fn run_stage(&mut self, stage: &[usize]) {
+        let mut busy = stage.iter().filter(|index| self.units[**index].has_work());
+        let Some(first) = busy.next() else { return };
+        let others: Vec<usize> = busy.copied().collect();
+        for index in &others {
+            // The engine has both ends of the channels, so they stay open.
+            let _ = self.waiting.0.send(std::mem::take(&mut self.units[*index]));
+        }
+        self.units[*first].run(self.routes);
+        for _ in others {
+            let unit = match self.waiting.1.try_recv() {
+                Ok(mut unit) => {
+                    unit.run(self.routes);
+                    unit
+                }
+                Err(_) => {
+                    let finished = self.finished.1.recv().expect("the channel is open");
+                    finished.unwrap_or_else(|panic| resume_unwind(panic))
+                }
+            };
+            let index = unit.index;
+            self.units[index] = unit;
+        }
+    }
+
+    /// Takes away what a unit has produced.
+    fn collect(&mut self, index: usize) {
+        let unit = &mut self.units[index];
+        self.failures.append(&mut unit.failures);
+        let late = std::mem::take(&mut unit.late);
+        if late > 0 && self.outbox.is_some() {
+            self.shared.count(|dropped| dropped.late += late);
+        }
+        if self.results.is_empty() {
+            std::mem::swap(&mut self.results, &mut unit.results);
+        }
+        unit.results.iter().for_each(|message| self.results.push(&message));
+        unit.results.clear();
+        if !unit.passed_on.is_empty() {
+            let mut passed_on = std::mem::take(&mut unit.passed_on);
+            for message in passed_on.iter() {
+                self.units[self.routes.reader(message.topic, message.partition).0].inbox.push(&message);
+            }
+            passed_on.clear();
+            self.units[index].passed_on = passed_on;
+        }
+    }
+
+    /// Returns the error for the first failure that ends the application.
+    fn check_failures(&mut self) -> Result<()> {
+        self.failures.sort_by_key(|failure| failure.input);
+        let fatal = self.failures.iter().position(|failure| self.routes.is_fatal(&failure.fault));
+        let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
+        let plan = self.routes.plan;
+        let origin = self.origins.get(failure.input).filter(|_| !failure.is_of_timer);
+        let place = origin.map_or_else(|| "a timer".to_owned(), |origin| origin.place(plan));
+        Err(failure.fault.into_error(plan.name(), Some(place)))
+    }
+
+    fn send_results(&mut self) -> Result<()> {
+        let plan = self.routes.plan;
+        let passed_on = [header(PASSED_ON, plan.name())];
+        self.results.sort();
+        for message in self.results.iter() {
+            let planned = &plan.topics[message.topic.0];
+            let (Some(outbox), Some(topic)) = (&mut self.outbox, &planned.stored) else { break };
+            let mut record = Record::to(topic).timestamp_ms(message.time);
+            record = message.key.map_or(record, |key| record.key(key));
+            record = message.value.map_or(record, |value| record.value(value));
+            if planned.is_passed_on {
+                record = record.partition(message.partition).headers(&passed_on);
+            }
+            match outbox.send_result(record) {
+                Err(error) if is_refusal(&error) => {
+                    let (input, is_of_timer) = (Order::input(message.order), message.is_of_timer);
+                    let fault = Box::new(Fault::Refused(error));
+                    self.failures.push(Failure { input, is_of_timer, fault });
+                }
+                sent => sent?,
+            }
+        }
+        self.results.clear();
+        Ok(())
+    }
+
+    /// Counts the failures, and sends the input records that have caused them to the dead-letter topic, each once.
+    fn give_up(&mut self) -> Result<()> {
+        let mut last = None;
+        for Failure { input, is_of_timer, fault } in self.failures.drain(..) {
+            let Some(outbox) = &mut self.outbox else { break };
+            let origin = self.origins.get(input).filter(|_| !is_of_timer);
+            if origin.is_some() && last.replace(input) == Some(input) {
+                continue;
+            }
+            self.shared.count(|dropped| dropped.failed += 1);
+            if let Some(dead_letters) = &self.shared.dead_letters
+                && let Some(record) = origin.and_then(|origin| origin.record(self.routes.plan))
+            {
+                let error = HandlerError::permanent(match *fault {
+                    Fault::Record(why) => why,
+                    other => other.into_error(self.routes.plan.name(), None).to_string(),
+                });
+                dead_letters.send(record, &Failed { error: &error, worker: 0 }, outbox.for_results()?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a topic does not take this record, but would take others.
+fn is_refusal(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::RecordTooLarge { .. }
+            | ErrorKind::InvalidRecord { .. }
+            | ErrorKind::InvalidTimestamp { .. }
+    )
+}

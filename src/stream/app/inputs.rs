@@ -1,0 +1,370 @@
+//! Reads all partitions of an application and merges their records into one sequence.
+//!
+//! The next record is the oldest one among the first records of all partitions. So no record gets behind a later one
+//! unless it was behind such a one in its own partition. The choice depends on nothing but the positions, so it is the
+//! same after a restart. A partition is left out only while it has no record to read.
+
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
+use std::rc::Rc;
+use std::time::Duration;
+
+use super::plan::{Plan, numbers};
+use super::resume::{Offsets, Resume};
+use super::shared::Shared;
+use crate::stream::clock::TIME_MAX;
+use crate::stream::graph::TopicId;
+use crate::stream::messages::{Message, Messages};
+use crate::{
+    Assignor, Consumer, ConsumerConfig, ErrorKind, GroupSpec, Offset, PartitionIndex, RecordRef, Records,
+    Result, Topic,
+};
+
+/// The header of a record that an application has written to one of its own inputs and has passed on in memory. Its
+/// value is the name of the application.
+pub(super) const PASSED_ON: &str = "logstead.stream.app";
+
+/// How many records a poll returns at most.
+const POLL_RECORDS: usize = 10_000;
+/// How much is read ahead in all partitions together, and the limits for one of them.
+const AHEAD_BYTES: usize = 8 << 20;
+const PARTITION_BYTES: (usize, usize) = (16 << 10, 256 << 10);
+
+/// A partition that the application reads.
+struct Input {
+    id: TopicId,
+    topic: Topic,
+    number: i32,
+    /// The records that were read, their offsets, and how many of them were taken.
+    messages: Messages,
+    offsets: Vec<Offset>,
+    taken: usize,
+    /// The poll that returned them.
+    polled: Rc<Records>,
+    /// The greatest timestamp that was allowed then.
+    latest: i64,
+    /// The offset after what was read. `None` until the consumer has told it.
+    read_to: Option<Offset>,
+    /// Records from this offset on are not wanted.
+    until: Offset,
+    committed: Option<Offset>,
+}
+
+/// A record of an input, with all that the error policy needs.
+pub(super) struct Origin {
+    polled: Rc<Records>,
+    topic: TopicId,
+    partition: i32,
+    offset: Offset,
+}
+
+pub(super) struct Taken<'a> {
+    pub(super) message: Message<'a>,
+    pub(super) origin: Origin,
+    /// Whether the timestamp is beyond the application's limit.
+    pub(super) is_too_new: bool,
+}
+
+pub(super) struct Inputs<'a> {
+    shared: &'a Shared,
+    plan: &'a Plan,
+    pub(super) consumer: Consumer,
+    inputs: Vec<Input>,
+    /// Where the partitions of each topic are in `inputs`.
+    by_name: HashMap<String, std::ops::Range<usize>>,
+    /// The first record of each input that has one: its time, topic and offset, and the input. The consumer does not
+    /// read these inputs meanwhile.
+    heads: BinaryHeap<Reverse<(i64, TopicId, Offset, usize)>>,
+    /// The input of the record that was taken last.
+    last: Option<usize>,
+    /// Whether a topic has more partitions than the plan. Then no further record is returned.
+    pub(super) have_grown: bool,
+}
+
+/// Gives all partitions to the one member. Consumers with another assignor cannot join the group.
+struct AllToOne;
+
+impl Assignor for AllToOne {
+    fn name(&self) -> &str {
+        "stream"
+    }
+
+    fn assign(&self, group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
+        let all = group.topics.iter().enumerate().flat_map(|(topic, spec)| {
+            numbers(spec.partitions).map(move |partition| PartitionIndex { topic, partition })
+        });
+        let mut shares = vec![Vec::new(); group.members.len()];
+        shares.iter_mut().take(1).for_each(|first| first.extend(all.clone()));
+        shares
+    }
+}
+
+/// The topics that an application reads, with their numbers of partitions.
+fn topics<'p>(plan: &'p Plan, resume: &'p Resume) -> impl Iterator<Item = (TopicId, &'p Topic, u32)> {
+    let leftovers = resume.leftovers.iter().map(|(id, topic)| (*id, topic, topic.partitions()));
+    plan.inputs().map(|(id, topic)| (id, topic, plan.topics[id.0].partitions)).chain(leftovers)
+}
+
+fn config(shared: &Shared, partitions: usize) -> ConsumerConfig {
+    let bytes = (AHEAD_BYTES / partitions.max(1)).clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
+    let config = ConsumerConfig::default().isolation_level(shared.config.isolation_level());
+    config.max_poll_records(POLL_RECORDS).max_partition_fetch_bytes(bytes)
+}
+
+/// Returns the member of the application's group.
+pub(super) fn subscribe(shared: &Shared, plan: &Plan, resume: &Resume) -> Result<Consumer> {
+    let partitions = topics(plan, resume).map(|(.., partitions)| partitions as usize).sum();
+    let group = shared.store.group(plan.name()).from_beginning().driven().assignor(AllToOne);
+    let mut consumer = group.consumer_with(config(shared, partitions))?;
+    consumer.subscribe(topics(plan, resume).map(|(_, topic, _)| topic.name()))?;
+    Ok(consumer)
+}
+
+impl<'a> Inputs<'a> {
+    fn new<'t>(
+        shared: &'a Shared,
+        plan: &'a Plan,
+        consumer: Consumer,
+        topics: impl Iterator<Item = (TopicId, &'t Topic, u32)>,
+        offsets: &Offsets,
+    ) -> Self {
+        let (mut inputs, mut by_name) = (Vec::new(), HashMap::new());
+        for (id, topic, partitions) in topics {
+            by_name.insert(topic.name().to_owned(), inputs.len()..inputs.len() + partitions as usize);
+            inputs.extend(numbers(partitions).map(|number| Input {
+                id,
+                topic: topic.clone(),
+                number,
+                messages: Messages::default(),
+                offsets: Vec::new(),
+                taken: 0,
+                polled: Rc::default(),
+                latest: i64::MAX,
+                read_to: None,
+                until: Offset::MAX,
+                committed: offsets.get(&(topic.name().to_owned(), number)).copied(),
+            }));
+        }
+        Inputs {
+            shared,
+            plan,
+            consumer,
+            inputs,
+            by_name,
+            heads: BinaryHeap::new(),
+            last: None,
+            have_grown: false,
+        }
+    }
+
+    /// Continues at the committed offsets. `consumer` is that of [`subscribe`].
+    pub(super) fn resume(
+        shared: &'a Shared,
+        plan: &'a Plan,
+        resume: &Resume,
+        consumer: Consumer,
+    ) -> Result<Self> {
+        let mut inputs = Inputs::new(shared, plan, consumer, topics(plan, resume), &resume.offsets);
+        inputs.fill()?;
+        Ok(inputs)
+    }
+
+    /// Reads the records of these topics that the application has processed before. Also returns how many of them
+    /// are gone.
+    pub(super) fn again(
+        shared: &'a Shared,
+        plan: &'a Plan,
+        resume: &Resume,
+        wanted: &[TopicId],
+    ) -> Result<(Self, u64)> {
+        let topics = || topics(plan, resume).filter(|(id, ..)| wanted.contains(id));
+        let partitions = topics().map(|(.., partitions)| partitions as usize).sum();
+        let consumer = shared.store.consumer_with(config(shared, partitions))?;
+        let mut this = Inputs::new(shared, plan, consumer, topics(), &resume.offsets);
+        this.consumer.assign(this.inputs.iter().map(|input| (input.topic.name(), input.number)))?;
+        let mut gone = 0;
+        for input in &mut this.inputs {
+            let start = this.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0];
+            this.consumer.seek(input.topic.name(), input.number, start)?;
+            input.until = input.committed.unwrap_or(0);
+            gone += start.min(input.until).unsigned_abs();
+        }
+        Ok((this, gone))
+    }
+
+    /// Returns the next record, or `None` if all partitions are at their ends.
+    pub(super) fn next(&mut self) -> Result<Option<Taken<'_>>> {
+        let ran_out = match self.last.take() {
+            Some(index) => !self.offer(index)?,
+            None => self.heads.is_empty(),
+        };
+        if ran_out {
+            self.fill()?;
+        }
+        if self.have_grown {
+            return Ok(None);
+        }
+        let Some(Reverse((_, topic, offset, index))) = self.heads.pop() else { return Ok(None) };
+        self.last = Some(index);
+        let input = &mut self.inputs[index];
+        input.taken += 1;
+        Ok(input.messages.get(input.taken - 1).map(|message| Taken {
+            is_too_new: message.time > input.latest,
+            origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
+            message,
+        }))
+    }
+
+    /// Lets the next record of an input compete with the others. If there is none, the consumer reads on there.
+    fn offer(&mut self, index: usize) -> Result<bool> {
+        let input = &mut self.inputs[index];
+        let Some(message) = input.messages.get(input.taken) else {
+            input.messages.clear();
+            input.offsets.clear();
+            (input.taken, input.polled) = (0, Rc::default());
+            if input.read_to.is_none_or(|read_to| read_to < input.until) {
+                self.consumer.resume(input.topic.name(), input.number)?;
+            }
+            return Ok(false);
+        };
+        // A record with a wrong time must not make the records behind it wait. What an earlier version has left in a
+        // repartition topic follows from input that was processed already.
+        let is_first =
+            message.time > input.latest.min(TIME_MAX) || self.plan.topics[input.id.0].stored.is_none();
+        let time = if is_first { i64::MIN } else { message.time };
+        self.heads.push(Reverse((time, input.id, input.offsets[input.taken], index)));
+        Ok(true)
+    }
+
+    /// Reads until each partition has a record or is at its end. The last poll finds nothing, so a partition at its
+    /// end has no record that was committed before one of those that were read.
+    fn fill(&mut self) -> Result<()> {
+        while !self.have_grown && self.heads.len() < self.inputs.len() {
+            if self.poll(Duration::ZERO)? == Some(false) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for records.
+    pub(super) fn wait(&mut self, timeout: Duration) -> Result<()> {
+        if self.poll(timeout)? == Some(true) { self.fill() } else { Ok(()) }
+    }
+
+    /// Returns whether records were read, or `None` if the consumer was woken.
+    fn poll(&mut self, timeout: Duration) -> Result<Option<bool>> {
+        let polled = match self.consumer.poll(timeout) {
+            Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
+            polled => polled?,
+        };
+        for (id, topic) in self.plan.inputs() {
+            // This fails if the topic was deleted.
+            topic.partition(0)?;
+            self.have_grown |= topic.partitions() != self.plan.topics[id.0].partitions;
+        }
+        if self.have_grown {
+            return Ok(Some(false));
+        }
+        let missed: u64 = self.consumer.take_gaps().iter().map(crate::Gap::count).sum();
+        if missed > 0 {
+            self.shared.count(|dropped| dropped.missed += missed);
+        }
+        if polled.is_empty() {
+            return Ok(Some(false));
+        }
+        let (polled, mut filled) = (Rc::new(polled), Vec::new());
+        let latest = self.shared.config.latest_timestamp(self.shared.clock.now_ms());
+        for (topic, number, records) in polled.by_partition() {
+            let index =
+                self.by_name.get(topic).and_then(|range| range.clone().nth(usize::try_from(number).ok()?));
+            let index =
+                index.ok_or_else(|| ErrorKind::NotAssigned { topic: topic.to_owned(), partition: number })?;
+            let input = &mut self.inputs[index];
+            let is_passed_on = self.plan.topics[input.id.0].is_passed_on;
+            for record in records {
+                input.read_to = Some(record.offset() + 1);
+                let is_own =
+                    is_passed_on && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
+                if !is_own && record.offset() < input.until {
+                    let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
+                    input.messages.push(&Message {
+                        partition: number,
+                        erased: record.is_erased(),
+                        ..message
+                    });
+                    input.offsets.push(record.offset());
+                }
+            }
+            (input.polled, input.latest) = (Rc::clone(&polled), latest);
+            filled.push(index);
+        }
+        filled.sort_unstable();
+        filled.dedup();
+        for index in filled {
+            self.consumer.pause(self.inputs[index].topic.name(), self.inputs[index].number)?;
+            self.offer(index)?;
+        }
+        Ok(Some(true))
+    }
+
+    /// Moves the positions past offsets without a record, such as those of the markers of transactions.
+    pub(super) fn note_positions(&mut self) -> Result<()> {
+        // After a topic has grown, the consumer can be ahead of what was taken from it.
+        for input in
+            self.inputs.iter_mut().filter(|input| !self.have_grown && input.taken == input.offsets.len())
+        {
+            input.read_to = Some(self.consumer.position(input.topic.name(), input.number)?);
+        }
+        Ok(())
+    }
+
+    /// The topic, the partition and the position of each input whose position is known.
+    pub(super) fn positions(&self) -> impl Iterator<Item = (TopicId, i32, Offset)> {
+        self.inputs.iter().filter_map(|input| Some((input.id, input.number, input.position()?)))
+    }
+
+    /// Calls `commit` with the positions that have changed, and notes that they are committed.
+    pub(super) fn commit<T>(
+        &mut self,
+        commit: impl FnOnce(&mut Consumer, &[(&str, i32, Offset)]) -> Result<T>,
+    ) -> Result<T> {
+        self.note_positions()?;
+        let mut offsets = Vec::new();
+        for input in &self.inputs {
+            let position = match input.position().or(input.committed) {
+                Some(position) => position,
+                None => self.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0],
+            };
+            if input.committed != Some(position) {
+                offsets.push((input.topic.name(), input.number, position));
+            }
+        }
+        let done = commit(&mut self.consumer, &offsets)?;
+        self.inputs.iter_mut().for_each(|input| input.committed = input.position().or(input.committed));
+        Ok(done)
+    }
+}
+
+impl Input {
+    /// The offset of the next record to process.
+    fn position(&self) -> Option<Offset> {
+        self.offsets.get(self.taken).copied().or(self.read_to)
+    }
+}
+
+impl Origin {
+    pub(super) fn record(&self, plan: &Plan) -> Option<RecordRef<'_>> {
+        let topic = plan.topology.topic_name(self.topic);
+        let own = self
+            .polled
+            .by_partition()
+            .filter(|(name, number, _)| (*name, *number) == (&topic, self.partition));
+        own.flat_map(|(.., records)| records).find(|record| record.offset() == self.offset)
+    }
+
+    /// Describes the record in an error.
+    pub(super) fn place(&self, plan: &Plan) -> String {
+        format!("offset {} of {}-{}", self.offset, plan.topology.topic_name(self.topic), self.partition)
+    }
+}

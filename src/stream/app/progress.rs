@@ -1,0 +1,209 @@
+//! The topic `<application>-stream-progress`. It has what belongs to a commit besides offsets and rows: a description
+//! of the states, and a [`Mark`] for each state of each task. The values are JSON.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use super::plan::{end_of, find_topic};
+use crate::stream::clock::Clock;
+use crate::{
+    Acks, Cleanup, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic, TopicConfig,
+};
+
+/// The key of the description. The keys of marks contain a slash.
+pub(super) const DESCRIPTION: &str = "description";
+const FORMAT: i64 = 1;
+
+/// The states that an application has stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Description {
+    pub(super) states: Vec<Described>,
+    /// The names of states whose changelogs are not complete yet.
+    pub(super) unfinished: Vec<String>,
+    /// Repartition topics of an earlier version of this crate that still have records to process.
+    pub(super) leftovers: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Described {
+    pub(super) name: String,
+    /// What the rows mean. Rows that were stored with another text cannot be used.
+    pub(super) meaning: String,
+    pub(super) partitions: u32,
+    /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
+    pub(super) sources: BTreeMap<String, u32>,
+    pub(super) derived: Derived,
+}
+
+/// What is needed to compute the rows of a state again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Derived {
+    /// It cannot be done, for example because a processor of the program is involved.
+    Never,
+    FromAllRecords,
+    /// The last record of each key is enough.
+    FromLastRecords,
+}
+
+impl Derived {
+    const NAMES: [(Derived, &str); 3] =
+        [(Derived::Never, "never"), (Derived::FromAllRecords, "all"), (Derived::FromLastRecords, "last")];
+}
+
+/// What a state had at a commit, besides its rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Mark {
+    pub(super) clock: Clock,
+    pub(super) top: i64,
+    pub(super) sequence: i64,
+    /// Where the changelog ended before the last commit that wrote to it.
+    pub(super) written: Option<Offset>,
+    /// Where it ended before the last commit that deleted a row.
+    pub(super) deleted: Option<Offset>,
+}
+
+/// The content of the topic.
+#[derive(Default)]
+pub(super) struct Progress {
+    pub(super) description: Option<Description>,
+    pub(super) marks: BTreeMap<String, Mark>,
+}
+
+pub(super) fn topic_name(app: &str) -> String {
+    format!("{app}-stream-progress")
+}
+
+pub(super) fn mark_key(state: &str, partition: i32) -> String {
+    format!("{state}/{partition}")
+}
+
+/// The settings of this topic and of changelogs. Only the application reads them, so compaction need not keep
+/// the records that delete a key.
+pub(super) fn compacted(config: TopicConfig) -> TopicConfig {
+    config.cleanup_policy(Cleanup::COMPACT).delete_retention_ms(0)
+}
+
+/// Opens the topic, or creates it.
+pub(super) fn open(store: &Store, app: &str, encrypted: bool) -> Result<Topic> {
+    let name = topic_name(app);
+    match find_topic(store, &name)? {
+        Some(topic) => Ok(topic),
+        None => store.create_topic(&name, compacted(TopicConfig::default()).encrypted_if(encrypted)),
+    }
+}
+
+/// Returns a handle that reads everything that the application has committed to one of its own partitions.
+pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) -> Result<Partition> {
+    let partition = topic.partition(number)?.isolation_level(IsolationLevel::ReadCommitted);
+    let is_settled = || -> Result<bool> {
+        let end = end_of(&partition)?;
+        partition.wait_committed(end, None)?;
+        Ok(partition.last_stable_offset()? >= end)
+    };
+    // A transaction whose end could not be written would hide later commits. Maintenance writes it.
+    if is_settled()? || store.maintain().and_then(|_| is_settled())? {
+        return Ok(partition);
+    }
+    let why = "a transaction there has not ended; Store::transactions lists it".to_owned();
+    Err(ErrorKind::StreamFailed { app: app.to_owned(), place: format!("{}-{number}", topic.name()), why }
+        .into())
+}
+
+impl Progress {
+    pub(super) fn read(store: &Store, app: &str) -> Result<Progress> {
+        let mut progress = Progress::default();
+        let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(progress) };
+        let partition = committed(store, app, &topic, 0)?;
+        let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
+        for records in partition.scan(partition.log_start_offset()) {
+            for record in &records? {
+                last.insert(record.key().unwrap_or_default().to_vec(), record.value().map(<[u8]>::to_vec));
+            }
+        }
+        for (key, value) in last {
+            let (key, Some(value)) = (String::from_utf8_lossy(&key).into_owned(), value) else { continue };
+            if progress.add(&key, &value).is_none() {
+                let why = format!("the record {key:?} of {:?} has an unknown format", topic.name());
+                return Err(ErrorKind::AppChanged { app: app.to_owned(), why }.into());
+            }
+        }
+        Ok(progress)
+    }
+
+    fn add(&mut self, key: &str, value: &[u8]) -> Option<()> {
+        let value: Value = serde_json::from_slice(value).ok()?;
+        match key {
+            DESCRIPTION => self.description = Some(Description::decode(&value)?),
+            _ => drop(self.marks.insert(key.to_owned(), Mark::decode(&value)?)),
+        }
+        Some(())
+    }
+}
+
+impl Description {
+    /// Stores the description outside of a commit.
+    pub(super) fn write(&self, store: &Store, topic: &Topic) -> Result<()> {
+        let value = self.encode();
+        store.accept_batches_of(topic.name(), value.len() + RECORD_OVERHEAD)?;
+        let record = Record::to(topic).key(DESCRIPTION).value(&value);
+        topic.partition(0)?.append([record], None, Acks::All).map(drop)
+    }
+
+    pub(super) fn encode(&self) -> String {
+        let state = |Described { name, meaning, partitions, sources, derived }: &Described| {
+            let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
+            json!({"name": name, "meaning": meaning, "partitions": partitions, "sources": sources, "derived": derived})
+        };
+        let states: Vec<Value> = self.states.iter().map(state).collect();
+        json!({"format": FORMAT, "states": states, "unfinished": self.unfinished, "leftovers": self.leftovers}).to_string()
+    }
+
+    fn decode(value: &Value) -> Option<Description> {
+        let state = |state: &Value| {
+            Some(Described {
+                name: field(state, "name")?,
+                meaning: field(state, "meaning")?,
+                partitions: field(state, "partitions")?,
+                sources: field(state, "sources")?,
+                derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
+            })
+        };
+        let states = value["states"].as_array().filter(|_| value["format"] == FORMAT)?;
+        let states = states.iter().map(state).collect::<Option<_>>()?;
+        Some(Description {
+            states,
+            unfinished: field(value, "unfinished")?,
+            leftovers: field(value, "leftovers")?,
+        })
+    }
+}
+
+/// More than a batch with one record needs besides its key and its value.
+pub(super) const RECORD_OVERHEAD: usize = 256;
+
+impl Mark {
+    pub(super) fn encode(&self) -> String {
+        let Mark { clock: Clock { now, closed, oldest, due }, top, sequence, written, deleted } = self;
+        let mark = json!({
+            "now": now, "closed": closed, "oldest": oldest, "due": due,
+            "top": top, "sequence": sequence, "written": written, "deleted": deleted,
+        });
+        mark.to_string()
+    }
+
+    fn decode(value: &Value) -> Option<Mark> {
+        let (now, closed) = (field(value, "now")?, field(value, "closed")?);
+        Some(Mark {
+            clock: Clock { now, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },
+            top: field(value, "top")?,
+            sequence: field(value, "sequence")?,
+            written: field(value, "written")?,
+            deleted: field(value, "deleted")?,
+        })
+    }
+}
+
+fn field<T: serde::de::DeserializeOwned>(object: &Value, name: &str) -> Option<T> {
+    T::deserialize(object.get(name)?).ok()
+}

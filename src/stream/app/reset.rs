@@ -1,0 +1,69 @@
+//! Deletes what an application has stored.
+
+use super::Name;
+use super::plan::{changelog_name, find_topic};
+use super::progress::{self, Description, Progress};
+use crate::{ErrorKind, Result, Store, Topic};
+
+/// Deletes the tables, clocks, timers and committed offsets of an application. At its next start it processes its
+/// topics from their oldest records. Results that it has written stay, and are written again.
+///
+/// This is the way out if a start returns [`ErrorKind::AppChanged`]. The rows in a
+/// [`StateStore`](crate::stream::StateStore) of the program are deleted by the next start. So are the changelogs of an
+/// application that has not stored a description of its tables, because only their names tell whose they are.
+///
+/// ```
+/// use logstead::stream::{self, Builder};
+/// use logstead::{Store, TopicConfig};
+///
+/// let store = Store::in_memory()?;
+/// store.create_topic("orders", TopicConfig::keep_all())?;
+/// let app = Builder::new("sales");
+/// app.stream::<String, String>("orders").group_by_key().count().named("totals");
+/// app.start(&store)?.stop()?;
+///
+/// stream::reset(&store, "sales")?;
+/// assert!(store.topic("sales-totals-changelog").is_err());
+/// # Ok::<(), logstead::Error>(())
+/// ```
+///
+/// # Errors
+/// Returns [`ErrorKind::AppRuns`] if the application runs. It is no error if it has never run. After any other error,
+/// and after a crash, call this again.
+pub fn reset(store: &Store, name: &str) -> Result<()> {
+    let _name = Name::take(store, name)?;
+    // Without offsets, a start refuses all rows that are left.
+    match store.group(name).delete() {
+        Err(error) if matches!(error.kind(), ErrorKind::UnknownGroup { .. }) => {}
+        deleted => deleted?,
+    }
+    let description = match Progress::read(store, name) {
+        Ok(progress) => progress.description.unwrap_or_default(),
+        Err(error) if error.is_corrupt() || matches!(error.kind(), ErrorKind::AppChanged { .. }) => {
+            Description::default()
+        }
+        Err(error) => return Err(error),
+    };
+    let states = description.states.iter().map(|state| &state.name).chain(&description.unfinished);
+    let changelogs = states.map(|state| changelog_name(name, state));
+    for topic in changelogs.chain(description.leftovers.clone()).chain([progress::topic_name(name)]) {
+        if find_topic(store, &topic)?.is_some() {
+            store.delete_topic(&topic)?;
+        }
+    }
+
+    // These topics can also belong to the user or to another application. An empty description tells the next start
+    // not to continue with those that it finds to be its own.
+    let may_be_own = |topic: &Topic| {
+        let rest = topic.name().strip_prefix(name).filter(|rest| rest.starts_with('-'));
+        rest.is_some_and(|rest| {
+            ["-changelog", "-repartition", "-topic"].iter().any(|end| rest.ends_with(end))
+        })
+    };
+    let others: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();
+    if others.is_empty() {
+        return Ok(());
+    }
+    let encrypted = others.iter().any(|topic| topic.config().encrypted);
+    Description::default().write(store, &progress::open(store, name, encrypted)?)
+}

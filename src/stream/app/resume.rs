@@ -1,0 +1,326 @@
+//! Compares a plan with what the application has stored. Each state is kept or built again, or the start is refused.
+//!
+//! Invariants:
+//! - Nothing is changed before every reason to refuse was checked.
+//! - Rows are only deleted if the input still has the records from which they follow.
+//! - The stored description names a state only while its changelog is complete. So a start that is interrupted can be
+//!   repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::plan::{Plan, changelog_name, end_of, find_topic, is_used, numbers};
+use super::progress::{self, Derived, Described, Description, Mark, Progress, mark_key};
+use crate::stream::graph::{StateId, StepId, TopicId};
+use crate::{Error, ErrorKind, Offset, Result, Store, Topic, TopicConfig};
+
+/// The committed offsets of the application, by topic and partition.
+pub(super) type Offsets = BTreeMap<(String, i32), Offset>;
+
+/// Where a state gets its rows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Start {
+    Changelog,
+    /// From the records that the application has processed before.
+    Rebuilt,
+    Empty,
+}
+
+/// From where an application continues. The lists are in the order of the states of the topology.
+pub(super) struct Resume {
+    pub(super) starts: Vec<Start>,
+    pub(super) changelogs: Vec<Topic>,
+    /// `None` if the application has never had a state.
+    pub(super) progress: Option<Topic>,
+    pub(super) marks: BTreeMap<String, Mark>,
+    /// The description that the first commit has to store.
+    pub(super) description: Option<Description>,
+    pub(super) offsets: Offsets,
+    /// Repartition topics that an earlier version of this crate has left with records to process.
+    pub(super) leftovers: Vec<(TopicId, Topic)>,
+}
+
+struct Comparison<'a> {
+    plan: &'a Plan,
+    store: &'a Store,
+    offsets: Offsets,
+    stored: Progress,
+}
+
+impl Resume {
+    /// Checks that the application can continue, and prepares its internal topics.
+    pub(super) fn new(plan: &Plan, store: &Store) -> Result<Resume> {
+        let app = plan.name();
+        let offsets = store.group(app).committed()?.into_iter();
+        let offsets = offsets.map(|(at, told)| ((at.topic.to_string(), at.partition), told.offset)).collect();
+        let comparison = Comparison { plan, store, offsets, stored: Progress::read(store, app)? };
+        let encrypted = plan.inputs().any(|(_, topic)| topic.config().encrypted);
+        let (leftovers, drained) = comparison.leftovers()?;
+        let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
+        let states: Vec<Described> = states.collect();
+        if encrypted {
+            states.iter().try_for_each(|state| comparison.check_encrypted(state))?;
+        }
+        let before = match &comparison.stored.description {
+            Some(description) => description.states.clone(),
+            None => comparison.adopt(&states)?,
+        };
+        let mut kept = Vec::new();
+        for old in &before {
+            if comparison.keeps(old, &states, &before)? {
+                kept.push(old.clone());
+            }
+        }
+        let is_kept = |state: &Described| kept.iter().any(|kept| kept.name == state.name);
+        let starts = states.iter().map(|state| match is_kept(state) {
+            true => Start::Changelog,
+            false if state.derived != Derived::Never && comparison.has_read(state) => Start::Rebuilt,
+            false => Start::Empty,
+        });
+        let starts = starts.collect();
+
+        let not_kept = |states: &[Described]| -> Vec<String> {
+            states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
+        };
+        let (gone, unfinished) = (not_kept(&before), not_kept(&states));
+        let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
+        for name in gone.iter().chain(&unfinished).chain(interrupted) {
+            let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
+            // An empty topic may have been created for its settings.
+            let fits = |new: &Described| new.name == *name && new.partitions == changelog.partitions();
+            if is_used(&changelog)? || !states.iter().any(fits) {
+                store.delete_topic(changelog.name())?;
+            }
+        }
+        drained.iter().try_for_each(|topic| store.delete_topic(topic.name()))?;
+
+        let Comparison { offsets, stored, .. } = comparison;
+        let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
+        let for_now = Description { states: kept, unfinished, leftovers: names.clone() };
+        let is_needed = !states.is_empty() || stored.description.is_some();
+        let progress = is_needed.then(|| progress::open(store, app, encrypted)).transpose()?;
+        if let Some(topic) = &progress
+            && stored.description.as_ref() != Some(&for_now)
+        {
+            for_now.write(store, topic)?;
+        }
+        let changelogs = states.iter().map(|state| open_changelog(store, app, state, encrypted));
+        let changelogs = changelogs.collect::<Result<_>>()?;
+        let description = Some(Description { states, unfinished: Vec::new(), leftovers: names })
+            .filter(|new| is_needed && *new != for_now);
+        Ok(Resume { starts, changelogs, progress, marks: stored.marks, description, offsets, leftovers })
+    }
+}
+
+impl Comparison<'_> {
+    fn changelog(&self, state: &Described) -> Result<Option<Topic>> {
+        find_topic(self.store, &changelog_name(self.plan.name(), &state.name))
+    }
+
+    fn offset(&self, topic: &str, partition: i32) -> Option<Offset> {
+        self.offsets.get(&(topic.to_owned(), partition)).copied()
+    }
+
+    fn refusal(&self, why: String) -> Error {
+        ErrorKind::AppChanged { app: self.plan.name().to_owned(), why }.into()
+    }
+
+    /// Whether the application has processed records from which the rows of this state follow.
+    fn has_read(&self, state: &Described) -> bool {
+        self.offsets.iter().any(|((topic, _), offset)| *offset > 0 && state.sources.contains_key(topic))
+    }
+
+    fn check_encrypted(&self, state: &Described) -> Result<()> {
+        let Some(plain) = self.changelog(state)?.filter(|topic| !topic.config().encrypted) else {
+            return Ok(());
+        };
+        let why = "it is not encrypted, and the application reads an encrypted topic; delete it, or give the \
+                   application another name";
+        Err(ErrorKind::InvalidTopic { topic: plain.name().to_owned(), why }.into())
+    }
+
+    /// Returns the repartition topics that the store has: those with records to process, and the others.
+    #[allow(clippy::type_complexity, reason = "two lists")]
+    fn leftovers(&self) -> Result<(Vec<(TopicId, Topic)>, Vec<Topic>)> {
+        let (mut unread, mut drained) = (Vec::new(), Vec::new());
+        for (id, _) in self.plan.topics.iter().enumerate().filter(|(_, topic)| topic.stored.is_none()) {
+            let name = self.plan.topology.topic_name(TopicId(id));
+            let Some(topic) = find_topic(self.store, &name)? else { continue };
+            let mut has_more = false;
+            for number in numbers(topic.partitions()) {
+                let partition = topic.partition(number)?;
+                let position = self.offset(&name, number).unwrap_or(0).max(partition.log_start_offset());
+                has_more |= position < end_of(&partition)?;
+            }
+            let counts =
+                self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
+            if has_more && counts { unread.push((TopicId(id), topic)) } else { drained.push(topic) }
+        }
+        Ok((unread, drained))
+    }
+
+    /// Describes the states of an application that was stored without a description. Its topology is not known, so
+    /// each changelog is taken for what its name says.
+    fn adopt(&self, states: &[Described]) -> Result<Vec<Described>> {
+        let mut adopted = Vec::new();
+        for state in states {
+            let Some(changelog) = self.changelog(state)? else { continue };
+            // Such an application has committed offsets only where it had read records.
+            let mut has_input = false;
+            for source in state.sources.keys() {
+                has_input |= is_used(&self.store.topic(source)?)?;
+            }
+            if has_input && !self.has_read(state) && is_used(&changelog)? {
+                return Err(self.offsets_lost(state));
+            }
+            let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
+            adopted.push(Described { partitions: changelog.partitions(), sources, ..state.clone() });
+        }
+        Ok(adopted)
+    }
+
+    fn offsets_lost(&self, state: &Described) -> Error {
+        let (name, topics) = (&state.name, state.sources.keys().collect::<Vec<_>>());
+        self.refusal(format!(
+            "the state {name:?} has rows, but it is not known how far they include {topics:?}, because the group or \
+             a topic was deleted; to keep the rows, commit these offsets with Group::commit_offsets"
+        ))
+    }
+
+    /// Decides whether the application continues with a stored state. Returns an error if it cannot, and if the
+    /// rows would be lost.
+    fn keeps(&self, old: &Described, states: &[Described], before: &[Described]) -> Result<bool> {
+        let name = &old.name;
+        let changelog = self.changelog(old)?;
+        let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
+        let is_read = |topic: &str| self.plan.inputs().any(|(_, input)| input.name() == topic);
+        let lacks_offset = |(topic, count): (&String, &u32)| {
+            is_read(topic) && numbers(*count).any(|number| self.offset(topic, number).is_none())
+        };
+        if old.sources.iter().any(lacks_offset) {
+            return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
+        }
+
+        let (mut had_rows, mut is_whole) = (has_rows, changelog.is_some());
+        for number in numbers(old.partitions) {
+            let mark = self.stored.marks.get(&mark_key(name, number));
+            let Some(written) = mark.and_then(|mark| mark.written) else { continue };
+            had_rows = true;
+            is_whole &= match changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) {
+                Some(topic) => end_of(&topic.partition(number)?)? > written,
+                None => false,
+            };
+        }
+        let same = states.iter().find(|new| continues(old, new));
+        match same {
+            Some(new) if is_whole && new.partitions == old.partitions => return Ok(true),
+            Some(new) if had_rows && is_whole => {
+                return Err(self.refusal(format!(
+                    "the state {name:?} has {} partitions, and its input now has {}, so the records of a key are no \
+                     longer where its row is; call Stream::repartition before this step, also if you reset",
+                    old.partitions, new.partitions
+                )));
+            }
+            // Whoever deletes the changelog of a state that is no longer used gives up its rows.
+            None if !has_rows => return Ok(false),
+            _ if !had_rows => return Ok(false),
+            _ => {}
+        }
+
+        // A new state with the same input may be meant to replace this one, so it must not start empty.
+        let starts_empty = |new: &Described| {
+            new.derived == Derived::Never
+                && !new.meaning.starts_with(PROCESSOR)
+                && !before.iter().any(|old| continues(old, new))
+                && new.sources.keys().any(|topic| old.sources.contains_key(topic))
+        };
+        if self.can_be_derived(old)? && !states.iter().any(starts_empty) {
+            return Ok(false);
+        }
+        let topic = changelog_name(self.plan.name(), name);
+        Err(self.refusal(match same {
+            Some(_) => format!("{topic:?} has lost records, and its rows cannot be computed again from the input"),
+            None => format!(
+                "the topology no longer has the state {name:?} as it was stored, and its rows cannot be computed \
+                 again from the input; take the change back, or delete the topic {topic:?} to give up these rows"
+            ),
+        }))
+    }
+
+    fn can_be_derived(&self, state: &Described) -> Result<bool> {
+        for source in state.sources.keys() {
+            let Some(topic) = find_topic(self.store, source)? else { return Ok(false) };
+            if topic.config().cleanup.compact && state.derived != Derived::FromLastRecords {
+                return Ok(false);
+            }
+            for number in numbers(topic.partitions()) {
+                if topic.partition(number)?.log_start_offset() != 0 {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(state.derived != Derived::Never)
+    }
+}
+
+/// Whether the rows of `old` are rows of `new`. A state can get records of further topics.
+fn continues(old: &Described, new: &Described) -> bool {
+    (&old.name, &old.meaning) == (&new.name, &new.meaning)
+        && old.sources.keys().all(|topic| new.sources.contains_key(topic))
+}
+
+/// How the names of these two kinds of steps begin.
+const PROCESSOR: &str = "KSTREAM-PROCESSOR";
+const TABLE_OF_TOPIC: &str = "KTABLE-SOURCE";
+
+/// The steps whose results reach a state.
+pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
+    plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
+}
+
+fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> Described {
+    let (topology, steps) = (&plan.topology, steps_before(plan, id));
+    let state = &topology.states[id.0];
+    let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
+    let kind = name_of(&state.step).rsplit_once('-').map_or("", |(kind, _)| kind);
+    let mut meaning = vec![kind, &state.method];
+    let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
+    if direct.iter().all(|topic| topology.topics[topic.0].internal) {
+        meaning.push("repartitioned");
+    }
+    if !state.is_named {
+        // The number in its name does not identify a state: another step can have it after a change.
+        meaning.extend(steps.iter().map(name_of));
+    }
+    meaning.retain(|word| !word.is_empty());
+
+    let read = topology.sources_of(&steps);
+    let sources = read.iter().map(|topic| &plan.topics[topic.0]);
+    let sources =
+        sources.filter_map(|topic| Some((topic.stored.as_ref()?.name().to_owned(), topic.partitions)));
+    let left: BTreeSet<TopicId> = leftovers.iter().map(|(id, _)| *id).collect();
+    // Some records of these topics were made from other input, and would be counted twice.
+    let is_mixed = |id: &TopicId| {
+        left.contains(id) || plan.topics[id.0].is_passed_on && plan.topics[id.0].stored.is_some()
+    };
+    let derived = match kind {
+        _ if steps.iter().any(|step| name_of(step).starts_with(PROCESSOR)) => Derived::Never,
+        _ if read.iter().any(is_mixed) => Derived::Never,
+        TABLE_OF_TOPIC => Derived::FromLastRecords,
+        _ => Derived::FromAllRecords,
+    };
+    let (name, meaning, partitions) = (state.name.clone(), meaning.join(" "), plan.partitions_of(id));
+    Described { name, meaning, partitions, sources: sources.collect(), derived }
+}
+
+fn open_changelog(store: &Store, app: &str, state: &Described, encrypted: bool) -> Result<Topic> {
+    let name = changelog_name(app, &state.name);
+    let Some(topic) = find_topic(store, &name)? else {
+        let config = TopicConfig::default().partitions(state.partitions).encrypted_if(encrypted);
+        return store.create_topic(&name, progress::compacted(config));
+    };
+    // Rows leave when their step drops them, never by the wall clock. Other settings may have been changed by hand.
+    if topic.config().cleanup.delete {
+        store.alter_topic(&name, progress::compacted(topic.config()))?;
+    }
+    Ok(topic)
+}

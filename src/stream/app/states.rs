@@ -1,0 +1,192 @@
+//! The states of all tasks: how they are restored from their changelogs, and what a commit writes of them.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::engine::Engine;
+use super::plan::{Plan, end_of, numbers};
+use super::progress::{self, DESCRIPTION, Mark, RECORD_OVERHEAD, mark_key};
+use super::resume::{Resume, Start};
+use super::shared::Shared;
+use crate::stream::clock::Clock;
+use crate::stream::fault::{Done, Fault};
+use crate::stream::graph::StateId;
+use crate::stream::state::{SharedState, State};
+use crate::{Offset, Partition, Record, Topic};
+
+/// A state of one task.
+pub(super) struct Held {
+    pub(super) id: StateId,
+    pub(super) part: usize,
+    pub(super) state: SharedState,
+    /// The clock with which the task starts.
+    pub(super) clock: Clock,
+    pub(super) changelog: Partition,
+    /// What the last commit has stored besides the rows.
+    mark: Option<Mark>,
+    /// Whether the store of the rows has some that it was not told to commit.
+    is_ahead: bool,
+}
+
+pub(super) struct States<'a> {
+    shared: &'a Shared,
+    plan: &'a Plan,
+    progress: Option<Topic>,
+    /// By state, and then by partition.
+    pub(super) held: Vec<Vec<Held>>,
+    /// What the first commit changes in the topic of progress: the description, and the marks of states that are gone.
+    first_changes: Vec<(String, Option<String>)>,
+}
+
+impl<'a> States<'a> {
+    /// Returns `None` if the application is stopped meanwhile.
+    pub(super) fn restore(shared: &'a Shared, plan: &'a Plan, resume: &Resume) -> Done<Option<Self>> {
+        let mut unused = resume.marks.clone();
+        let mut held: Vec<Vec<Held>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
+        for (part, planned) in plan.parts.iter().enumerate() {
+            for (id, number) in
+                planned.states.iter().flat_map(|id| numbers(planned.partitions).map(|n| (*id, n)))
+            {
+                let name = &plan.topology.states[id.0].name;
+                let store = (shared.config.open_state)(name, number).map_err(|error| {
+                    Box::new(Fault::State { table: name.clone(), why: error.to_string() })
+                })?;
+                let is_kept = resume.starts[id.0] == Start::Changelog;
+                let mut one = Held {
+                    id,
+                    part,
+                    state: Arc::new(Mutex::new(State::new(name, store, true))),
+                    clock: Clock::default(),
+                    changelog: progress::committed(
+                        &shared.store,
+                        plan.name(),
+                        &resume.changelogs[id.0],
+                        number,
+                    )?,
+                    mark: unused.remove(&mark_key(name, number)).filter(|_| is_kept),
+                    is_ahead: true,
+                };
+                if !one.restore(shared, plan)? {
+                    return Ok(None);
+                }
+                held[id.0].push(one);
+            }
+        }
+        let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
+        let first_changes = description.chain(unused.into_keys().map(|key| (key, None))).collect();
+        Ok(Some(States { shared, plan, progress: resume.progress.clone(), held, first_changes }))
+    }
+
+    /// The number of rows that have changed since the last commit.
+    pub(super) fn changed(&self) -> usize {
+        self.held.iter().flatten().map(|held| held.state.lock().changed()).sum()
+    }
+
+    /// Adds everything that has changed to the transaction of the engine. After an error, and if the commit fails,
+    /// the states cannot be used any more.
+    pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> Done {
+        let store = &self.shared.store;
+        let mut changes = std::mem::take(&mut self.first_changes);
+        for held in self.held.iter_mut().flatten() {
+            let (topic, number) = (held.changelog.topic(), held.changelog.number());
+            let clock = *engine.task(held.part, number).clock(held.id);
+            let mut state = held.state.lock();
+            let (written, deleted) = held.mark.map_or((None, None), |mark| (mark.written, mark.deleted));
+            let mut mark = Mark { clock, top: state.top, sequence: state.sequence, written, deleted };
+            if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
+                held.is_ahead = true;
+                mark.written = Some(end_of(&held.changelog)?);
+                let (transaction, mut largest) = (outbox.transaction()?, 0);
+                state.take_changes(|key, row| {
+                    let bytes = key.len() + row.map_or(0, <[u8]>::len) + RECORD_OVERHEAD;
+                    if bytes > largest {
+                        largest = bytes;
+                        store.accept_batches_of(topic.name(), bytes)?;
+                    }
+                    let record = Record::to(topic).partition(number).key(key);
+                    if row.is_none() {
+                        mark.deleted = mark.written;
+                    }
+                    transaction.send(row.map_or(record, |row| record.value(row)))?;
+                    Ok(())
+                })?;
+            }
+            if held.mark.replace(mark) != Some(mark) {
+                changes.push((
+                    mark_key(&self.plan.topology.states[held.id.0].name, number),
+                    Some(mark.encode()),
+                ));
+            }
+        }
+        let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
+        for (key, value) in &changes {
+            if let Some(description) = value.as_ref().filter(|_| key == DESCRIPTION) {
+                store.accept_batches_of(topic.name(), description.len() + RECORD_OVERHEAD)?;
+            }
+            let record = Record::to(topic).partition(0).key(key);
+            outbox.transaction()?.send(value.as_ref().map_or(record, |value| record.value(value)))?;
+        }
+        Ok(())
+    }
+
+    /// Tells the stores of the rows that these are committed.
+    pub(super) fn committed(&mut self) -> Done {
+        for held in self.held.iter_mut().flatten().filter(|held| held.is_ahead) {
+            held.state.lock().commit(held.changelog.last_stable_offset()?)?;
+            held.is_ahead = false;
+        }
+        Ok(())
+    }
+
+    /// Tells the stores that have uncommitted rows that they must not be used again.
+    pub(super) fn abandon(&self) {
+        for held in self.held.iter().flatten() {
+            let mut state = held.state.lock();
+            if held.is_ahead || state.changed() > 0 {
+                // The application ends with the earlier error. A store that fails here has not committed the rows.
+                let _ = state.commit(0);
+            }
+        }
+    }
+}
+
+impl Held {
+    /// Returns `false` if the application is stopped meanwhile.
+    fn restore(&mut self, shared: &Shared, plan: &Plan) -> Done<bool> {
+        let layout = plan.topology.states[self.id.0].layout;
+        let mut state = self.state.lock();
+        // A store that has missed the deletion of a row cannot catch up, because compaction removes deletions.
+        let after = self.mark.and_then(|mark| mark.deleted).unwrap_or(0);
+        let end = self.changelog.last_stable_offset()?;
+        let mut position: Option<Offset> = state.position()?.filter(|at| after < *at && *at <= end);
+        loop {
+            let size = self.changelog.size_bytes();
+            if position.is_none() {
+                state.commit(0)?;
+                state.clear()?;
+            }
+            for records in self.changelog.scan(position.unwrap_or(0).max(self.changelog.log_start_offset())) {
+                if shared.is_stopping() {
+                    return Ok(false);
+                }
+                for record in &records? {
+                    state.restore(layout, record.key().unwrap_or_default(), record.value())?;
+                }
+            }
+            // For the same reason the rows are read again if a compaction ran meanwhile.
+            let has_deletions = self.mark.is_none_or(|mark| mark.deleted.is_some());
+            if position.take().is_some() || !has_deletions || self.changelog.size_bytes() == size {
+                break;
+            }
+        }
+        self.clock = match self.mark {
+            Some(mark) => {
+                (state.top, state.sequence) = (mark.top, mark.sequence);
+                mark.clock
+            }
+            None => Clock::of_rows(state.adopt(layout)?),
+        };
+        Ok(true)
+    }
+}

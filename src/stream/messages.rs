@@ -1,0 +1,112 @@
+//! Records on their way to a task or from it, in a list that needs no allocation for each of them.
+
+use std::ops::Range;
+
+use super::graph::TopicId;
+
+#[derive(Clone, Copy)]
+pub(super) struct Message<'a> {
+    pub(super) topic: TopicId,
+    pub(super) partition: i32,
+    /// Messages are processed in the order of these bytes.
+    pub(super) order: &'a [u8],
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) time: i64,
+    /// Whether the key with which the value was encrypted has been deleted.
+    pub(super) erased: bool,
+    /// Whether a timer has caused it, and not a record of the input.
+    pub(super) is_of_timer: bool,
+}
+
+impl<'a> Message<'a> {
+    pub(super) fn new(topic: TopicId, key: Option<&'a [u8]>, value: Option<&'a [u8]>, time: i64) -> Self {
+        Message { topic, partition: 0, order: &[], key, value, time, erased: false, is_of_timer: false }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Messages {
+    bytes: Vec<u8>,
+    entries: Vec<Entry>,
+}
+
+/// A message whose parts are in [`Messages::bytes`].
+struct Entry {
+    topic: TopicId,
+    partition: i32,
+    order: Range<usize>,
+    key: Option<Range<usize>>,
+    value: Option<Range<usize>>,
+    time: i64,
+    erased: bool,
+    is_of_timer: bool,
+}
+
+impl Messages {
+    pub(super) fn push(&mut self, message: &Message<'_>) {
+        let Message { topic, partition, order, key, value, time, erased, is_of_timer } = *message;
+        let mut copy = |part: &[u8]| {
+            self.bytes.extend_from_slice(part);
+            self.bytes.len() - part.len()..self.bytes.len()
+        };
+        let (order, key, value) = (copy(order), key.map(&mut copy), value.map(&mut copy));
+        self.entries.push(Entry { topic, partition, order, key, value, time, erased, is_of_timer });
+    }
+
+    /// Adds a message whose key and value are written by these functions. They return `None` if there is no key or
+    /// no value.
+    pub(super) fn write(
+        &mut self,
+        topic: TopicId,
+        key: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+        value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+        time: i64,
+    ) {
+        let start = self.bytes.len();
+        let key = key(&mut self.bytes).map(|()| start..self.bytes.len());
+        let start = self.bytes.len();
+        let value = value(&mut self.bytes).map(|()| start..self.bytes.len());
+        self.entries.push(Entry {
+            topic,
+            partition: 0,
+            order: 0..0,
+            key,
+            value,
+            time,
+            erased: false,
+            is_of_timer: false,
+        });
+    }
+
+    pub(super) fn get(&self, index: usize) -> Option<Message<'_>> {
+        let Entry { topic, partition, ref order, ref key, ref value, time, erased, is_of_timer } =
+            *self.entries.get(index)?;
+        let part = |range: &Range<usize>| &self.bytes[range.clone()];
+        let (order, key, value) = (part(order), key.as_ref().map(part), value.as_ref().map(part));
+        Some(Message { topic, partition, order, key, value, time, erased, is_of_timer })
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = Message<'_>> {
+        (0..self.entries.len()).filter_map(|index| self.get(index))
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Sorts the messages by [`Message::order`].
+    pub(super) fn sort(&mut self) {
+        let bytes = &self.bytes;
+        self.entries.sort_by(|a, b| bytes[a.order.clone()].cmp(&bytes[b.order.clone()]));
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+        self.entries.clear();
+    }
+}

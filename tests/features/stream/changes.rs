@@ -1,0 +1,245 @@
+//! A start compares the application with what it has stored. It continues, rebuilds, or refuses with the way out.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
+
+use logstead::stream::{self, AppConfig, Builder, StateStore, Tumbling, Windowed};
+use logstead::{ErrorKind, HandlerError, Offset, Store};
+
+use super::{PATIENCE, caught_up, count, counter, once, run, send, store, values};
+
+/// Returns the message with which a start is refused, and checks that no topic was deleted.
+fn refusal(app: Builder, store: &Store) -> String {
+    let before = store.topic_names();
+    let error = app.start(store).err().expect("the application has started");
+    assert!(matches!(error.kind(), ErrorKind::AppChanged { .. }), "{error}");
+    assert!(error.to_string().contains("stream::reset") && store.topic_names() == before, "{error}");
+    error.to_string()
+}
+
+/// Counts two topics in tables without names. Five filters give the first table the number of the second.
+fn unnamed(filters: usize, calls: &Arc<AtomicU64>) -> Builder {
+    let (app, calls) = (Builder::new("app"), Arc::clone(calls));
+    let mut first = app.stream::<String, String>("in").peek(move |_, _| drop(calls.fetch_add(1, SeqCst)));
+    for _ in 0..filters {
+        first = first.filter(|_, _| true);
+    }
+    first.group_by_key().count().to_stream().map_values(|_, count| format!("{count:?}")).to("out");
+    app.stream::<String, String>("more").group_by_key().count();
+    app
+}
+
+#[test]
+fn a_table_whose_number_has_changed_is_rebuilt_without_repeating_results_or_effects() {
+    let (store, calls) = (store(&[("in", 2), ("more", 2), ("out", 1)]), Arc::default());
+    send(&store, "more", &[("a", "v", 1); 9]);
+    for filters in [0, 5, 1] {
+        send(&store, "in", &[("a", "v", 1)]);
+        run(unnamed(filters, &calls), &store, once()).stop().unwrap();
+    }
+    assert_eq!(values(&store, "out")["a"], ["Some(1)", "Some(2)", "Some(3)"]);
+    assert_eq!(calls.load(SeqCst), 3);
+    assert_eq!(store.topic_names().iter().filter(|name| name.ends_with("-changelog")).count(), 2);
+
+    let partition = store.topic("in").unwrap().partition_for_key("a");
+    store.delete_records("in", partition, 1).unwrap();
+    assert!(refusal(unnamed(0, &calls), &store).contains("no longer has the state"));
+    run(unnamed(1, &calls), &store, once()).stop().unwrap();
+    stream::reset(&store, "app").unwrap();
+    run(unnamed(0, &calls), &store, once()).stop().unwrap();
+    assert_eq!(values(&store, "out")["a"][3..], ["Some(1)", "Some(2)"]);
+}
+
+#[test]
+fn a_named_table_continues_after_other_steps_and_a_new_one_gets_the_records_that_are_left() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "v", 1); 5]);
+    run(counter(), &store, once()).stop().unwrap();
+    store.delete_records("in", 0, 2).unwrap();
+    send(&store, "in", &[("a", "v", 1)]);
+    let app = Builder::new("app");
+    let records = app.stream::<String, String>("in").filter(|_, _| true);
+    records.group_by(|_, value| value.clone()).count().named("new");
+    records.group_by_key().count().named("counts");
+    let running = run(app, &store, once());
+    assert_eq!((count(&running, "counts", "a"), count(&running, "new", "v")), (Some(6), Some(4)));
+    assert_eq!(running.dropped().missed, 2);
+    running.stop().unwrap();
+
+    assert!(refusal(counter(), &store).contains("delete the topic \"app-new-changelog\""));
+    store.delete_topic("app-new-changelog").unwrap();
+    assert_eq!(count(&run(counter(), &store, once()), "counts", "a"), Some(6));
+}
+
+#[test]
+fn windows_of_another_length_are_computed_again_and_waiting_results_are_still_emitted() {
+    let store = store(&[("in", 1), ("out", 1)]);
+    let windows = |ms| {
+        let app = Builder::new("app");
+        let mut records = app.stream::<String, String>("in");
+        if ms > 10 {
+            records = records.filter(|_, _| true);
+        }
+        let counts = records.group_by_key().windowed_by(Tumbling::of_ms(ms)).count().named("windows");
+        let closed = counts.suppress_until_window_closes().to_stream();
+        closed.map(|window, count| (window.key.clone(), format!("{} {count:?}", window.end))).to("out");
+        run(app, &store, once())
+    };
+    send(&store, "in", &[("a", "v", 1), ("a", "v", 12)]);
+    windows(10).stop().unwrap();
+    send(&store, "in", &[("b", "v", 25)]);
+    let running = windows(20);
+    let rows = running.table::<Windowed<String>, u64>("windows").unwrap().rows();
+    assert_eq!(rows.unwrap().len(), 1);
+    assert_eq!(values(&store, "out")["a"], ["10 Some(1)", "20 Some(2)"]);
+}
+
+#[test]
+fn a_lost_changelog_is_rebuilt_and_lost_offsets_are_refused() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "v", 1); 3]);
+    let counted = || count(&run(counter(), &store, once()), "counts", "a");
+    assert_eq!(counted(), Some(3));
+    store.delete_topic("app-counts-changelog").unwrap();
+    assert_eq!(counted(), Some(3));
+
+    store.group("app").delete().unwrap();
+    assert!(refusal(counter(), &store).contains("Group::commit_offsets"));
+    store.group("app").commit_offsets([("in", 0, 3)]).unwrap();
+    assert_eq!(counted(), Some(3));
+
+    store.delete_records("in", 0, 1).unwrap();
+    store.delete_topic("app-counts-changelog").unwrap();
+    assert!(refusal(counter(), &store).contains("has lost records"));
+    store.group("app").delete().unwrap();
+    assert_eq!(counted(), Some(2), "deleting the changelogs and the group is a reset, too");
+}
+
+#[test]
+fn after_more_partitions_a_repartitioned_table_continues_and_another_one_says_what_to_do() {
+    let keys: Vec<String> = (0..10).map(|n| n.to_string()).collect();
+    let records: Vec<_> = keys.iter().map(|key| (&**key, "v", 1)).collect();
+    let repartitioned = || {
+        let app = Builder::new("app");
+        app.stream::<String, String>("in").repartition().group_by_key().count().named("counts");
+        app
+    };
+    for goes_on in [true, false] {
+        let store = store(&[("in", 2)]);
+        send(&store, "in", &records);
+        let running = run(if goes_on { repartitioned() } else { counter() }, &store, AppConfig::default());
+        store.alter_topic("in", store.topic("in").unwrap().config().partitions(5)).unwrap();
+        send(&store, "in", &records);
+        if goes_on {
+            caught_up(&running);
+            assert!(keys.iter().all(|key| count(&running, "counts", key) == Some(2)));
+            running.stop().unwrap();
+        } else {
+            let error = running.wait_caught_up(PATIENCE).unwrap_err();
+            assert!(matches!(error.kind(), ErrorKind::AppChanged { .. }), "{error}");
+            drop(running);
+            assert!(refusal(counter(), &store).contains("Stream::repartition"));
+        }
+        let running = run(repartitioned(), &store, AppConfig::default());
+        let rows = running.table::<String, u64>("counts").unwrap().rows().unwrap();
+        assert_eq!(rows.iter().map(|row| row.value).collect::<Vec<_>>(), [2; 10]);
+    }
+}
+
+#[test]
+fn a_reset_deletes_only_what_the_application_has_made() {
+    let store = store(&[("in", 1), ("app-prices-changelog", 1)]);
+    send(&store, "in", &[("a", "v", 1)]);
+    stream::reset(&store, "never-started").unwrap();
+    let running = run(counter(), &store, once());
+    assert!(matches!(stream::reset(&store, "app").unwrap_err().kind(), ErrorKind::AppRuns { .. }));
+    running.stop().unwrap();
+    stream::reset(&store, "app").unwrap();
+    assert!(store.topic("app-counts-changelog").is_err() && store.topic("app-prices-changelog").is_ok());
+    assert_eq!(store.group("app").committed().unwrap(), []);
+    assert_eq!(count(&run(counter(), &store, once()), "counts", "a"), Some(1));
+}
+
+/// A store of rows that outlasts an application, with everything that was written to it.
+#[derive(Clone, Default)]
+pub(super) struct Database(Arc<Mutex<Content>>);
+
+#[derive(Clone, Default)]
+struct Content {
+    rows: BTreeMap<Vec<u8>, Vec<u8>>,
+    position: Option<Offset>,
+    puts: usize,
+}
+
+impl StateStore for Database {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
+        Ok(self.0.lock().unwrap().rows.get(key).inspect(|row| value.extend_from_slice(row)).is_some())
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), HandlerError> {
+        let mut content = self.0.lock().unwrap();
+        content.rows.insert(key.to_vec(), value.to_vec());
+        content.puts += 1;
+        Ok(())
+    }
+
+    fn delete(&mut self, key: &[u8]) -> Result<(), HandlerError> {
+        self.0.lock().unwrap().rows.remove(key);
+        Ok(())
+    }
+
+    fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), HandlerError> {
+        let _ = self.0.lock().unwrap().rows.range(from.to_vec()..).all(|(key, value)| visit(key, value));
+        Ok(())
+    }
+
+    fn position(&self) -> Result<Option<Offset>, HandlerError> {
+        Ok(self.0.lock().unwrap().position)
+    }
+
+    fn commit(&mut self, position: Offset) -> Result<(), HandlerError> {
+        self.0.lock().unwrap().position = Some(position);
+        Ok(())
+    }
+}
+
+#[test]
+fn a_store_of_rows_is_used_if_it_fits_the_changelog_and_filled_again_if_not() {
+    let (store, database) = (store(&[("in", 1)]), Database::default());
+    // Returns the sums, and how many rows were written to the database. The value "-" deletes a sum.
+    let sums = |store: &Store| {
+        let (app, own) = (Builder::new("app"), database.clone());
+        let add = |_: &String, value: &String, sum: Option<u64>| (value != "-").then(|| sum.unwrap_or(0) + 1);
+        app.stream::<String, String>("in").group_by_key().aggregate(|| None, add).named("sums");
+        let running = run(app, store, once().state_store(move |_, _| Ok(own.clone())));
+        let rows = running.table::<String, u64>("sums").unwrap().rows().unwrap();
+        running.stop().unwrap();
+        let sums: Vec<_> = rows.iter().map(|row| format!("{}{}", row.key, row.value)).collect();
+        (sums.join(" "), std::mem::take(&mut database.0.lock().unwrap().puts))
+    };
+    send(&store, "in", &[("a", "v", 1), ("b", "v", 1)]);
+    sums(&store);
+    assert_eq!(sums(&store), ("a1 b1".to_owned(), 0));
+
+    let older = database.0.lock().unwrap().clone();
+    send(&store, "in", &[("a", "v", 1)]);
+    sums(&store);
+    *database.0.lock().unwrap() = older.clone();
+    assert_eq!(sums(&store), ("a2 b1".to_owned(), 1), "it catches up");
+
+    send(&store, "in", &[("b", "-", 1)]);
+    sums(&store);
+    for _ in 0..2 {
+        store.compact_now("app-sums-changelog").unwrap();
+    }
+    *database.0.lock().unwrap() = older;
+    assert_eq!(sums(&store).0, "a2", "it has missed a deletion");
+
+    stream::reset(&store, "app").unwrap();
+    assert_eq!(sums(&store).0, "a2");
+
+    let backup = super::store(&[("in", 1)]);
+    send(&backup, "in", &[("c", "v", 1)]);
+    assert_eq!(sums(&backup).0, "c1", "it is ahead");
+}

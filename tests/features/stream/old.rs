@@ -1,0 +1,86 @@
+//! An application that commit 0cedbfd has stored continues. It had no description and no clocks, and it has left a
+//! record in a repartition topic.
+
+use logstead::stream::{self, Builder, JoinWithin, Tumbling};
+use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
+
+use super::{count, once, run, send, values};
+
+fn app() -> Builder {
+    let app = Builder::new("old");
+    let sales = app.stream::<String, String>("in").peek(|_, _| ());
+    sales.group_by(|_, goods| goods.clone()).count().named("counts");
+    let windows = sales.group_by_key().windowed_by(Tumbling::of_ms(10)).retention_ms(100);
+    let closed = windows.emit_on_window_close().count().named("windows").to_stream().flatten();
+    closed.map(|window, count| (window.key.clone(), format!("{} {count}", window.start))).to("out");
+    let offers = app.stream::<String, String>("offers");
+    sales.join(&offers, JoinWithin::of_ms(100), |goods, price| format!("{goods} {price}")).to("out");
+    app
+}
+
+fn stored() -> Store {
+    let store = Store::in_memory().unwrap();
+    let bytes = |hex: &str| -> Vec<u8> {
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    };
+    let append = |topic: &str, number: &str, record: Record<'_>| {
+        let partition = store.topic(topic).unwrap().partition(number.parse().unwrap()).unwrap();
+        partition.append([record], None, Acks::All).unwrap();
+    };
+    for line in include_str!("old.txt").lines().skip(1) {
+        match line.split(' ').collect::<Vec<_>>()[..] {
+            ["topic", name, partitions, cleanup, ms] => {
+                let config =
+                    TopicConfig::from_properties([("cleanup.policy", cleanup), ("retention.ms", ms)]);
+                store.create_topic(name, config.unwrap().partitions(partitions.parse().unwrap())).unwrap();
+            }
+            ["start", topic, number, offset] => {
+                (0..offset.parse().unwrap()).for_each(|_: i64| append(topic, number, Record::to(topic)));
+                store.delete_records(topic, number.parse().unwrap(), offset.parse().unwrap()).unwrap();
+            }
+            ["record", topic, number, time, key, value] => {
+                let record = Record::to(topic).timestamp_ms(time.parse().unwrap());
+                append(topic, number, record.key(&bytes(key)).value(&bytes(value)));
+            }
+            ["offset", topic, number, offset] => {
+                let offset = (topic, number.parse().unwrap(), offset.parse::<i64>().unwrap());
+                store.group("old").commit_offsets([offset]).unwrap();
+            }
+            _ => panic!("{line}"),
+        }
+    }
+    store
+}
+
+#[test]
+fn an_application_of_an_earlier_version_continues_with_its_rows_and_its_unread_records() {
+    let store = stored();
+    // Nothing can be computed from the input again.
+    (0..2).for_each(|number| drop(store.delete_records("in", number, 3).unwrap()));
+    for (time, teas) in [(14, 5), (21, 6)] {
+        send(&store, "in", &[("ada", "tea", time)]);
+        let running = run(app(), &store, once());
+        assert_eq!(
+            (count(&running, "counts", "tea"), count(&running, "counts", "jam")),
+            (Some(teas), Some(2))
+        );
+        running.stop().unwrap();
+    }
+    send(&store, "offers", &[("bob", "3", 22)]);
+    run(app(), &store, once()).stop().unwrap();
+    let out = values(&store, "out");
+    assert_eq!(out["ada"], ["0 2", "10 2"], "each window is emitted once");
+    assert_eq!(out["bob"], ["0 1", "tea 3", "jam 3"]);
+    assert!(store.topic("old-counts-repartition").is_err());
+    let settings = store.topic("old-windows-changelog").unwrap().config().properties();
+    assert!(settings.contains(&("cleanup.policy", "compact".to_owned())));
+}
+
+#[test]
+fn such_an_application_is_refused_if_its_offsets_have_expired_and_can_be_reset() {
+    let store = stored();
+    store.group("old").delete().unwrap();
+    assert!(matches!(app().start(&store).err().unwrap().kind(), ErrorKind::AppChanged { .. }));
+    stream::reset(&store, "old").unwrap();
+    assert_eq!(count(&run(app(), &store, once()), "counts", "tea"), Some(4));
+}
