@@ -2,13 +2,18 @@
 //! this shows whether `logstead::stream` gives the same results.
 //!
 //! ```text
-//! cargo run --release --features stream --example topology -- RUNS.jsonl
+//! cargo run --release --features stream --example topology -- [--restart] RUNS.jsonl
 //! ```
 //!
 //! Each line of the file is a run: `{"name": …, "topology": [steps], "input": [records], "expect": …}`. For each
 //! run this prints a line with the results in their order (`output`, where `at` is the position of the input
 //! that caused the result) and the rows of the named tables (`stores`). If the run has an `expect`, the line
 //! also says whether both are the `same`. The exit status is 1 if any run differs.
+//!
+//! Without `--restart` the test driver runs the topologies. With it they run on a store, which has one partition for
+//! each topic, and the application is stopped and started again after each input. A store knows no order between
+//! topics, so the results of one input are sorted by topic. If the results of a run cannot be compared, the line says
+//! why in `not_compared`, and only the tables count.
 //!
 //! ```json
 //! {"name": "late",
@@ -22,88 +27,138 @@
 #![allow(clippy::disallowed_methods, reason = "the input file does not belong to a store")]
 
 mod functions;
+mod restart;
 mod steps;
 
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::process::ExitCode;
 
-use logstead::stream::{Builder, TestDriver, Windowed};
+use logstead::stream::{Builder, Stored, TestDriver, View, Windowed};
 use serde_json::{Value as Json, json};
 
 use functions::Value;
 use steps::{Rows, Steps};
 
-fn main() -> Result<ExitCode, Box<dyn Error>> {
-    let file = std::env::args().nth(1).ok_or("usage: topology RUNS.jsonl")?;
-    let (mut runs, mut differ) = (0, 0);
+type Outcome<T> = Result<T, Box<dyn Error>>;
+
+fn main() -> Outcome<ExitCode> {
+    let (flags, files): (Vec<String>, Vec<String>) =
+        std::env::args().skip(1).partition(|arg| arg == "--restart");
+    let file = files.first().ok_or("usage: topology [--restart] RUNS.jsonl")?;
+    let (mut runs, mut differ, mut only_tables) = (0, 0, Vec::new());
     for line in std::fs::read_to_string(file)?.lines().filter(|line| !line.trim().is_empty()) {
         let run: Json = serde_json::from_str(line)?;
-        let mut answer = answer(&run).map_err(|error| format!("{}: {error}", run["name"]))?;
+        let answer = if flags.is_empty() { answer(&run) } else { restart::answer(&run) };
+        let mut answer = answer.map_err(|error| format!("{}: {error}", run["name"]))?;
         if let Some(expected) = run.get("expect") {
-            let same = ["output", "stores"].iter().all(|part| answer[part] == expected[part]);
+            let same = match flags.is_empty() {
+                true => ["output", "stores"].iter().all(|part| answer[part] == expected[part]),
+                false => restart::is_same(&answer, expected),
+            };
             answer["same"] = same.into();
             (runs, differ) = (runs + 1, differ + usize::from(!same));
+            only_tables.extend(answer.get("not_compared").map(|why| format!("{}: {why}", run["name"])));
         }
         println!("{answer}");
     }
+    only_tables.iter().for_each(|run| eprintln!("only the tables were compared in {run}"));
     if runs > 0 {
         eprintln!("{runs} runs, {differ} differ");
     }
     Ok(if differ == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Runs a topology with its input.
-fn answer(run: &Json) -> Result<Json, Box<dyn Error>> {
+/// Returns the topology of a run, and its named tables.
+fn build(run: &Json) -> Outcome<(Builder, Vec<(String, Rows)>)> {
     let app = Builder::new("topology");
-    let tables = {
-        let mut steps = Steps::new(&app);
-        for step in run["topology"].as_array().ok_or("the run has no topology")? {
-            steps.add(step).map_err(|error| format!("{step}: {error}"))?;
-        }
-        steps.into_tables()
-    };
+    let mut steps = Steps::new(&app);
+    for step in run["topology"].as_array().ok_or("the run has no topology")? {
+        steps.add(step).map_err(|error| format!("{step}: {error}"))?;
+    }
+    let tables = steps.into_tables();
+    Ok((app, tables))
+}
+
+enum Input<'a> {
+    /// The wall clock advances by this many milliseconds.
+    Advance(u64),
+    Record {
+        topic: &'a str,
+        key: Option<String>,
+        value: Option<Value>,
+        time: i64,
+    },
+}
+
+fn inputs(run: &Json) -> Outcome<Vec<Input<'_>>> {
+    let all = run["input"].as_array().ok_or("the run has no input")?.iter();
+    all.map(|input| match input["advance"].as_u64() {
+        Some(ms) => Ok(Input::Advance(ms)),
+        None => Ok(Input::Record {
+            topic: input["topic"].as_str().ok_or("a record has no topic")?,
+            key: input["key"].as_str().map(str::to_owned),
+            value: Value::from_json(&input["value"]),
+            time: input["timestamp"].as_i64().ok_or("a record has no timestamp")?,
+        }),
+    })
+    .collect()
+}
+
+/// Describes a result. The last step has written its key as JSON, with its window.
+fn result(at: usize, topic: &str, key: &[u8], value: Option<Value>, time: i64) -> Outcome<Json> {
+    let mut line: Json = serde_json::from_slice(key)?;
+    line["at"] = at.into();
+    line["to"] = topic.into();
+    line["value"] = value.map_or(Json::Null, |value| value.to_json());
+    line["timestamp"] = time.into();
+    Ok(line)
+}
+
+/// Runs a topology with its input in the test driver.
+fn answer(run: &Json) -> Outcome<Json> {
+    let (app, tables) = build(run)?;
     let mut driver = TestDriver::new(app)?;
     let mut output = Vec::new();
-    for (at, input) in run["input"].as_array().ok_or("the run has no input")?.iter().enumerate() {
-        match input["advance"].as_u64() {
-            Some(ms) => driver.advance_ms(ms)?,
-            None => {
-                let topic = input["topic"].as_str().ok_or("a record has no topic")?;
-                let key = input["key"].as_str().map(str::to_owned);
-                let time = input["timestamp"].as_i64().ok_or("a record has no timestamp")?;
-                driver.push(topic, key, Value::from_json(&input["value"]), time)?;
-            }
+    for (at, input) in inputs(run)?.into_iter().enumerate() {
+        match input {
+            Input::Advance(ms) => driver.advance_ms(ms)?,
+            Input::Record { topic, key, value, time } => driver.push(topic, key, value, time)?,
         }
-        // The last step has written the key as JSON, with its window.
-        for result in driver.read_all::<String, Option<Value>>()? {
-            let mut line: Json = serde_json::from_str(&result.key)?;
-            line["at"] = at.into();
-            line["to"] = result.topic.into();
-            line["value"] = result.value.map_or(Json::Null, |value| value.to_json());
-            line["timestamp"] = result.timestamp_ms.into();
-            output.push(line);
+        for sample in driver.read_all::<Vec<u8>, Option<Value>>()? {
+            output.push(result(at, &sample.topic, &sample.key, sample.value, sample.timestamp_ms)?);
         }
     }
-    let mut stores = BTreeMap::new();
-    for (name, rows) in tables {
-        stores.insert(name.clone(), rows_of(&driver, &name, rows)?);
+    Ok(json!({"name": run["name"], "output": output, "stores": stores(&driver, tables)?}))
+}
+
+/// A test driver, or an application on a store.
+trait Tables {
+    fn view<K: Stored>(&self, name: &str) -> logstead::Result<View<K, Vec<u8>>>;
+}
+
+impl Tables for TestDriver {
+    fn view<K: Stored>(&self, name: &str) -> logstead::Result<View<K, Vec<u8>>> {
+        self.table(name)
     }
-    Ok(json!({"name": run["name"], "output": output, "stores": stores}))
+}
+
+fn stores(app: &impl Tables, tables: Vec<(String, Rows)>) -> Outcome<BTreeMap<String, Vec<Json>>> {
+    tables.into_iter().map(|(name, kind)| rows_of(app, &name, kind).map(|rows| (name, rows))).collect()
 }
 
 /// The rows of a table, sorted by key and window.
-fn rows_of(driver: &TestDriver, table: &str, kind: Rows) -> Result<Vec<Json>, Box<dyn Error>> {
+fn rows_of(app: &impl Tables, table: &str, kind: Rows) -> Outcome<Vec<Json>> {
     let mut rows = Vec::new();
     if kind.windowed {
-        for row in driver.table::<Windowed<String>, Vec<u8>>(table)?.rows()? {
+        for row in app.view::<Windowed<String>>(table)?.rows()? {
             let Windowed { key, start, end, .. } = row.key;
             let value = kind.value(&row.value)?;
             let time = (!kind.session).then_some(row.timestamp_ms);
             rows.push(((key, start, end), Some([start, end]), value, time));
         }
     } else {
-        for row in driver.table::<String, Vec<u8>>(table)?.rows()? {
+        for row in app.view::<String>(table)?.rows()? {
             rows.push(((row.key, 0, 0), None, kind.value(&row.value)?, Some(row.timestamp_ms)));
         }
     }
@@ -126,13 +181,24 @@ mod tests {
     use super::*;
 
     /// The runs were made with Kafka Streams 4.3.1. Each shows one of its rules.
-    #[test]
-    fn the_results_are_those_of_kafka_streams() {
+    fn runs() -> Vec<Json> {
         let file = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/streams.jsonl");
         let runs = std::fs::read_to_string(file).unwrap();
         assert!(runs.lines().count() >= 98);
-        for line in runs.lines() {
-            let run: Json = serde_json::from_str(line).unwrap();
+        runs.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    #[test]
+    fn restarts_change_neither_tables_nor_results() {
+        for run in runs() {
+            let answer = restart::answer(&run).unwrap();
+            assert!(restart::is_same(&answer, &run["expect"]), "{answer} is not {}", run["expect"]);
+        }
+    }
+
+    #[test]
+    fn the_results_are_those_of_kafka_streams() {
+        for run in runs() {
             let answer = answer(&run).unwrap();
             for part in ["output", "stores"] {
                 assert_eq!(answer[part], run["expect"][part], "{part} of {}", run["name"]);

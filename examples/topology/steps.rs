@@ -137,7 +137,7 @@ impl<'b> Steps<'b> {
                     Some("wall") => Every::wall_clock(std::time::Duration::from_millis(ms)),
                     _ => Every::stream_ms(ms),
                 };
-                Node::Stream(stream.process(every, Ticks::default))
+                Node::Stream(stream.process(every, || Ticks))
             }
             "merge" => match self.named(string(step, "with")?)? {
                 Node::Stream(other) => Node::Stream(stream.merge(&other)),
@@ -451,20 +451,24 @@ fn join_streams<'b>(
     })
 }
 
-/// Counts the records between two ticks of a clock.
-#[derive(Default)]
-struct Ticks(i64);
+/// Counts the records between two ticks of a clock. The count is in a row, so that it outlasts a restart.
+struct Ticks;
+
+/// The key of that row.
+const COUNT: u8 = 0;
 
 impl Processor<Keys, Values> for Ticks {
     type Key = Keys;
     type Value = Values;
 
-    fn process(&mut self, _: &Keys, _: &Values, _: i64, _: &mut Output<'_, Keys, Values>) {
-        self.0 += 1;
+    fn process(&mut self, _: &Keys, _: &Values, _: i64, output: &mut Output<'_, Keys, Values>) {
+        let count: i64 = output.get(&COUNT).unwrap_or(0);
+        output.put(&COUNT, &(count + 1));
     }
 
     fn punctuate(&mut self, now_ms: i64, output: &mut Output<'_, Keys, Values>) {
-        let count = Value::Number(std::mem::take(&mut self.0));
+        let count = Value::Number(output.get(&COUNT).unwrap_or(0));
+        output.delete(&COUNT);
         output.send(Some("tick".to_owned()), Some(count), now_ms);
     }
 }
