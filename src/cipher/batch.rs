@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::keyring::ask;
-use super::{Found, Key, KeyId, Keyring, Opened, SharedKeyring};
+use super::{Found, Key, KeyId, Keyring, Opened, SUBJECT, SharedKeyring};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
@@ -39,29 +39,58 @@ pub(crate) struct LogCipher {
 /// The key for each record of some batches.
 pub(crate) struct Chosen(Vec<Key>);
 
+impl Chosen {
+    pub(crate) fn first(&self) -> Option<KeyId> {
+        self.0.first().map(Key::id)
+    }
+}
+
 impl LogCipher {
     pub(crate) fn new(keyring: &SharedKeyring, topic: &TopicName, partition: i32) -> LogCipher {
         LogCipher { keyring: keyring.clone(), topic: topic.clone(), partition }
     }
 
-    /// Asks the keyring for the keys of new records. It can take its time, so no lock should be held.
-    pub(crate) fn choose_keys(&self, batches: &[Sealed]) -> Result<Chosen> {
-        let (topic, mut keys) = (self.topic.as_str(), Vec::new());
+    /// Asks the keyring for the key of a new record. It can take its time, so no lock should be held.
+    pub(crate) fn key_for(&self, record_key: Option<&[u8]>) -> Result<Key> {
+        let topic = self.topic.as_str();
         let keyring = self.keyring.get(topic)?;
+        ask(|| keyring.key_for(topic, record_key))
+    }
+
+    pub(crate) fn find(&self, id: KeyId) -> Result<Found> {
+        let keyring = self.keyring.get(self.topic.as_str())?;
+        ask(|| keyring.find(id))
+    }
+
+    /// Returns an error if the store has no keyring.
+    pub(crate) fn check_keyring(&self) -> Result<()> {
+        self.keyring.get(self.topic.as_str()).map(drop)
+    }
+
+    /// Returns the keys for new records, like [`LogCipher::key_for`].
+    pub(crate) fn choose_keys(&self, batches: &[Sealed]) -> Result<Chosen> {
+        let mut keys = Vec::new();
         for batch in batches {
             for record in RecordIter::new(&plain(batch.header(), batch.bytes())?) {
-                keys.push(ask(|| keyring.key_for(topic, record.key))?);
+                #[cfg(feature = "events")]
+                if let Some(key) = super::prepared::key_of(record.key) {
+                    keys.push(key);
+                    continue;
+                }
+                keys.push(self.key_for(self.subject(&record))?);
             }
         }
         Ok(Chosen(keys))
     }
 
-    /// Asks the keyring for the keys of records with these keys, so that it can answer at once when they are written.
-    pub(crate) fn prepare_keys<'k>(&self, record_keys: impl IntoIterator<Item = &'k [u8]>) -> Result<()> {
-        let topic = self.topic.as_str();
-        let keyring = self.keyring.get(topic)?;
-        let prepare = |key| ask(|| keyring.key_for(topic, Some(key))).map(drop);
-        record_keys.into_iter().try_for_each(prepare)
+    /// Returns true if records can name their subject in the header [`SUBJECT`].
+    fn has_subjects(&self) -> bool {
+        self.topic.as_str().ends_with("-changelog")
+    }
+
+    /// Returns the record key with which the keyring is asked for a plain record.
+    fn subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
+        self.has_subjects().then(|| record.headers.get(SUBJECT)).flatten().or(record.key)
     }
 
     /// Returns the batches with encrypted records, the first of which gets the offset `from`.
@@ -147,7 +176,7 @@ impl LogCipher {
                 let (old, codec) = (found.key.id(), found.codec);
                 content.resize(found.content_size(), 0);
                 opener.decrypt(header, offset, &record, found, &mut content)?;
-                let key = ask(|| opener.keyring.key_for(self.topic.as_str(), record.key))?;
+                let key = self.new_key(header, &record, codec, &content)?;
                 // If the old key was deleted after the record was decrypted, the record must not get a new one.
                 if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, Found::Erased) {
                     is_new = false;
@@ -169,6 +198,37 @@ impl LogCipher {
         let mut sealed = builder.seal(Compression::None, None, &mut Vec::new())?;
         sealed.place(header.base_offset, header.leader_epoch);
         Ok(Some(sealed))
+    }
+
+    /// Returns the key that a stored record with this decrypted content would get today.
+    fn new_key(
+        &self,
+        header: &BatchHeader,
+        stored: &RawRecord<'_>,
+        codec: Compression,
+        content: &[u8],
+    ) -> Result<Key> {
+        if !self.has_subjects() {
+            return self.key_for(stored.key);
+        }
+        let content = match codec {
+            Compression::None => Cow::Borrowed(content),
+            codec => Cow::Owned(compression::decompress(codec, content, unpacked::limit())?),
+        };
+        let mut builder = BatchBuilder::new(content.len());
+        builder.push_filled(
+            (0, 0, stored.key),
+            Fill::ValueAndHeaders,
+            content.len(),
+            |into| -> Result<()> {
+                into.copy_from_slice(&content);
+                Ok(())
+            },
+        )?;
+        let (buffer, range) = builder.into_records();
+        let record = RecordIter::new(buffer.get(range).unwrap_or_default()).next();
+        let offset = header.base_offset + Offset::from(stored.offset_delta);
+        self.key_for(self.subject(&record.ok_or_else(|| self.changed(offset))?))
     }
 
     /// Returns a batch with one record that has this content, which need not be a valid one.
@@ -265,16 +325,20 @@ impl Opener<'_> {
     /// Finds the envelope of a record and its key. Returns `None` if the key was deleted.
     fn look<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
         let changed = || self.cipher.changed(offset);
-        let bytes = record.value.or_else(|| record.headers.get(SEALED)).ok_or_else(changed)?;
+        let bytes = envelope_of(record).ok_or_else(changed)?;
         let (id, codec) = envelope::look(bytes).ok_or_else(changed)?;
         if self.last.as_ref().is_none_or(|(last, _)| *last != id) {
             self.last = Some((id, ask(|| self.keyring.find(id))?));
         }
+        let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), record.key));
         match &self.last {
             Some((_, Found::Key(key))) if key.id() == id => {
                 Ok(Some(Envelope { key: key.clone(), codec, bytes }))
             }
-            Some((_, Found::Erased)) => Ok(None),
+            // The subject of a row of a changelog can be in the part that cannot be read any more.
+            Some((_, Found::Erased)) if self.cipher.has_subjects() => Ok(None),
+            Some((_, Found::Erased | Found::Unknown)) if is_erased()? => Ok(None),
+            Some((_, Found::Erased)) => Err(changed()),
             _ => {
                 let (topic, partition) = (self.cipher.topic.to_string(), self.cipher.partition);
                 Err(ErrorKind::KeyNotFound { topic, partition, offset, key: id.to_string() }.into())
@@ -347,6 +411,22 @@ fn push(
 ) -> Result<()> {
     let what = if has_value { Fill::Value } else { Fill::Header(SEALED) };
     builder.push_filled((offset_delta, visible.timestamp, visible.key), what, content_size + OVERHEAD, fill)
+}
+
+fn envelope_of<'r>(record: &RawRecord<'r>) -> Option<&'r [u8]> {
+    record.value.or_else(|| record.headers.get(SEALED))
+}
+
+/// Passes the key id of each record of a stored batch to `take`.
+pub(crate) fn key_ids(header: &BatchHeader, batch: &[u8], take: impl FnMut(KeyId)) -> Result<()> {
+    if header.is_control() || header.is_legacy() {
+        return Ok(());
+    }
+    let records = plain(header, batch)?;
+    check_records(header, &records)?;
+    let ids = RecordIter::new(&records).filter_map(|record| envelope::look(envelope_of(&record)?));
+    ids.map(|(id, _)| id).for_each(take);
+    Ok(())
 }
 
 /// Returns the records of a batch, decompressed if necessary.

@@ -14,6 +14,7 @@ use crate::sync::Arc;
 const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
 
 const ID_INFO: &[u8] = b"logstead key id";
+const NAME_INFO: &[u8] = b"logstead subject";
 const RECORD_INFO: &[u8] = b"logstead record key";
 
 /// Identifies a [`Key`] without revealing it. It is derived from the key, and each encrypted record has it.
@@ -81,7 +82,9 @@ impl Key {
         Ok(Key::from_bytes(*secret))
     }
 
-    /// Derives a key from a passphrase. This takes about a third of a second, so that guessing is slow.
+    /// Derives a key from a passphrase with PBKDF2. This takes about a third of a second, so that guessing is slow. For
+    /// a new store, use [`PassphraseKey`](crate::encryption::PassphraseKey): it makes guessing more expensive, and
+    /// accepts all Unicode spellings of a passphrase.
     ///
     /// The salt need not be secret, but should be different for each user and store, for example the name of the
     /// program and an e-mail address. The same passphrase and salt always give the same key.
@@ -139,8 +142,15 @@ fn derive<L: hkdf::KeyType>(
     extracted.expand(&[info], length).and_then(take).expect("HKDF can derive a key of this length");
 }
 
+/// Returns 16 bytes by which a name can be recognized later.
+pub(crate) fn fingerprint(name: &[u8]) -> [u8; 16] {
+    let mut bytes = [0; 16];
+    derive(&[], name, NAME_INFO, Length(bytes.len()), |okm| okm.fill(&mut bytes));
+    bytes
+}
+
 /// Returns random bytes.
-pub(super) fn random<const N: usize>() -> Result<[u8; N]> {
+pub(crate) fn random<const N: usize>() -> Result<[u8; N]> {
     let mut bytes = [0; N];
     SystemRandom::new().fill(&mut bytes).map_err(|_| {
         let why = "the system returned no random numbers".to_owned();

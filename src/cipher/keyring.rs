@@ -1,5 +1,6 @@
 //! Where keys come from.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -7,7 +8,7 @@ use super::batch::Buffers;
 use super::derived::DerivedKeys;
 use super::{Key, KeyId};
 use crate::error::{Error, ErrorKind, Result};
-use crate::sync::Arc;
+use crate::sync::{Arc, Mutex};
 
 /// The reason why a keyring could not answer. It becomes the text of
 /// [`ErrorKind::KeyringFailed`](crate::ErrorKind::KeyringFailed).
@@ -53,7 +54,7 @@ pub enum Found {
 /// }
 /// ```
 ///
-/// Both methods are called for each record or batch, so they should answer from memory. They must not use the store
+/// The methods are called for each record or batch, so they should answer from memory. They must not use the store
 /// that the keyring belongs to, because it may wait for their answer.
 pub trait Keyring: Send + Sync + 'static {
     /// Returns the key for a new record.
@@ -61,6 +62,17 @@ pub trait Keyring: Send + Sync + 'static {
 
     /// Returns the key with this id.
     fn find(&self, id: KeyId) -> Result<Found, KeyringError>;
+
+    /// Returns whether a record counts as erased, for which [`Keyring::find`] has returned no key. By default it does
+    /// if its key was deleted.
+    ///
+    /// Nothing proves that such a record was really encrypted with this key. So a keyring that knows for which records
+    /// a deleted key was used can return `false` for others. Reading them returns
+    /// [`ErrorKind::Forged`](crate::ErrorKind::Forged).
+    fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
+        let _ = (topic, record_key);
+        Ok(matches!(self.find(id)?, Found::Erased))
+    }
 }
 
 impl Keyring for Key {
@@ -91,6 +103,10 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
     fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
         (**self).find(id)
     }
+
+    fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
+        (**self).is_erased(id, topic, record_key)
+    }
 }
 
 /// The keyring of a store, if it has one, and what its logs share.
@@ -99,11 +115,18 @@ pub(crate) struct SharedKeyring {
     keyring: Option<Arc<dyn Keyring>>,
     pub(super) derived: Arc<DerivedKeys>,
     pub(super) buffers: Arc<Buffers>,
+    /// The topics that were written to since the store was opened.
+    used: Arc<Mutex<HashSet<String>>>,
 }
 
 impl SharedKeyring {
     pub(crate) fn new(keyring: Arc<dyn Keyring>) -> SharedKeyring {
         SharedKeyring { keyring: Some(keyring), ..SharedKeyring::default() }
+    }
+
+    /// Returns true if this is the first call for the topic.
+    pub(crate) fn is_first_use(&self, topic: &str) -> bool {
+        self.used.lock().insert(topic.to_owned())
     }
 
     pub(super) fn get(&self, topic: &str) -> Result<&dyn Keyring> {

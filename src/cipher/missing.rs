@@ -16,6 +16,22 @@ pub(crate) struct LogCipher(TopicName);
 /// The keys for the records of an append.
 pub(crate) enum Chosen {}
 
+/// The keys for an append to a topic that is not encrypted.
+#[cfg(feature = "events")]
+#[derive(Default)]
+pub(crate) struct Prepared(());
+
+#[cfg(feature = "events")]
+impl Prepared {
+    pub(crate) fn id_of(&self, _: &[u8]) -> Option<[u8; 8]> {
+        None
+    }
+
+    pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
+        append()
+    }
+}
+
 impl LogCipher {
     pub(crate) fn new(_: &SharedKeyring, topic: &TopicName, _: i32) -> LogCipher {
         LogCipher(topic.clone())
@@ -31,7 +47,12 @@ impl LogCipher {
     }
 
     #[cfg(feature = "events")]
-    pub(crate) fn prepare_keys<'k>(&self, _: impl IntoIterator<Item = &'k [u8]>) -> Result<()> {
+    pub(crate) fn prepare_keys<'k>(&self, _: impl IntoIterator<Item = &'k [u8]>) -> Result<Prepared> {
+        self.refuse()
+    }
+
+    #[cfg(feature = "events")]
+    pub(crate) fn is_outdated(&self, _: &Prepared) -> Result<bool> {
         self.refuse()
     }
 

@@ -25,23 +25,40 @@ mod key;
 mod keyring;
 #[cfg(not(feature = "encryption"))]
 mod missing;
+#[cfg(all(feature = "encryption", feature = "events"))]
+mod prepared;
 #[cfg(test)]
 #[cfg(feature = "encryption")]
 mod tests;
+#[cfg(feature = "encryption")]
+mod wrapped;
 
 #[cfg(feature = "encryption")]
-pub(crate) use batch::LogCipher;
+pub(crate) use batch::{LogCipher, key_ids};
 #[cfg(feature = "encryption")]
 pub use key::{Key, KeyId};
+#[cfg(feature = "encryption")]
+pub(crate) use key::{fingerprint, random};
 #[cfg(feature = "encryption")]
 pub(crate) use keyring::SharedKeyring;
 #[cfg(feature = "encryption")]
 pub use keyring::{Found, Keyring, KeyringError};
+#[cfg(all(not(feature = "encryption"), feature = "events"))]
+pub(crate) use missing::Prepared;
 #[cfg(not(feature = "encryption"))]
 pub(crate) use missing::{LogCipher, SharedKeyring};
+#[cfg(all(feature = "encryption", feature = "events"))]
+pub(crate) use prepared::Prepared;
+#[cfg(feature = "encryption")]
+pub(crate) use wrapped::{Cost, Wrapped};
 
 use crate::error::Error;
 use crate::types::Offset;
+
+/// A header of the rows of a changelog. The keyring is asked with its value in place of the record's key, which can
+/// contain the times of a window.
+#[cfg(feature = "encryption")]
+pub(crate) const SUBJECT: &str = "logstead-subject";
 
 /// The decrypted records of a batch.
 pub(crate) struct Opened {

@@ -5,7 +5,11 @@
 //! other topics. [`guide::encryption`](crate::guide::encryption) says what this protects against, how to change keys,
 //! and how to forget a person.
 
+mod lost;
+mod passphrase;
 mod subjects;
 
 pub use crate::cipher::{Found, Key, KeyId, Keyring, KeyringError};
+pub use lost::LostKeys;
+pub use passphrase::PassphraseKey;
 pub use subjects::SubjectKeys;

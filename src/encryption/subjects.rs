@@ -5,17 +5,31 @@
 //! | key of the record | value |
 //! |---|---|
 //! | `s` and the subject | the secret key, or nothing if it was deleted |
-//! | `f` and the id of a deleted key | `forgotten` |
+//! | `f` and the id of a deleted key | `forgotten` and the fingerprint of the subject, which older records lack |
+//! | `u` and 8 random bytes | the fingerprint of a subject that was forgotten while it had no key here |
+//!
+//! Deleting a key writes its segment again, so the segments are small.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
 use super::{Found, Key, KeyId, Keyring, KeyringError};
+use crate::cipher::{fingerprint, random};
 use crate::sync::{Arc, Mutex, Rank, RwLock};
 use crate::{Acks, Cleanup, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig};
 
 const TOPIC: &str = "subject-keys";
+
+const FORGOTTEN: &[u8] = b"forgotten";
+
+const SEGMENT_BYTES: u64 = 256 * 1024;
+
+/// How many bytes of subjects and keys are moved out of a large segment with one batch.
+const MOVED_BYTES: usize = 64 * 1024;
+
+/// Recognizes a subject without containing its name.
+type Fingerprint = [u8; 16];
 
 /// How long a key is used after it was deleted by another process, or by other `SubjectKeys` of the same store.
 const MAX_DELAY: Duration = Duration::from_millis(100);
@@ -33,7 +47,7 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// use logstead::{Acks, Record, Store, TopicConfig};
 ///
 /// # let (data, vault) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-/// let main_key = Key::from_passphrase("correct horse battery staple", b"shop");
+/// let main_key = Key::random()?;
 /// let vault = Store::options().keyring(main_key).open(vault.path())?;
 /// let keys = SubjectKeys::open(&vault)?;
 /// let store = Store::options().keyring(keys.clone()).open(data.path())?;
@@ -73,10 +87,18 @@ struct Known {
     read_at: Option<Instant>,
     /// The key of each subject, and the offset of its record.
     subjects: HashMap<Vec<u8>, (Key, Offset)>,
-    /// `None` if the key was deleted.
-    ids: HashMap<KeyId, Option<Key>>,
-    /// The records with keys of forgotten subjects that are still in the topic.
+    ids: HashMap<KeyId, Fate>,
+    /// The subjects that were forgotten while they had no key here. Their records with unknown keys count as erased.
+    without_key: HashSet<Fingerprint>,
+    /// The records with keys that were deleted or moved, and are still in the topic.
     left: Vec<Offset>,
+}
+
+#[derive(Clone)]
+enum Fate {
+    Kept(Key),
+    /// With the subject that had the key, if that is known.
+    Deleted(Option<Fingerprint>),
 }
 
 impl Known {
@@ -86,15 +108,20 @@ impl Known {
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
             (b's', Some(Ok(secret))) => {
                 let key = Key::from_bytes(secret);
-                self.ids.insert(key.id(), Some(key.clone()));
+                self.ids.insert(key.id(), Fate::Kept(key.clone()));
                 self.forget(name);
                 self.subjects.insert(name.to_owned(), (key, record.offset()));
             }
             (b's', _) => self.forget(name),
             (b'f', _) => {
                 if let Ok(id) = name.try_into() {
-                    self.ids.insert(KeyId::from_bytes(id), None);
+                    let subject =
+                        record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
+                    self.ids.insert(KeyId::from_bytes(id), Fate::Deleted(subject));
                 }
+            }
+            (b'u', _) => {
+                self.without_key.extend(record.value().and_then(|value| Fingerprint::try_from(value).ok()))
             }
             _ => {}
         }
@@ -113,7 +140,8 @@ impl SubjectKeys {
     ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`] and of reading, for example
-    /// [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound) if the main key is not the right one.
+    /// [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound) or
+    /// [`ErrorKind::WrongKey`](crate::ErrorKind::WrongKey) if the main key is not the right one.
     pub fn open(store: &Store) -> Result<SubjectKeys> {
         SubjectKeys::open_by(store, |_, key| key.unwrap_or_default().to_owned())
     }
@@ -148,11 +176,15 @@ impl SubjectKeys {
             changing: Mutex::ranked(Rank::SubjectKeys, ()),
             known: RwLock::new(Known::default()),
         };
-        // A store without a main key could not keep the first key that is made.
-        shared.partition.log()?.prepare_keys([])?;
         shared.catch_up()?;
-        // A crash may have interrupted `forget`.
-        shared.erase_left()?;
+        // A store without the main key could not keep the first key that is made.
+        shared.partition.log()?.check_keyring()?;
+        // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
+        // left to the next call.
+        if !shared.is_read_only() && topic.config().segment_bytes > SEGMENT_BYTES {
+            let _ = store.alter_topic(TOPIC, topic.config().segment_bytes(SEGMENT_BYTES));
+        }
+        let _ = shared.erase_left();
         Ok(SubjectKeys { shared: Arc::new(shared) })
     }
 
@@ -164,8 +196,11 @@ impl SubjectKeys {
     /// Clones notice the deletion at once. `SubjectKeys` that were opened by another call or process use the deleted
     /// key for up to 100 ms.
     ///
-    /// The file that contained the key is written again without it. The device may keep the old content of the file for
-    /// some time, but only encrypted with the main key.
+    /// The file that contained the key, which has up to 256 KiB, is written again without it. The device may keep the
+    /// old content of the file for some time, but only encrypted with the main key.
+    ///
+    /// If the subject has no key, it may have had one that is lost, because the keys were restored from an older
+    /// backup. So from then on its records with unknown keys count as erased too, and no longer stop readers.
     ///
     /// # Errors
     /// Returns the errors of an append. If another error comes after the deletion was stored, the next call of this or
@@ -175,14 +210,17 @@ impl SubjectKeys {
         let _changing = shared.changing.lock();
         shared.catch_up()?;
         let id = shared.known.read().subjects.get(subject).map(|(key, _)| key.id());
+        let (topic, print) = (shared.partition.topic(), fingerprint(subject));
         if let Some(id) = id {
             let (deleted, forgotten) = (named(b's', subject), named(b'f', &id.to_bytes()));
-            let topic = shared.partition.topic();
-            let records =
-                [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value("forgotten")];
+            let value = [FORGOTTEN, &print].concat();
+            let records = [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
             shared.partition.append(records, None, Acks::All)?;
-            shared.catch_up()?;
+        } else if !shared.is_read_only() && !shared.known.read().without_key.contains(&print) {
+            let name = named(b'u', &random::<8>()?);
+            shared.partition.append([Record::to(topic).key(&name).value(&print)], None, Acks::All)?;
         }
+        shared.catch_up()?;
         shared.erase_left()?;
         Ok(id.is_some())
     }
@@ -218,16 +256,68 @@ impl Shared {
         Ok(())
     }
 
+    fn is_read_only(&self) -> bool {
+        self.partition.topic().inner.context.read_only
+    }
+
     /// Removes the records with the keys of forgotten subjects from the files.
     fn erase_left(&self) -> Result<()> {
-        let mut left = self.known.read().left.clone();
-        if left.is_empty() || self.partition.topic().inner.context.read_only {
+        if self.known.read().left.is_empty() || self.is_read_only() {
             return Ok(());
         }
+        self.empty_large_segments()?;
+        let mut left = self.known.read().left.clone();
         left.sort_unstable();
         self.partition.log()?.erase("SubjectKeys::forget", &left)?;
-        self.known.write().left.retain(|offset| !left.contains(offset));
+        self.known.write().left.retain(|offset| left.binary_search(offset).is_err());
         Ok(())
+    }
+
+    /// Appends the keys again that earlier versions have stored in large segments. So such a segment is written again
+    /// only once, and not for each key that is deleted.
+    fn empty_large_segments(&self) -> Result<()> {
+        let (end, topic) =
+            (self.partition.log()?.end_of_segments_above(2 * SEGMENT_BYTES), self.partition.topic());
+        if end == 0 || topic.config().segment_bytes > SEGMENT_BYTES {
+            return Ok(());
+        }
+        let is_there = |(_, offset): &&(Key, Offset)| *offset < end;
+        let subjects: Vec<Vec<u8>> = {
+            let known = self.known.read();
+            known
+                .subjects
+                .iter()
+                .filter(|(_, key)| is_there(key))
+                .map(|(subject, _)| subject.clone())
+                .collect()
+        };
+        let longest = subjects.iter().map(Vec::len).max().unwrap_or(0);
+        for subjects in subjects.chunks((MOVED_BYTES / (longest + 32)).max(1)) {
+            loop {
+                let (next, keys): (Offset, Vec<(Vec<u8>, Key)>) = {
+                    let known = self.known.read();
+                    let key = |subject: &Vec<u8>| {
+                        Some((named(b's', subject), known.subjects.get(subject).filter(is_there)?.0.clone()))
+                    };
+                    (known.next, subjects.iter().filter_map(key).collect())
+                };
+                if keys.is_empty() {
+                    break;
+                }
+                let records = keys.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret()));
+                self.append_at(next, records)?;
+                self.catch_up()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends records, unless others have appended something at `end`, which may concern the same subjects.
+    fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<()> {
+        match self.partition.append(records, Some(end), Acks::All) {
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(()),
+            appended => appended.map(drop),
+        }
     }
 
     /// Reads what others have appended, if that was not done lately.
@@ -252,11 +342,7 @@ impl Shared {
             let end = self.known.read().next;
             let record = Record::to(self.partition.topic()).key(&name).value(key.secret());
             // The key must be durable before a record that needs it.
-            match self.partition.append([record], Some(end), Acks::All) {
-                // Others have appended something, perhaps a key for this subject.
-                Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {}
-                appended => drop(appended?),
-            }
+            self.append_at(end, [record])?;
         }
     }
 }
@@ -295,9 +381,19 @@ impl Keyring for SubjectKeys {
             }
         };
         Ok(match found {
-            Some(Some(key)) => Found::Key(key),
-            Some(None) => Found::Erased,
+            Some(Fate::Kept(key)) => Found::Key(key),
+            Some(Fate::Deleted(_)) => Found::Erased,
             None => Found::Unknown,
+        })
+    }
+
+    fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
+        let print = fingerprint(&(self.shared.subject_of)(topic, record_key));
+        let known = self.shared.known.read();
+        Ok(match known.ids.get(&id) {
+            Some(Fate::Kept(_)) => false,
+            Some(Fate::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
+            None => known.without_key.contains(&print),
         })
     }
 }

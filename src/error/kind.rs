@@ -307,7 +307,7 @@ pub enum ErrorKind {
     },
     /// A record was encrypted with a key that the keyring does not have.
     #[error(
-        "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which is not in the keyring; add this key to it"
+        "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which is not in the keyring; add this key to it or, if it is lost, name it in LostKeys"
     )]
     KeyNotFound {
         /// The topic.
@@ -318,6 +318,22 @@ pub enum ErrorKind {
         offset: i64,
         /// The id of the key.
         key: String,
+    },
+    /// The keyring has none of the keys of an encrypted topic, so nothing was written to it.
+    #[error(
+        "topic {topic:?} is encrypted with the key {key}, and the keyring has none of its keys; check the passphrase or key, or add the old key after the new one"
+    )]
+    WrongKey {
+        /// The topic.
+        topic: String,
+        /// The id of one of the topic's keys.
+        key: String,
+    },
+    /// The passphrase is not that of the store.
+    #[error("the passphrase of {} is another one; try again", path.display())]
+    WrongPassphrase {
+        /// The directory of the store.
+        path: PathBuf,
     },
     /// An encrypted record was changed, or it was encrypted for another place than this one.
     #[error(

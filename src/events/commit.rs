@@ -18,6 +18,7 @@ use super::append::{Append, Condition, Expected, Part};
 use super::event::{KIND, TAG, VERSION};
 use super::heads::{Fresh, Head, Heads, LogEnd};
 use super::{Event, Events, Recorded};
+use crate::cipher::Prepared;
 use crate::log::callback;
 use crate::sync::{Arc, MutexGuard};
 use crate::time::Still;
@@ -104,11 +105,22 @@ impl Events {
     pub fn commit(&self, mut append: Append) -> Result<Range<Offset>> {
         callback::check_outside("Events::commit")?;
         append.check()?;
-        let streams = append.parts.iter().map(|part| part.stream.as_bytes());
-        self.shared.partition.log()?.prepare_keys(streams)?;
-        let mut found = Found::default();
+        let (mut keys, mut found) = (self.prepare_keys(&append)?, Found::default());
         loop {
-            let locked = self.lock()?;
+            if self.shared.partition.log()?.are_outdated(&keys)? {
+                (keys, found) = (self.prepare_keys(&append)?, Found::default());
+            }
+            let mut locked = self.lock()?;
+            // Nobody tells the heads when a key is deleted. The stream then gets another one.
+            let has_other_key = |part: &Part| {
+                locked
+                    .heads
+                    .of(&part.stream)
+                    .is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
+            };
+            if append.parts.iter().any(has_other_key) {
+                locked.heads.distrust();
+            }
             let heads = &locked.heads;
             if heads.end != Some(self.log_end()?) {
                 let generation = heads.generation;
@@ -134,7 +146,7 @@ impl Events {
                 }
                 return Err(conflict);
             }
-            let written = self.write(locked, &mut append, &versions);
+            let written = self.write(locked, &mut append, &versions, &keys);
             match written.as_ref().map_err(Error::kind) {
                 // Somebody has written past this handle since the end was compared.
                 Err(ErrorKind::OffsetMismatch { .. }) => {}
@@ -148,6 +160,10 @@ impl Events {
                 }
             }
         }
+    }
+
+    fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
+        self.shared.partition.log()?.prepare_keys(append.parts.iter().map(|part| part.stream.as_bytes()))
     }
 
     /// Waits until everything is committed that others have written, and forgets what is outdated.
@@ -186,7 +202,8 @@ impl Events {
         for part in &append.parts {
             if !found.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
-                let head = last.map(|last| Head { version: last.version(), end: last.position() + 1 });
+                let head =
+                    last.map(|last| Head { version: last.version(), end: last.position() + 1, key: None });
                 found.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
             }
         }
@@ -226,14 +243,12 @@ impl Events {
         Some((self.condition_failed(position), position + 1))
     }
 
-    /// Returns whether the events that are in conflict cannot be read any more, because their key was deleted. Nobody
-    /// tells the heads when that happens.
+    /// Returns whether the event that fails a condition cannot be read any more, because its key was deleted.
     fn is_forgotten(&self, conflict: &Error) -> Result<bool> {
         if !self.is_encrypted() {
             return Ok(false);
         }
         match conflict.kind() {
-            ErrorKind::VersionConflict { stream, actual, .. } => Ok(self.version(stream)? < *actual),
             ErrorKind::ConditionFailed { position, .. } => {
                 let event = self.shared.partition.get(*position)?;
                 Ok(event.is_some_and(|event| event.record().is_erased()))
@@ -247,7 +262,13 @@ impl Events {
     }
 
     /// Writes the events as one batch at the end of the log that the heads know, and takes them in.
-    fn write(&self, mut locked: Locked<'_>, append: &mut Append, versions: &[Head]) -> Result<Range<Offset>> {
+    fn write(
+        &self,
+        mut locked: Locked<'_>,
+        append: &mut Append,
+        versions: &[Head],
+        keys: &Prepared,
+    ) -> Result<Range<Offset>> {
         let (topic, partition) = (&self.shared.topic, &self.shared.partition);
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         let numbered = append.parts.iter().zip(versions).flat_map(|(part, head)| {
@@ -263,11 +284,14 @@ impl Events {
             let record = Record::to(topic).key(&*part.stream).value(&event.data).headers(headers);
             event.timestamp_ms.map_or(record, |timestamp| record.timestamp_ms(timestamp))
         });
-        let offsets = partition.append(records, Some(end.offset), Acks::Leader)?.offsets;
+        let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
         let new = append.parts.iter().zip(versions).filter(|(part, _)| !part.events.is_empty());
         let new = new.map(|(part, head)| {
             let version = head.version + part.events.len() as u64;
-            (Arc::clone(&part.stream), Head { version, end: offsets.end })
+            (
+                Arc::clone(&part.stream),
+                Head { version, end: offsets.end, key: keys.id_of(part.stream.as_bytes()) },
+            )
         });
         let new: Vec<_> = new.collect();
         let events = append.parts.iter_mut().flat_map(|part| {

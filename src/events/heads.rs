@@ -34,6 +34,8 @@ pub(super) struct Head {
     pub(super) version: u64,
     /// The end of the batch with this event. 0 if the stream has no events.
     pub(super) end: Offset,
+    /// The id of the key with which this handle has encrypted the event.
+    pub(super) key: Option<[u8; 8]>,
 }
 
 /// An event that was appended lately, without its data.

@@ -98,7 +98,8 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         if !has_snapshots || topic.config().cleanup != Cleanup::COMPACT {
             continue;
         }
-        let partition = topic.partition(0)?;
+        let mut partition = topic.partition(0)?;
+        partition.without_values = true;
         let mut offsets: Vec<Offset> = Vec::new();
         for records in partition.scan(partition.log_start_offset()) {
             let records = records?;

@@ -1,13 +1,21 @@
 //! Encrypted logs: records are encrypted before the log's end is locked, for the offsets that they are going to get.
 
+#[cfg(feature = "encryption")]
+pub(crate) mod topic_keys;
+
 use super::Log;
 use super::records::Part;
+#[cfg(feature = "events")]
+use crate::cipher::Prepared;
 use crate::cipher::{LogCipher, Opened, SharedKeyring};
 use crate::error::{Error, ErrorKind, Result};
-use crate::record::{BatchHeader, Sealed};
+use crate::record::{BatchHeader, EndMarker, Sealed};
 use crate::storage::Region;
 use crate::sync::{Mutex, Rank};
 use crate::types::{Offset, TopicName};
+
+/// The file in the first partition of an encrypted topic that names one of its keys.
+pub(crate) const TOPIC_KEYS: &str = "logstead-keys";
 
 /// What an encrypted log needs.
 #[derive(Debug)]
@@ -15,12 +23,19 @@ pub(super) struct Encryption {
     cipher: LogCipher,
     /// Only one thread encrypts at a time, so that no other one takes its offsets.
     turn: Mutex<()>,
+    #[cfg(feature = "encryption")]
+    checked: topic_keys::Checked,
 }
 
 impl Encryption {
     pub(super) fn new(keyring: &SharedKeyring, topic: &TopicName, partition: i32) -> Encryption {
         let cipher = LogCipher::new(keyring, topic, partition);
-        Encryption { cipher, turn: Mutex::ranked(Rank::Encryption, ()) }
+        Encryption {
+            cipher,
+            turn: Mutex::ranked(Rank::Encryption, ()),
+            #[cfg(feature = "encryption")]
+            checked: topic_keys::Checked::default(),
+        }
     }
 
     #[cfg(feature = "encryption")]
@@ -49,12 +64,29 @@ impl Encryption {
     }
 }
 
+/// Returns true if a control batch ends a transaction, or did so before a compaction emptied it.
+pub(super) fn is_marker(header: &BatchHeader, batch: &[u8]) -> bool {
+    header.is_transactional()
+        && (header.count == 0 || header.count == 1 && EndMarker::of(header, batch).is_some())
+}
+
 impl Log {
-    /// For callers that append under a lock: asks for the keys of the records before, because a keyring can take its
-    /// time to make a new one.
-    #[cfg(any(feature = "encryption", feature = "events"))]
-    pub(crate) fn prepare_keys<'k>(&self, record_keys: impl IntoIterator<Item = &'k [u8]>) -> Result<()> {
-        self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.cipher.prepare_keys(record_keys))
+    /// Chooses the keys for records with these record keys, for callers that append under a lock.
+    #[cfg(feature = "events")]
+    pub(crate) fn prepare_keys<'k>(
+        &self,
+        record_keys: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Result<Prepared> {
+        let Some(encryption) = &self.encryption else { return Ok(Prepared::default()) };
+        #[cfg(feature = "encryption")]
+        self.check_keyring()?;
+        encryption.cipher.prepare_keys(record_keys)
+    }
+
+    /// Returns true if one of these keys was deleted.
+    #[cfg(feature = "events")]
+    pub(crate) fn are_outdated(&self, keys: &Prepared) -> Result<bool> {
+        self.encryption.as_ref().map_or(Ok(false), |encryption| encryption.cipher.is_outdated(keys))
     }
 
     /// Encrypts and appends batches, like [`Log::append_plain`]. `batches` get the offsets of the encrypted ones.
@@ -65,7 +97,11 @@ impl Log {
         expected_end: Option<Offset>,
         now_ms: i64,
     ) -> Result<usize> {
+        #[cfg(feature = "encryption")]
+        self.check_keyring()?;
         let keys = encryption.cipher.choose_keys(batches)?;
+        #[cfg(feature = "encryption")]
+        self.note_first_key(encryption, keys.first());
         let _turn = encryption.turn.lock();
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());

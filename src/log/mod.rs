@@ -27,7 +27,7 @@ pub(crate) mod compact;
 mod completions;
 mod context;
 pub(crate) mod copy;
-mod encryption;
+pub(crate) mod encryption;
 mod ends;
 mod figures;
 mod flush;

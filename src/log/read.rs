@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::encryption::Encryption;
+use super::encryption::{Encryption, is_marker};
 use super::records::Part;
 use super::segments::Chosen;
 use super::{Log, Records, SharedRecord};
@@ -613,6 +613,13 @@ impl Walk<'_> {
             if self.check_crcs && self.region.is_mapped() {
                 segment.note_checked(position, size);
             }
+        }
+        // Markers are not encrypted, so this bit would hide records without an error.
+        if self.log.encryption.is_some() && header.is_control() && !is_marker(&header, batch) {
+            let (topic, partition) = (self.log.topic.to_string(), self.log.partition);
+            return Err(Fault::Disk(
+                ErrorKind::Forged { topic, partition, offset: self.from.max(header.base_offset) }.into(),
+            ));
         }
         if let Some(encryption) = &self.log.encryption
             && !header.is_control()

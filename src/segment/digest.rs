@@ -191,7 +191,7 @@ impl Segment {
         if let Some(digest) = self.digest.get() {
             return Ok(digest.as_deref());
         }
-        let path = self.dir.join(name::digest(self.base));
+        let path = self.current_path(name::digest(self.base));
         let digest = load(self.storage.as_ref(), &path, self.base, self.written(), self.config.maps)?;
         Ok(self.digest.get_or_init(|| digest.map(Box::new)).as_deref())
     }

@@ -223,6 +223,15 @@ impl Segment {
         }
     }
 
+    /// Returns the path of another file of the segment. During an exchange it can have a temporary name, and
+    /// the regular one can belong to the segment that this one replaces.
+    fn current_path(&self, name: String) -> PathBuf {
+        // In the order in which the file is renamed.
+        let suffixes = self.stand_in.iter().flat_map(|_| [".cleaned", ".swap"]);
+        let mut paths = suffixes.map(|suffix| self.dir.join(format!("{name}{suffix}")));
+        paths.find(|path| self.storage.open(path, Open::Read).is_ok()).unwrap_or_else(|| self.dir.join(&name))
+    }
+
     /// Reads the `.log` from another name, which it has during an exchange of segments.
     pub(crate) fn standing_in(mut self, log: Option<PathBuf>) -> Self {
         self.stand_in = log.map(PathBuf::into_boxed_path);

@@ -138,7 +138,7 @@ impl Segment {
             return Ok(ask(bytes));
         }
         // The file is never mapped, because a repair may cut it.
-        let file = read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)))?;
+        let file = read_small(self.storage.as_ref(), &self.current_path(name::txn_index(self.base)))?;
         let bytes = file.unwrap_or_default();
         let mut aborted = self.aborted.write();
         if let Aborted::Known { bytes, .. } = &*aborted {

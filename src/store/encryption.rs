@@ -1,11 +1,21 @@
-//! Changing the keys of encrypted topics.
+//! Changing the keys of encrypted topics, and finding those that are still needed.
+
+use std::collections::BTreeMap;
 
 use super::Store;
-use crate::error::{Result, each};
+use crate::cipher::KeyId;
+use crate::error::{ErrorKind, Result, each};
 use crate::log::callback;
+use crate::log::encryption::topic_keys;
+use crate::sync::Arc;
+use crate::topic::TopicInner;
+
+/// How the names of the internal topics of stream applications end. They do not tell which topics these read.
+const OF_APPLICATIONS: [&str; 3] = ["-changelog", "-repartition", "-stream-progress"];
 
 impl Store {
     /// Encrypts all records of a topic with the keys that new records get, so that older keys are no longer needed.
+    /// This includes the views and snapshots of an event store, and the internal topics of all stream applications.
     /// Only segments with older keys are written again. This takes as long as copying them, and other threads can use
     /// the topic meanwhile. Does nothing if the topic is not encrypted.
     ///
@@ -32,15 +42,97 @@ impl Store {
     ///
     /// # Errors
     /// Returns the first error of a partition, after the others are done: the errors of reading, such as
-    /// [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound), and [`ErrorKind::Full`](crate::ErrorKind::Full).
+    /// [`ErrorKind::KeyNotFound`], and [`ErrorKind::Full`].
     /// Nothing is lost then, and the next call does the rest.
     pub fn reencrypt(&self, topic: &str) -> Result<()> {
         callback::check_outside("Store::reencrypt")?;
-        let shared = self.shared();
-        shared.check_writable()?;
-        let topic = shared.topics.get(topic)?;
-        let partitions =
-            (0..topic.partitions()).map(|partition| i32::try_from(partition).unwrap_or(i32::MAX));
-        each(partitions.map(|partition| topic.log(partition)?.reencrypt()))
+        self.shared().check_writable()?;
+        if !self.shared().topics.get(topic)?.config().encrypted {
+            return Ok(());
+        }
+        self.reencrypt_where(|name| {
+            let is_own =
+                |rest: &str| rest.is_empty() || rest.starts_with(".view.") || rest.starts_with(".snapshots.");
+            name.strip_prefix(topic).is_some_and(is_own)
+                || OF_APPLICATIONS.iter().any(|end| name.ends_with(end))
+        })
+    }
+
+    /// Does what [`Store::reencrypt`] does, for all encrypted topics. After that, and after a refresh of each
+    /// checkpoint, the older keys are not needed any more.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::reencrypt`].
+    pub fn reencrypt_all(&self) -> Result<()> {
+        callback::check_outside("Store::reencrypt_all")?;
+        self.shared().check_writable()?;
+        self.reencrypt_where(|_| true)
+    }
+
+    /// Returns the ids of the keys with which records in the store's files are encrypted, each with the names of their
+    /// topics. That includes keys that were deleted or lost. This reads all encrypted topics and needs no keyring, so
+    /// it also tells which keys a backup needs.
+    ///
+    /// ```
+    /// use logstead::encryption::Key;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let (dir, key) = (tempfile::tempdir().unwrap(), Key::random()?);
+    /// let store = Store::options().keyring(key.clone()).open(dir.path())?;
+    /// store.create_topic("notes", TopicConfig::default().encrypted())?;
+    /// store.producer()?.send(Record::to("notes").value("v"))?.wait()?;
+    /// assert_eq!(store.keys_in_use()?[&key.id()], ["notes"]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::Damaged`] if a part of an encrypted topic cannot be read, because its keys are not known.
+    pub fn keys_in_use(&self) -> Result<BTreeMap<KeyId, Vec<String>>> {
+        callback::check_outside("Store::keys_in_use")?;
+        self.shared().check_open()?;
+        self.shared().follow_topics(None)?;
+        let mut all: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
+        for topic in self.encrypted_topics() {
+            for partition in partitions(&topic) {
+                for id in unless_deleted(topic.log(partition).and_then(|log| log.keys_in_use()))? {
+                    let topics = all.entry(id).or_default();
+                    if topics.last().is_none_or(|last| last != topic.name.as_str()) {
+                        topics.push(topic.name.to_string());
+                    }
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    fn encrypted_topics(&self) -> impl Iterator<Item = Arc<TopicInner>> {
+        self.shared().topics.sorted().into_iter().filter(|topic| topic.config().encrypted)
+    }
+
+    fn reencrypt_where(&self, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
+        let reencrypt = |topic: &TopicInner| {
+            each(partitions(topic).map(|partition| topic.log(partition)?.reencrypt()))?;
+            // A topic without records has not noticed a wrong key so far.
+            topic.log(0)?.check_keyring()?;
+            match topic_keys::note_newest(&topic.context, &topic.name) {
+                // This keyring has no key for records without a record key.
+                Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
+                noted => noted,
+            }
+        };
+        let topics = self.encrypted_topics().filter(|topic| is_wanted(topic.name.as_str()));
+        each(topics.map(|topic| unless_deleted(reencrypt(&topic))))
+    }
+}
+
+fn partitions(topic: &TopicInner) -> std::ops::Range<i32> {
+    0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
+}
+
+/// A topic that was deleted meanwhile has no records.
+fn unless_deleted<T: Default>(result: Result<T>) -> Result<T> {
+    match result {
+        Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Ok(T::default()),
+        result => result,
     }
 }

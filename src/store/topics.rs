@@ -39,6 +39,11 @@ impl Store {
         let name = TopicName::new(name)?;
         config.validate()?;
         let inner = self.shared().create_topic(name, config)?;
+        #[cfg(feature = "encryption")]
+        if inner.config().encrypted {
+            // If this fails, for example without a keyring, the first record decides which key the topic has.
+            let _ = crate::log::encryption::topic_keys::note_newest(&inner.context, &inner.name);
+        }
         self.shared().topics.tell_change();
         Ok(Topic::new(inner, self.keep()))
     }

@@ -58,7 +58,11 @@ impl Opening<'_> {
                 moves = names(&storage.list(&self.dir)?) != names(&all);
                 entries = all;
                 let moving = compact::see_exchange(swap, &mut entries);
-                self.stand_in = moving.map(|log| (swap.base, log.into()));
+                // The other new files get their regular names after the `.log`.
+                let log = name::log(swap.base);
+                let is_begun =
+                    entries.iter().all(|entry| entry.name.strip_suffix(compact::CLEANED) != Some(&log));
+                self.stand_in = moving.or(is_begun.then_some(log)).map(|log| (swap.base, log.into()));
             }
             if moves || compact::readable(storage.as_ref(), &self.dir)? != self.cleaned {
                 self.in_flux = Some(compact::FILE_NAME.to_owned());

@@ -24,6 +24,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned, Unsettled};
+use crate::log::encryption::TOPIC_KEYS;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::snapshot;
 use crate::log::recovery::start;
@@ -128,6 +129,7 @@ impl<'s> Placing<'s> {
         place.small_file(METADATA, metadata)?;
         // Write this file before the copy's catalog lists more partitions.
         place.if_valid(&here, SPREAD, |bytes| check_sum(bytes).is_ok())?;
+        place.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
         pieces.iter_mut().try_for_each(|piece| place.piece(piece))?;
         let kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.

@@ -1,5 +1,8 @@
 //! Encrypted topics and their keys.
 
+mod forgetting;
+mod keys;
+mod passphrase;
 mod python;
 mod secrets;
 mod topics;

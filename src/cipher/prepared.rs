@@ -1,0 +1,66 @@
+//! Keys that are chosen before an append, for callers that append under a lock.
+//!
+//! A keyring can take its time to make a key, and a key can be deleted at any moment. With the keys chosen before, the
+//! caller knows which ones its records get.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+
+use super::{Found, Key, LogCipher};
+use crate::error::Result;
+use crate::sync::{Arc, thread_local};
+
+thread_local! {
+    /// The keys for what this thread appends at the moment.
+    static IN_USE: RefCell<Prepared> = const { RefCell::new(Prepared(None)) };
+}
+
+/// The keys for some record keys. A topic that is not encrypted has none.
+#[derive(Clone, Default)]
+pub(crate) struct Prepared(Option<Arc<HashMap<Vec<u8>, Key>>>);
+
+impl Prepared {
+    /// Returns the id of the key for this record key.
+    pub(crate) fn id_of(&self, record_key: &[u8]) -> Option<[u8; 8]> {
+        Some(self.0.as_ref()?.get(record_key)?.id().to_bytes())
+    }
+
+    /// Calls `append`, whose records get these keys. It must append on this thread, and only to the log that the keys
+    /// were prepared for.
+    pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
+        struct Ended;
+        impl Drop for Ended {
+            fn drop(&mut self) {
+                IN_USE.with(RefCell::take);
+            }
+        }
+        IN_USE.with(|keys| keys.replace(self.clone()));
+        let _ended = Ended;
+        append()
+    }
+}
+
+/// Returns the key for a record if this thread is inside [`Prepared::use_for`].
+pub(super) fn key_of(record_key: Option<&[u8]>) -> Option<Key> {
+    IN_USE.try_with(|keys| keys.borrow().0.as_ref()?.get(record_key?).cloned()).ok().flatten()
+}
+
+impl LogCipher {
+    pub(crate) fn prepare_keys<'k>(
+        &self,
+        record_keys: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Result<Prepared> {
+        let keys = record_keys.into_iter().map(|name| Ok((name.to_owned(), self.key_for(Some(name))?)));
+        Ok(Prepared(Some(Arc::new(keys.collect::<Result<_>>()?))))
+    }
+
+    /// Returns true if one of the keys was deleted since they were prepared.
+    pub(crate) fn is_outdated(&self, prepared: &Prepared) -> Result<bool> {
+        for key in prepared.0.iter().flat_map(|keys| keys.values()) {
+            if matches!(self.find(key.id())?, Found::Erased) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

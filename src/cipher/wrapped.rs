@@ -1,0 +1,124 @@
+//! A key that is encrypted with a passphrase, together with everything else that is needed to decrypt it.
+//!
+//! ```text
+//! byte  0       1, the version of this format
+//! bytes 1..5    how often the passphrase was changed
+//! bytes 5..17   the memory in KiB, the passes and the lanes of Argon2id, 4 bytes each
+//! bytes 17..33  a random salt
+//! bytes 33..81  the key, encrypted with AES-256-GCM, and its tag of 16 bytes
+//! ```
+//!
+//! Numbers are big-endian. The key for AES-256-GCM is Argon2id (version 1.3) of the passphrase in Unicode's form NFKC.
+//! It is used only once, so the nonce is zero. Bytes 0 to 33 are authenticated.
+
+use argon2::{Algorithm, Argon2, Params, Version};
+use ring::aead;
+use unicode_normalization::UnicodeNormalization;
+use zeroize::Zeroizing;
+
+use super::{Key, random};
+use crate::error::{Error, ErrorKind, Result};
+
+const VERSION: u8 = 1;
+const SALT_AT: usize = 17;
+const KEY_AT: usize = 33;
+const TAG_AT: usize = 65;
+const BYTES: usize = 81;
+
+/// The parameters of Argon2id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Cost {
+    pub(crate) memory_kib: u32,
+    pub(crate) passes: u32,
+    lanes: u32,
+}
+
+impl Default for Cost {
+    /// The second recommendation of RFC 9106.
+    fn default() -> Self {
+        Cost { memory_kib: 64 * 1024, passes: 3, lanes: 4 }
+    }
+}
+
+impl Cost {
+    /// Returns `None` if the parameters are too small for Argon2, or so large that a changed file could exhaust the
+    /// memory or keep a thread busy for hours.
+    fn params(self) -> Option<Params> {
+        let is_limited = self.memory_kib <= 2 * 1024 * 1024 && self.passes <= 100 && self.lanes <= 64;
+        is_limited.then(|| Params::new(self.memory_kib, self.passes, self.lanes, Some(32)).ok()).flatten()
+    }
+
+    fn derive(self, passphrase: &str, salt: &[u8]) -> Result<aead::LessSafeKey> {
+        let params = self.params().ok_or_else(|| {
+            let value = format!("{} KiB and {} passes", self.memory_kib, self.passes);
+            let why = "the memory must be from 32 KiB to 2 GiB, and the passes from 1 to 100";
+            ErrorKind::InvalidConfig { name: "PassphraseKey::cost", value, why }
+        })?;
+        // With this capacity the text is never moved, which would leave a copy that is not overwritten.
+        let mut normal = Zeroizing::new(String::with_capacity(passphrase.nfkc().map(char::len_utf8).sum()));
+        normal.extend(passphrase.nfkc());
+        let mut secret = Zeroizing::new([0; 32]);
+        let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+        argon2.hash_password_into(normal.as_bytes(), salt, &mut *secret).map_err(failed)?;
+        Ok(aead::LessSafeKey::new(aead::UnboundKey::new(&aead::AES_256_GCM, &*secret).map_err(failed)?))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Wrapped([u8; BYTES]);
+
+impl Wrapped {
+    pub(crate) fn new(key: &Key, passphrase: &str, cost: Cost, changes: u32) -> Result<Wrapped> {
+        let salt: [u8; KEY_AT - SALT_AT] = random()?;
+        let wrapping = cost.derive(passphrase, &salt)?;
+        let numbers = [changes, cost.memory_kib, cost.passes, cost.lanes].map(u32::to_be_bytes);
+        let mut bytes = [VERSION; BYTES];
+        bytes[1..SALT_AT].copy_from_slice(numbers.as_flattened());
+        bytes[SALT_AT..KEY_AT].copy_from_slice(&salt);
+        let (head, rest) = bytes.split_at_mut(KEY_AT);
+        let (secret, tag) = rest.split_at_mut(TAG_AT - KEY_AT);
+        secret.copy_from_slice(key.secret());
+        let sealed = wrapping.seal_in_place_separate_tag(nonce(), aead::Aad::from(head), secret);
+        tag.copy_from_slice(sealed.map_err(failed)?.as_ref());
+        Ok(Wrapped(bytes))
+    }
+
+    /// Returns `None` if the bytes have another format, or parameters that are not allowed.
+    pub(crate) fn parse(bytes: &[u8]) -> Option<Wrapped> {
+        let wrapped = Wrapped(bytes.try_into().ok()?);
+        (wrapped.0[0] == VERSION && wrapped.cost().params().is_some()).then_some(wrapped)
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn number(&self, index: usize) -> u32 {
+        u32::from_be_bytes(self.0[1..SALT_AT].as_chunks().0[index])
+    }
+
+    pub(crate) fn changes(&self) -> u32 {
+        self.number(0)
+    }
+
+    fn cost(&self) -> Cost {
+        Cost { memory_kib: self.number(1), passes: self.number(2), lanes: self.number(3) }
+    }
+
+    /// Returns `None` if the passphrase is wrong.
+    pub(crate) fn open(&self, passphrase: &str) -> Result<Option<Key>> {
+        let (head, sealed) = self.0.split_at(KEY_AT);
+        let wrapping = self.cost().derive(passphrase, &head[SALT_AT..])?;
+        let mut bytes = Zeroizing::new(sealed.to_vec());
+        let secret = wrapping.open_in_place(nonce(), aead::Aad::from(head), &mut bytes).ok();
+        Ok(secret.and_then(|secret| secret.first_chunk()).map(|secret| Key::from_bytes(*secret)))
+    }
+}
+
+fn nonce() -> aead::Nonce {
+    aead::Nonce::assume_unique_for_key([0; aead::NONCE_LEN])
+}
+
+fn failed(error: impl std::fmt::Display) -> Error {
+    ErrorKind::KeyringFailed { why: format!("no key could be derived from the passphrase: {error}") }.into()
+}

@@ -1,0 +1,50 @@
+//! Giving up the records of keys that are lost.
+
+use std::collections::BTreeSet;
+
+use super::{Found, Key, KeyId, Keyring, KeyringError};
+
+/// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue after
+/// them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
+/// store, so the records can be read again if a key is found.
+///
+/// ```
+/// use logstead::Store;
+/// use logstead::encryption::{Key, LostKeys};
+///
+/// # let (dir, key) = (tempfile::tempdir().unwrap(), Key::random()?);
+/// # Store::open(dir.path())?.close()?;
+/// let in_use = Store::open_read_only(dir.path())?.keys_in_use()?;
+/// let lost = in_use.into_keys().filter(|id| *id != key.id());
+/// let store = Store::options().keyring(LostKeys::new(key.clone(), lost)).open(dir.path())?;
+/// # Ok::<(), logstead::Error>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct LostKeys<K> {
+    keyring: K,
+    lost: BTreeSet<KeyId>,
+}
+
+impl<K: Keyring> LostKeys<K> {
+    /// Creates a keyring that has the keys of `keyring`. Those in `lost` count as deleted, unless it has them.
+    pub fn new(keyring: K, lost: impl IntoIterator<Item = KeyId>) -> Self {
+        LostKeys { keyring, lost: lost.into_iter().collect() }
+    }
+}
+
+impl<K: Keyring> Keyring for LostKeys<K> {
+    fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        self.keyring.key_for(topic, record_key)
+    }
+
+    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+        Ok(match self.keyring.find(id)? {
+            Found::Unknown if self.lost.contains(&id) => Found::Erased,
+            found => found,
+        })
+    }
+
+    fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
+        Ok(self.lost.contains(&id) || self.keyring.is_erased(id, topic, record_key)?)
+    }
+}

@@ -1,0 +1,143 @@
+//! What forgetting a subject costs, and what cannot undo or abuse it.
+
+use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
+use logstead::events::{Event, Events, Expected, Query};
+use logstead::{Acks, Cleanup, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+
+fn vault(disk: &SimDisk, dir: &str) -> Store {
+    Store::options().disk(disk).keyring(Key::from_bytes([7; 32])).open(dir).unwrap()
+}
+
+fn shop(disk: &SimDisk, keys: &SubjectKeys) -> (Store, Events) {
+    let store = Store::options().disk(disk).keyring(keys.clone()).open("/data").unwrap();
+    let events = Events::open_with(&store, "shop", TopicConfig::default().encrypted()).unwrap();
+    (store, events)
+}
+
+fn kinds(events: &Events, query: &Query) -> Result<Vec<String>> {
+    events.read(query, ..)?.map(|event| Ok(event?.kind().to_owned())).collect()
+}
+
+#[test]
+fn a_forgotten_stream_begins_again_with_version_1() {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (_store, events) = shop(&disk, &keys);
+    let cases =
+        [(Expected::Exactly(2), 0), (Expected::Exists, 0), (Expected::Any, 1), (Expected::Exactly(0), 1)];
+    for (expected, version) in cases {
+        let stream = format!("{expected:?}");
+        events.append(&stream, 0, [Event::new("came", ""), Event::new("paid", "")]).unwrap();
+        keys.forget(&stream).unwrap();
+        match events.append(&stream, expected, [Event::new("moved", "")]) {
+            Err(error) => {
+                assert!(matches!(error.kind(), ErrorKind::VersionConflict { actual: 0, .. }), "{error}")
+            }
+            Ok(_) => assert_eq!(version, 1, "{stream}"),
+        }
+        assert_eq!(events.version(&stream).unwrap(), version, "{stream}");
+    }
+}
+
+#[test]
+fn a_stream_that_is_forgotten_while_it_grows_has_no_gap_in_its_versions() {
+    let disk = SimDisk::in_memory();
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (_store, events) = shop(&disk, &keys);
+    std::thread::scope(|scope| {
+        let forgetting = scope.spawn(|| (0..20).for_each(|_| drop(keys.forget("ada").unwrap())));
+        while !forgetting.is_finished() {
+            events.append("ada", Expected::Any, [Event::new("came", "")]).unwrap();
+            let versions: Vec<u64> =
+                events.read_stream("ada", ..).unwrap().map(|e| e.unwrap().version()).collect();
+            assert!(versions.iter().copied().eq(1..=versions.len() as u64), "{versions:?}");
+        }
+    });
+}
+
+/// Makes a vault as earlier versions did, with all keys in one segment. Long names make it large.
+fn large_vault(disk: &SimDisk, subjects: u8) -> Vec<String> {
+    let store = vault(disk, "/vault");
+    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).encrypted();
+    let partition = store.create_topic("subject-keys", config).unwrap().partition(0).unwrap();
+    let names: Vec<String> = (0..subjects).map(|number| format!("{number:010000}")).collect();
+    for (name, number) in names.iter().zip(0u8..) {
+        let (name, secret) = (format!("s{name}"), [number; 32]);
+        partition.append([Record::to("subject-keys").key(&name).value(&secret)], None, Acks::All).unwrap();
+    }
+    names
+}
+
+#[test]
+fn forgetting_writes_only_a_small_part_of_the_keys_again() {
+    let disk = SimDisk::in_memory();
+    let names = large_vault(&disk, 120);
+    let store = vault(&disk, "/vault");
+    let keys = SubjectKeys::open(&store).unwrap();
+    assert!(keys.forget(&names[0]).unwrap());
+    for name in &names[1..4] {
+        let before = disk.counts().bytes_written;
+        assert!(keys.forget(name).unwrap());
+        let written = disk.counts().bytes_written - before;
+        assert!(written < 350_000, "{written} bytes");
+    }
+    let partition = store.topic("subject-keys").unwrap().partition(0).unwrap();
+    let count = |records: logstead::Records| {
+        records.iter().filter(|r| r.value().is_some_and(|v| v.len() == 32)).count()
+    };
+    assert_eq!(partition.scan(0).map(|records| count(records.unwrap())).sum::<usize>(), 116);
+    let keys = SubjectKeys::open(&store).unwrap();
+    for (name, number) in names.iter().zip(0u8..) {
+        let found = keys.find(Key::from_bytes([number; 32]).id()).unwrap();
+        assert_eq!((matches!(found, Found::Erased), keys.contains(name).unwrap()), (number < 4, number >= 4));
+    }
+}
+
+#[test]
+fn the_keys_open_on_a_full_disk_and_a_later_open_completes_the_deletion() {
+    let disk = SimDisk::new(1);
+    let names = large_vault(&disk, 20);
+    let used: usize = disk.files().iter().map(|file| disk.read_file(file).unwrap().len()).sum();
+    disk.set_capacity(Some(used as u64 + 40_000));
+    let open = || SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let is_stored = || {
+        vault(&disk, "/vault").topic("subject-keys").unwrap().partition(0).unwrap().get(3).unwrap().is_some()
+    };
+    assert!(matches!(open().forget(&names[3]).unwrap_err().kind(), ErrorKind::Full { .. }));
+    let keys = open();
+    assert!(keys.contains(&names[4]).unwrap() && !keys.contains(&names[3]).unwrap());
+    drop(keys);
+    assert!(is_stored());
+    disk.set_capacity(None);
+    open();
+    assert!(!is_stored());
+}
+
+#[test]
+fn a_changed_file_cannot_make_an_event_look_forgotten_or_like_a_marker() {
+    const LOG: &str = "/data/shop-0/00000000000000000000.log";
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, events) = shop(&disk, &keys);
+    let id = |subject: &str| keys.key_for("shop", Some(subject.as_bytes())).unwrap().id().to_bytes();
+    let (kept, deleted) = (id("ada"), id("bob"));
+    for kind in ["first", "second"] {
+        events.append("ada", Expected::Any, [Event::new(kind, "")]).unwrap();
+    }
+    keys.forget("bob").unwrap();
+    store.close().unwrap();
+    let sound = disk.read_file(LOG).unwrap();
+    let len = 12 + u32::from_be_bytes(sound[8..12].try_into().unwrap()) as usize;
+    let id_at = sound.windows(8).position(|bytes| bytes == kept).unwrap();
+    // The second and the third change set the attribute `control`, without and with `transactional`.
+    for (at, bytes) in [(id_at, &deleted[..]), (22, &[0x20]), (22, &[0x30])] {
+        let mut changed = sound.clone();
+        changed[at..at + bytes.len()].copy_from_slice(bytes);
+        let sum = crc32c::crc32c(&changed[21..len]);
+        changed[17..21].copy_from_slice(&sum.to_be_bytes());
+        let disk = disk.kill();
+        disk.write_file(LOG, changed).unwrap();
+        let error = kinds(&shop(&disk, &keys).1, &Query::all()).unwrap_err();
+        assert!(error.is_corrupt(), "{bytes:?}: {error}");
+    }
+}

@@ -1,0 +1,193 @@
+//! Wrong keys, lost keys, and the change of keys.
+
+use std::time::Duration;
+
+use logstead::encryption::{Key, Keyring, LostKeys, SubjectKeys};
+use logstead::events::{Event, Events, Query, Recorded, Rows};
+use logstead::stream::Builder;
+use logstead::{Acks, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+
+const DIR: &str = "/data";
+
+fn key(number: u8) -> Key {
+    Key::from_bytes([number; 32])
+}
+
+fn open(disk: &SimDisk, keyring: impl Keyring) -> Store {
+    Store::options().disk(disk).keyring(keyring).open(DIR).unwrap()
+}
+
+fn notes(store: &Store) {
+    store.open_topic("notes", TopicConfig::keep_all().partitions(2).encrypted()).unwrap();
+}
+
+fn write(store: &Store, partition: i32) -> Result<()> {
+    let record = Record::to("notes").key("k").value("a note");
+    store.topic("notes")?.partition(partition)?.append([record], None, Acks::All).map(drop)
+}
+
+#[test]
+fn a_wrong_key_writes_nothing_whatever_the_topic_has() {
+    for case in ["new", "written", "emptied", "without its file", "with a damaged file", "restored"] {
+        let disk = SimDisk::new(1);
+        let store = open(&disk, key(1));
+        notes(&store);
+        if !["new", "restored"].contains(&case) {
+            write(&store, 1).unwrap();
+        }
+        if case == "emptied" {
+            store.delete_records("notes", 1, -1).unwrap();
+        }
+        store.checkpoint("/copy").unwrap();
+        store.close().unwrap();
+        match case {
+            "without its file" => disk.write_file("/data/notes-0/logstead-keys", "").unwrap(),
+            "with a damaged file" => disk.rot("/data/notes-0/logstead-keys", 20, 1).unwrap(),
+            _ => {}
+        }
+        let dir = if case == "restored" { "/copy" } else { DIR };
+        let store = Store::options().disk(&disk).keyring(key(2)).open(dir).unwrap();
+        let producer = store.producer().unwrap();
+        let sent = producer.send(Record::to("notes").partition(0).value("v")).unwrap().wait().map(drop);
+        for refused in [write(&store, 0), write(&store, 1), sent] {
+            let error = refused.unwrap_err();
+            let ErrorKind::WrongKey { key: named, .. } = error.kind() else { panic!("{case}: {error}") };
+            assert_eq!(*named, key(1).id().to_string());
+        }
+        store.reencrypt_all().unwrap_err();
+        assert!(!store.keys_in_use().unwrap().contains_key(&key(2).id()), "{case}");
+        drop((producer, store));
+        write(&Store::options().disk(&disk).keyring(key(1)).open(dir).unwrap(), 0).unwrap();
+    }
+}
+
+#[test]
+fn a_wrong_vault_gets_no_keys_and_writes_no_events() {
+    let disk = SimDisk::new(1);
+    let append = |vault: &str| {
+        let keys =
+            SubjectKeys::open(&Store::options().disk(&disk).keyring(key(1)).open(vault).unwrap()).unwrap();
+        let events =
+            Events::open_with(&open(&disk, keys.clone()), "shop", TopicConfig::default().encrypted());
+        (events.unwrap().append(vault, 0, [Event::new("came", "")]), keys.contains(vault).unwrap())
+    };
+    append("/vault").0.unwrap();
+    let (refused, has_key) = append("/another");
+    assert!(matches!(refused.unwrap_err().kind(), ErrorKind::WrongKey { .. }) && !has_key);
+}
+
+#[test]
+fn a_topic_accepts_its_new_key_alone_and_after_reencrypt_no_longer_the_old_one() {
+    let disk = SimDisk::new(1);
+    notes(&open(&disk, key(1)));
+    write(&open(&disk, key(1)), 0).unwrap();
+    write(&open(&disk, vec![key(2), key(1)]), 1).unwrap();
+    write(&open(&disk, key(2)), 0).unwrap();
+    open(&disk, vec![key(3), key(2), key(1)]).reencrypt("notes").unwrap();
+    assert!(matches!(write(&open(&disk, key(2)), 0).unwrap_err().kind(), ErrorKind::WrongKey { .. }));
+    write(&open(&disk, key(3)), 0).unwrap();
+}
+
+#[test]
+fn readers_continue_after_the_records_of_a_lost_key() {
+    let disk = SimDisk::new(1);
+    notes(&open(&disk, key(1)));
+    for keys in [vec![key(1)], vec![key(2), key(1)], vec![key(1)]] {
+        write(&open(&disk, keys), 0).unwrap();
+    }
+    let erased = |store: Store| -> Result<Vec<bool>> {
+        let mut erased = Vec::new();
+        for records in store.topic("notes")?.partition(0)?.scan(0) {
+            erased.extend(records?.iter().map(|record| record.is_erased()));
+        }
+        Ok(erased)
+    };
+    assert!(matches!(
+        erased(open(&disk, key(1))).unwrap_err().kind(),
+        ErrorKind::KeyNotFound { offset: 1, .. }
+    ));
+    assert_eq!(erased(open(&disk, LostKeys::new(key(1), [key(2).id()]))).unwrap(), [false, true, false]);
+    assert_eq!(erased(open(&disk, LostKeys::new(vec![key(1), key(2)], [key(2).id()]))).unwrap(), [false; 3]);
+}
+
+#[test]
+fn a_new_key_reaches_views_and_changelogs_and_the_keys_in_use_show_it() {
+    let disk = SimDisk::new(1);
+    let run = |store: &Store| {
+        let events = Events::open_with(store, "shop", TopicConfig::default().encrypted()).unwrap();
+        events.append("order", logstead::events::Expected::Any, [Event::new("placed", "")]).unwrap();
+        let apply = |event: &Recorded, rows: &mut Rows| {
+            rows.put(event.stream(), event.kind());
+            Ok(())
+        };
+        assert_eq!(events.view("last", Query::all(), apply).unwrap().all().unwrap().len(), 1);
+        let app = Builder::new("post");
+        app.stream::<String, String>("notes").group_by_key().count().named("counts");
+        let running = app.start(store).unwrap();
+        assert!(running.wait_caught_up(Duration::from_secs(60)).unwrap());
+        assert_eq!(running.table::<String, u64>("counts").unwrap().get(&"k".to_owned()).unwrap(), Some(1));
+        running.stop().unwrap();
+    };
+    let store = open(&disk, key(1));
+    notes(&store);
+    write(&store, store.topic("notes").unwrap().partition_for_key("k")).unwrap();
+    run(&store);
+    store.checkpoint("/copy").unwrap();
+    store.close().unwrap();
+    let in_use = |dir: &str| Store::options().disk(&disk).open_read_only(dir).unwrap().keys_in_use().unwrap();
+    let topics = in_use(DIR).remove(&key(1).id()).unwrap();
+    for name in ["notes", "post-counts-changelog", "shop", "shop.view.last"] {
+        assert!(topics.contains(&name.to_owned()), "{name} in {topics:?}");
+    }
+
+    let store = open(&disk, vec![key(2), key(1)]);
+    store.reencrypt("shop").unwrap();
+    assert_eq!(store.keys_in_use().unwrap()[&key(1).id()], ["notes"]);
+    store.close().unwrap();
+    let store = open(&disk, vec![key(3), key(2), key(1)]);
+    store.reencrypt_all().unwrap();
+    store.checkpoint("/copy").unwrap();
+    store.close().unwrap();
+    for dir in [DIR, "/copy"] {
+        assert_eq!(in_use(dir).into_iter().collect::<Vec<_>>(), [(key(3).id(), topics.clone())]);
+    }
+    run(&open(&disk, key(3)));
+    disk.rot("/data/shop-0/00000000000000000000.log", 80, 1).unwrap();
+    assert!(open(&disk, key(3)).keys_in_use().unwrap_err().is_corrupt());
+}
+
+#[test]
+fn a_kill_during_reencrypt_leaves_every_record_readable_without_a_recovery() {
+    let disk = SimDisk::new(1);
+    let keys = |newest: u8| (1..=newest).rev().map(key).collect::<Vec<_>>();
+    let store = open(&disk, keys(1));
+    notes(&store);
+    write(&store, 0).unwrap();
+    let producer = store.producer().unwrap();
+    let aborted = producer.begin().unwrap();
+    aborted.send(Record::to("notes").partition(0).value("aborted")).unwrap().wait().unwrap();
+    drop((aborted, producer));
+    store.close().unwrap();
+    // From now on the segment has a digest, and each new version of it has the same length.
+    open(&disk, keys(2)).reencrypt("notes").unwrap();
+    let store = open(&disk, keys(3));
+    disk.record_states(true);
+    store.reencrypt("notes").unwrap();
+    for point in disk.crash_points() {
+        let killed = point.killed(1);
+        let options = || Store::options().disk(&killed).keyring(keys(3));
+        options().open_read_only(DIR).unwrap().checkpoint("/copy").unwrap();
+        for dir in [DIR, "/copy"] {
+            let partition =
+                options().open_read_only(dir).unwrap().topic("notes").unwrap().partition(0).unwrap();
+            let committed = partition.isolation_level(logstead::IsolationLevel::ReadCommitted);
+            let records: Result<usize> = committed.scan(0).map(|records| Ok(records?.len())).sum();
+            assert_eq!(
+                records.map_err(|error| error.to_string()),
+                Ok(1),
+                "{dir} after operation {}",
+                point.op()
+            );
+        }
+    }
+}
