@@ -57,7 +57,7 @@ use crate::types::Offset;
 
 /// A header of the rows of a changelog. The keyring is asked with its value in place of the record's key, which can
 /// contain the times of a window.
-#[cfg(feature = "encryption")]
+#[cfg(any(feature = "encryption", feature = "stream"))]
 pub(crate) const SUBJECT: &str = "logstead-subject";
 
 /// The decrypted records of a batch.

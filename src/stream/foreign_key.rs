@@ -129,7 +129,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let mut graph = app.graph();
             let step = graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step]);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
-            *known.get_or_init(|| Rows::new(graph.state(Layout::Plain, step)))
+            *known.get_or_init(|| Rows::new(graph.state::<Subscription<K2::Inner, K>>(Layout::Plain, step)))
         };
         other.node.out.add(Box::new(move |task, key, change, time| {
             for (left, hash) in subscribers(task, subscriptions, key)? {
@@ -276,6 +276,11 @@ impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
     fn store(&self, out: &mut Vec<u8>) {
         out.extend(bytes_of(&self.foreign));
         self.left.store(out);
+    }
+
+    fn record_key(stored: &[u8]) -> Option<&[u8]> {
+        let (length, rest) = stored.split_first_chunk()?;
+        K::record_key(rest.get(u32::from_be_bytes(*length) as usize..)?)
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use super::fault::Done;
+use super::serde::Stored;
 use super::state::Layout;
 use super::task::Task;
 
@@ -57,6 +58,15 @@ pub(super) struct StateSpec {
     pub(super) is_named: bool,
     /// The internal topic from which the state is filled. It gets the same name.
     pub(super) fed_by: Option<TopicId>,
+    /// [`Stored::record_key`] of the type of its keys.
+    record_key: fn(&[u8]) -> Option<&[u8]>,
+}
+
+impl StateSpec {
+    /// Returns the key of the records that a row belongs to. An encrypted row is forgotten together with them.
+    pub(super) fn record_key<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
+        (self.record_key)(self.layout.without_times(row)?)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -125,13 +135,21 @@ impl Graph {
         TopicId(self.topics.len() - 1)
     }
 
-    /// Adds a state, named after its step.
-    pub(super) fn state(&mut self, layout: Layout, step: StepId) -> StateId {
+    /// Adds a state, named after its step. `K` is the type of its keys, without the times of the layout.
+    pub(super) fn state<K: Stored>(&mut self, layout: Layout, step: StepId) -> StateId {
         let name = &self.steps[step.0].name;
         let name =
             name.rsplit_once('-').map_or(String::new(), |(kind, id)| format!("{kind}-STATE-STORE-{id}"));
         let method = String::new();
-        self.states.push(StateSpec { name, layout, method, step, is_named: false, fed_by: None });
+        self.states.push(StateSpec {
+            name,
+            layout,
+            method,
+            step,
+            is_named: false,
+            fed_by: None,
+            record_key: K::record_key,
+        });
         StateId(self.states.len() - 1)
     }
 

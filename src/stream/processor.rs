@@ -209,7 +209,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             if every.every == 0 {
                 graph.mistake("a processor acts at intervals of 0 ms".to_owned());
             }
-            let state = graph.state(Layout::Plain, step);
+            let state = graph.state::<Vec<u8>>(Layout::Plain, step);
             graph.states[state.0].method = match every.clock {
                 TimerClock::Stream => "by stream time".to_owned(),
                 TimerClock::Wall => "by the wall clock".to_owned(),

@@ -150,6 +150,12 @@ pub trait Stored: Sized + 'static {
         None
     }
 
+    /// Returns the part of the bytes of [`Stored::store`] that is the key of a record, without times and numbers.
+    #[doc(hidden)]
+    fn record_key(stored: &[u8]) -> Option<&[u8]> {
+        Some(stored)
+    }
+
     /// Reads the bytes of [`Stored::publish`].
     #[doc(hidden)]
     fn receive(bytes: &[u8]) -> Result<Self, HandlerError> {

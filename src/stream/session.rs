@@ -103,7 +103,7 @@ where
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention: self.retention };
-            let state = graph.state(layout, step);
+            let state = graph.state::<K::Inner>(layout, step);
             graph.states[state.0].method =
                 format!("{} in sessions with a gap of {} ms", fold.name, self.session.gap);
             (step, state)

@@ -87,9 +87,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             let mut graph = app.graph();
             let this = graph.step("KSTREAM-JOINTHIS", &[left.step], StepKind::Processor);
             let that = graph.step("KSTREAM-JOINOTHER", &[right.step], StepKind::Processor);
-            let states = [graph.state(layout, this), graph.state(layout, that)];
+            let states = [graph.state::<K::Inner>(layout, this), graph.state::<K::Inner>(layout, that)];
             let step = graph.join("KSTREAM-MERGE", &[this, that]);
-            (step, states, alone[0].then(|| Rows::new(graph.state(Layout::Plain, step))))
+            (step, states, alone[0].then(|| Rows::new(graph.state::<Waiting<K::Inner>>(Layout::Plain, step))))
         };
         let out = Edge::new();
         let turned = Arc::clone(&join);
@@ -170,6 +170,10 @@ impl<K: Stored> Stored for Waiting<K> {
         out.push(u8::from(self.is_left));
         self.key.store(out);
         out.extend(self.number.to_be_bytes());
+    }
+
+    fn record_key(stored: &[u8]) -> Option<&[u8]> {
+        K::record_key(stored.get(size_of::<i64>() + 1..)?.split_last_chunk::<NUMBER>()?.0)
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {

@@ -57,7 +57,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     fn suppress(&self, until: Until<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
-        let rows = Rows::<K, Pair<V, V>>::new(self.app.graph().state(Layout::Plain, step));
+        let rows = Rows::<K, Pair<V, V>>::new(self.app.graph().state::<K>(Layout::Plain, step));
         // The keys that wait are read from the state with the first change.
         let place = self.app.memory::<Option<Keys>>();
         let node = TableNode::new();

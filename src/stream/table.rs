@@ -89,7 +89,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     /// Gives the table a state if it has none.
     pub(super) fn keep_rows(&self, app: &Builder, step: StepId) -> Rows<K, V> {
         *self.rows.get_or_init(|| {
-            let state = app.graph().state(Layout::Plain, step);
+            let state = app.graph().state::<K>(Layout::Plain, step);
             let _ = self.state.set(state);
             Rows::new(state)
         })

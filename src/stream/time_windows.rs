@@ -98,7 +98,7 @@ where
         let (step, state) = {
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
-            let state = graph.state(layout, step);
+            let state = graph.state::<K::Inner>(layout, step);
             graph.states[state.0].method = match self.windows.advance {
                 Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.name),
                 None => format!("{} in sliding windows of {size} ms", fold.name),

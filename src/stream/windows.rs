@@ -56,6 +56,10 @@ impl<K: Serde> Stored for Windowed<K> {
         Ok(Windowed { key: K::decode(key)?, start, end, session: *session != 0 })
     }
 
+    fn record_key(stored: &[u8]) -> Option<&[u8]> {
+        Some(stored.split_last_chunk::<{ 2 * size_of::<i64>() + 1 }>()?.0)
+    }
+
     fn publish(&self, out: &mut Vec<u8>) {
         self.key.encode(out);
         if self.session {

@@ -9,11 +9,12 @@ use super::plan::{Plan, end_of, numbers};
 use super::progress::{self, DESCRIPTION, Mark, RECORD_OVERHEAD, mark_key};
 use super::resume::{Resume, Start};
 use super::shared::Shared;
+use crate::cipher::SUBJECT;
 use crate::stream::clock::Clock;
 use crate::stream::fault::{Done, Fault};
 use crate::stream::graph::StateId;
 use crate::stream::state::{SharedState, State};
-use crate::{Offset, Partition, Record, Topic};
+use crate::{Offset, Partition, Record, Topic, header};
 
 /// A state of one task.
 pub(super) struct Held {
@@ -98,13 +99,21 @@ impl<'a> States<'a> {
                 held.is_ahead = true;
                 mark.written = Some(end_of(&held.changelog)?);
                 let (transaction, mut largest) = (outbox.transaction()?, 0);
+                let encrypted =
+                    Some(&self.plan.topology.states[held.id.0]).filter(|_| topic.config().encrypted);
                 state.take_changes(|key, row| {
-                    let bytes = key.len() + row.map_or(0, <[u8]>::len) + RECORD_OVERHEAD;
+                    let subject =
+                        encrypted.and_then(|spec| spec.record_key(key)).filter(|subject| *subject != key);
+                    let header = subject.map(|subject| header(SUBJECT, subject));
+                    let bytes = key.len()
+                        + subject.map_or(0, <[u8]>::len)
+                        + row.map_or(0, <[u8]>::len)
+                        + RECORD_OVERHEAD;
                     if bytes > largest {
                         largest = bytes;
                         store.accept_batches_of(topic.name(), bytes)?;
                     }
-                    let record = Record::to(topic).partition(number).key(key);
+                    let record = Record::to(topic).partition(number).key(key).headers(header.as_slice());
                     if row.is_none() {
                         mark.deleted = mark.written;
                     }

@@ -97,6 +97,15 @@ impl Layout {
         }
     }
 
+    /// Returns the key of a row without the times that the layout adds.
+    pub(in crate::stream) fn without_times(self, key: &[u8]) -> Option<&[u8]> {
+        match self {
+            Layout::Plain => Some(key),
+            Layout::Windows { .. } => key.get(TIME..),
+            Layout::Spans { .. } => Some(key.strip_prefix(&[BY_KEY])?.split_last_chunk::<TIMES>()?.0),
+        }
+    }
+
     /// How long rows stay after the newest one. `None` if they stay for ever.
     pub(in crate::stream) fn retention(self) -> Option<i64> {
         match self {

@@ -1,7 +1,10 @@
 //! What forgetting a subject costs, and what cannot undo or abuse it.
 
+use std::time::Duration;
+
 use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
 use logstead::events::{Event, Events, Expected, Query};
+use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
 use logstead::{Acks, Cleanup, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
 
 fn vault(disk: &SimDisk, dir: &str) -> Store {
@@ -139,5 +142,54 @@ fn a_changed_file_cannot_make_an_event_look_forgotten_or_like_a_marker() {
         disk.write_file(LOG, changed).unwrap();
         let error = kinds(&shop(&disk, &keys).1, &Query::all()).unwrap_err();
         assert!(error.is_corrupt(), "{bytes:?}: {error}");
+    }
+}
+
+#[test]
+fn rows_of_windows_and_joins_have_no_subjects_of_their_own_and_are_forgotten_with_their_key() {
+    let disk = SimDisk::in_memory();
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, _) = shop(&disk, &keys);
+    for topic in ["visits", "calls"] {
+        store.create_topic(topic, TopicConfig::keep_all().encrypted()).unwrap();
+        let record = |(name, time)| Record::to(topic).key::<str>(name).value("ada").timestamp_ms(time);
+        let later = i64::from(topic == "calls") * 5_000;
+        let records =
+            [("ada", later), ("bob", later + 1), ("ada", later + 200), ("bob", later + 201)].map(record);
+        store.topic(topic).unwrap().partition(0).unwrap().append(records, None, Acks::All).unwrap();
+    }
+    let app = Builder::new("shop");
+    let (visits, calls) = (app.stream::<String, String>("visits"), app.stream::<String, String>("calls"));
+    let by_customer = visits.group_by_key();
+    by_customer
+        .windowed_by(Tumbling::of_ms(100))
+        .count()
+        .suppress_until_window_closes()
+        .to_stream()
+        .for_each(|_, _| ());
+    by_customer.windowed_by(Sliding::of_ms(100)).count();
+    by_customer.by_session(Session::of_ms(100)).count();
+    visits.left_join(&calls, JoinWithin::of_ms(100), |_, _| ());
+    let (last, other) = (visits.to_table(), calls.to_table());
+    last.join_foreign(&other, String::clone, |_, _| String::new()).to_stream().for_each(|_, _| ());
+    let running = app.start(&store).unwrap();
+    assert!(running.wait_caught_up(Duration::from_secs(60)).unwrap());
+    running.stop().unwrap();
+    store.reencrypt_all().unwrap();
+
+    let id = |subject: &str| keys.key_for("", Some(subject.as_bytes())).unwrap().id();
+    let mut in_use = store.keys_in_use().unwrap();
+    let changelogs =
+        in_use.remove(&id("ada")).unwrap().into_iter().filter(|topic| topic.ends_with("-changelog"));
+    let changelogs: Vec<String> = changelogs.collect();
+    in_use.remove(&id("bob"));
+    assert!(in_use.values().flatten().all(|topic| topic == "shop-stream-progress"), "{in_use:?}");
+    assert!(changelogs.len() >= 8, "{changelogs:?}");
+    keys.forget("ada").unwrap();
+    for topic in changelogs {
+        for row in &store.topic(&topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap() {
+            let is_bobs = row.key().unwrap().windows(3).any(|name| name == b"bob");
+            assert_eq!(row.is_erased(), !is_bobs, "{topic}");
+        }
     }
 }
