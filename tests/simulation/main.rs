@@ -20,6 +20,7 @@ mod fuzz_seeds;
 mod group_model;
 mod lost_files;
 mod model;
+mod resume_model;
 mod retention_crash;
 mod retention_model;
 mod rot;

@@ -1,0 +1,129 @@
+//! What runs on the store: a stream application, two worker pools, a subscription and a view.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use logstead::events::{Events, Query, View};
+use logstead::stream::{AppConfig, Running, Windowed};
+use logstead::{ManualClock, Record, RecordRef, Result, Store, WorkerPool};
+
+use super::topology::{self, Tables};
+use super::{INPUTS, be_slow};
+
+/// What handlers have done outside of the store.
+#[derive(Default)]
+pub(super) struct Effects {
+    /// The number of the run. Threads of a run that was killed go on for a while, and must have no effect.
+    pub(super) run: u64,
+    pub(super) records: BTreeSet<i64>,
+    pub(super) events: BTreeSet<i64>,
+}
+
+pub(super) struct Programs {
+    pub(super) app: Running,
+    tables: Tables,
+    pools: [WorkerPool; 2],
+    view: View,
+    /// Reads the subscription and the view to their ends.
+    reader: JoinHandle<Result<()>>,
+    stop: Arc<AtomicBool>,
+}
+
+pub(super) fn number(bytes: Option<&[u8]>) -> i64 {
+    i64::from_be_bytes(bytes.unwrap().try_into().unwrap())
+}
+
+/// Returns the rows of all tables as text.
+pub(super) fn rows(app: &Running, tables: &Tables) -> BTreeSet<String> {
+    let mut rows = BTreeSet::new();
+    for name in &tables.plain {
+        let table = app.table::<String, i64>(name).unwrap().rows().unwrap();
+        rows.extend(table.iter().map(|row| format!("{name}: {} = {}", row.key, row.value)));
+    }
+    for name in &tables.windowed {
+        let table = app.table::<Windowed<String>, i64>(name).unwrap().rows().unwrap();
+        rows.extend(table.iter().map(|row| format!("{name}: {:?} = {}", row.key, row.value)));
+    }
+    rows
+}
+
+impl Programs {
+    pub(super) fn start(
+        store: &Store,
+        (seed, config): (u64, AppConfig),
+        clock: &ManualClock,
+        effects: &Arc<Mutex<Effects>>,
+    ) -> Result<Programs> {
+        let (app, tables) = topology::build(seed, Some(clock.clone()));
+        let app = app.start_with(store, config)?;
+        let run = effects.lock().unwrap().run;
+        let act = |of: fn(&mut Effects) -> &mut BTreeSet<i64>| {
+            let (clock, effects) = (clock.clone(), Arc::clone(effects));
+            move |value: i64| {
+                be_slow(&clock, value + 1);
+                let mut effects = effects.lock().unwrap();
+                if effects.run == run {
+                    of(&mut effects).insert(value);
+                }
+            }
+        };
+
+        let act_on_record = act(|effects| &mut effects.records);
+        let acting = store.group("acting").from_beginning().run([INPUTS[0]], 2, move |record| {
+            act_on_record(number(record.value()));
+            Ok(())
+        })?;
+        let slow = clock.clone();
+        let copying = store.group("copying").from_beginning();
+        let copying = copying.run_transactional([INPUTS[0]], 2, move |record: RecordRef<'_>, txn| {
+            txn.send(Record::to("copies").value(record.value().unwrap()))?;
+            be_slow(&slow, number(record.value()) + 2);
+            Ok(())
+        })?;
+
+        let events = Events::open(store, "events")?;
+        let view = events.view("history", Query::all(), |event, rows| {
+            let before = rows.get(event.stream())?.unwrap_or_default();
+            let after = [before, event.data()].concat();
+            rows.put(event.stream(), after);
+            Ok(())
+        })?;
+        let mut subscription = events.subscribe("subscriber", Query::all())?;
+        let (act_on_event, stop) = (act(|effects| &mut effects.events), Arc::new(AtomicBool::new(false)));
+        let (stopped, updated) = (Arc::clone(&stop), view.clone());
+        let reader = std::thread::spawn(move || {
+            while !stopped.load(Ordering::SeqCst)
+                && let Some(event) = subscription.next_within(Duration::ZERO)?
+            {
+                act_on_event(number(Some(event.data())));
+                if event.position() % 3 == 0 {
+                    updated.update()?;
+                }
+            }
+            Ok(())
+        });
+        Ok(Programs { app, tables, pools: [acting, copying], view, reader, stop })
+    }
+
+    pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
+        let [acting, copying] = &self.pools;
+        Ok(self.app.wait_caught_up(timeout)?
+            && acting.wait_caught_up(timeout)?
+            && copying.wait_caught_up(timeout)?
+            && self.reader.is_finished())
+    }
+
+    pub(super) fn rows(&self) -> (BTreeSet<String>, BTreeMap<String, Vec<u8>>) {
+        (rows(&self.app, &self.tables), self.view.all().unwrap())
+    }
+
+    /// Stops all of them, and returns the first error.
+    pub(super) fn stop(self) -> Result<()> {
+        self.stop.store(true, Ordering::SeqCst);
+        let [acting, copying] = self.pools.map(WorkerPool::stop);
+        self.app.stop().and(acting).and(copying).and(self.reader.join().unwrap())
+    }
+}
