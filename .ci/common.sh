@@ -26,6 +26,7 @@ use_seed() {
 # run at the same time, so the output is printed when the step has ended.
 step() {
   local name=$1 began=$SECONDS log status word TIMEFORMAT='%0U + %0S'
+  [[ $name =~ ${only:-} ]] || return 0
   log=$(mktemp "$work/step.XXXXXX")
   echo "==== $name: started"
   set +e

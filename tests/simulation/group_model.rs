@@ -445,7 +445,7 @@ fn random_schedules_of_a_group_agree_with_the_model() {
 }
 
 #[test]
-#[ignore = "takes minutes; .ci/run runs it"]
+#[ignore = "takes minutes; .ci/soak runs it"]
 fn two_thousand_schedules_of_a_group_agree_with_the_model() {
     run(2_000);
 }

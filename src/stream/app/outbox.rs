@@ -60,3 +60,12 @@ impl Outbox {
         Ok(true)
     }
 }
+
+impl Drop for Outbox {
+    /// What was not committed is written again by the next run. So a failure to write it loses nothing, and is taken
+    /// here: `Store::close` would report it otherwise.
+    fn drop(&mut self) {
+        self.transaction = None;
+        let _ = self.flush();
+    }
+}
