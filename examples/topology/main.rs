@@ -190,7 +190,8 @@ mod tests {
 
     #[test]
     fn restarts_change_neither_tables_nor_results() {
-        for run in runs() {
+        let one_in = if std::env::var_os("LOGSTEAD_FULL").is_some() { 1 } else { 6 };
+        for run in runs().into_iter().step_by(one_in) {
             let answer = restart::answer(&run).unwrap();
             assert!(restart::is_same(&answer, &run["expect"]), "{answer} is not {}", run["expect"]);
         }

@@ -35,6 +35,8 @@ struct Input {
     id: TopicId,
     topic: Topic,
     number: i32,
+    /// Inputs with a lower rank are read to their ends first.
+    rank: isize,
     /// The records that were read, their offsets, and how many of them were taken.
     messages: Messages,
     offsets: Vec<Offset>,
@@ -72,9 +74,9 @@ pub(super) struct Inputs<'a> {
     inputs: Vec<Input>,
     /// Where the partitions of each topic are in `inputs`.
     by_name: HashMap<String, std::ops::Range<usize>>,
-    /// The first record of each input that has one: its time, topic and offset, and the input. The consumer does not
+    /// The first record of each input that has one: its rank, time, topic and offset, and the input. The consumer does not
     /// read these inputs meanwhile.
-    heads: BinaryHeap<Reverse<(i64, TopicId, Offset, usize)>>,
+    heads: BinaryHeap<Reverse<(isize, i64, TopicId, Offset, usize)>>,
     /// The input of the record that was taken last.
     last: Option<usize>,
     /// Whether a topic has more partitions than the plan. Then no further record is returned.
@@ -135,6 +137,7 @@ impl<'a> Inputs<'a> {
                 id,
                 topic: topic.clone(),
                 number,
+                rank: 0,
                 messages: Messages::default(),
                 offsets: Vec::new(),
                 taken: 0,
@@ -165,6 +168,18 @@ impl<'a> Inputs<'a> {
         consumer: Consumer,
     ) -> Result<Self> {
         let mut inputs = Inputs::new(shared, plan, consumer, topics(plan, resume), &resume.offsets);
+        // What an earlier version has left in a repartition topic is older than what the topics before it will send.
+        for (id, _) in &resume.leftovers {
+            let steps: Vec<_> =
+                plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
+            let before = plan.topology.sources_of(&steps);
+            let count = resume.leftovers.iter().filter(|(other, _)| before.contains(other)).count();
+            inputs
+                .inputs
+                .iter_mut()
+                .filter(|input| input.id == *id)
+                .for_each(|input| input.rank = -1 - count as isize);
+        }
         inputs.fill()?;
         Ok(inputs)
     }
@@ -204,7 +219,7 @@ impl<'a> Inputs<'a> {
         if self.have_grown {
             return Ok(None);
         }
-        let Some(Reverse((_, topic, offset, index))) = self.heads.pop() else { return Ok(None) };
+        let Some(Reverse((_, _, topic, offset, index))) = self.heads.pop() else { return Ok(None) };
         self.last = Some(index);
         let input = &mut self.inputs[index];
         input.taken += 1;
@@ -227,12 +242,9 @@ impl<'a> Inputs<'a> {
             }
             return Ok(false);
         };
-        // A record with a wrong time must not make the records behind it wait. What an earlier version has left in a
-        // repartition topic follows from input that was processed already.
-        let is_first =
-            message.time > input.latest.min(TIME_MAX) || self.plan.topics[input.id.0].stored.is_none();
-        let time = if is_first { i64::MIN } else { message.time };
-        self.heads.push(Reverse((time, input.id, input.offsets[input.taken], index)));
+        // A record with a wrong time must not make the records behind it wait.
+        let time = if message.time > input.latest.min(TIME_MAX) { i64::MIN } else { message.time };
+        self.heads.push(Reverse((input.rank, time, input.id, input.offsets[input.taken], index)));
         Ok(true)
     }
 

@@ -42,14 +42,16 @@ pub(super) struct Prepared {
     plan: Plan,
     resume: Resume,
     consumer: Consumer,
+    outbox: Outbox,
 }
 
 impl Prepared {
     pub(super) fn new(shared: &Shared, plan: Plan) -> Result<Self> {
+        let outbox = Outbox::new(&shared.store, shared.config.exactly_once)?;
         let resume = Resume::new(&plan, &shared.store)?;
         let consumer = inputs::subscribe(shared, &plan, &resume)?;
         shared.wake_with(consumer.waker());
-        Ok(Prepared { plan, resume, consumer })
+        Ok(Prepared { plan, resume, consumer, outbox })
     }
 }
 
@@ -96,7 +98,7 @@ fn may_pass(error: &Error) -> bool {
 
 /// Runs from the last commit until the application is stopped, or until it needs a new plan.
 fn run_once(shared: &Shared, prepared: Prepared, committed: &mut Committed) -> Done {
-    let Prepared { plan, resume, consumer } = prepared;
+    let Prepared { plan, resume, consumer, outbox } = prepared;
     let Some(mut states) = States::restore(shared, &plan, &resume)? else { return Ok(()) };
     if resume.starts.contains(&Start::Rebuilt) && !rebuild(shared, &plan, &resume, &mut states)? {
         return Ok(());
@@ -112,7 +114,6 @@ fn run_once(shared: &Shared, prepared: Prepared, committed: &mut Committed) -> D
     });
     let tables = states.held.iter().map(|held| held.iter().map(|held| Arc::clone(&held.state)).collect());
     shared.show_tables(tables.collect());
-    let outbox = Outbox::new(&shared.store, shared.config.exactly_once)?;
     let inputs = Inputs::resume(shared, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
         let engine = Engine::new(shared, &routes, units, Some(outbox));
@@ -180,7 +181,7 @@ struct Run<'a> {
     committed: &'a mut Committed,
     committed_at: Duration,
     started_ms: i64,
-    /// Whether records were processed since the last commit.
+    /// Whether records were processed or timers were called since the last commit.
     has_worked: bool,
 }
 
@@ -192,7 +193,10 @@ impl Run<'_> {
         self.commit()?;
         while !shared.is_stopping() && !self.inputs.have_grown {
             let now = shared.clock.now_ms();
-            if has_timers && (now != self.started_ms || self.next_due().is_some_and(|due| due <= now)) {
+            let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
+            self.has_worked |= is_due;
+            // Timers that are not due yet notice that the clock was set back.
+            if is_due || has_timers && now != self.started_ms {
                 self.engine.fire(now)?;
             }
             let is_busy = self.engine.work(&mut self.inputs)?;

@@ -93,7 +93,11 @@ impl<'a> States<'a> {
             let (topic, number) = (held.changelog.topic(), held.changelog.number());
             let clock = *engine.task(held.part, number).clock(held.id);
             let mut state = held.state.lock();
-            let (written, deleted) = held.mark.map_or((None, None), |mark| (mark.written, mark.deleted));
+            let (written, deleted) = match held.mark {
+                Some(mark) => (mark.written, mark.deleted),
+                // A changelog that was stored without marks can have rows and deletions anywhere.
+                None => Some(end_of(&held.changelog)?).filter(|end| *end > 0).map(|end| (end - 1, 0)).unzip(),
+            };
             let mut mark = Mark { clock, top: state.top, sequence: state.sequence, written, deleted };
             if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
                 held.is_ahead = true;

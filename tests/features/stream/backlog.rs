@@ -6,7 +6,7 @@ use logstead::stream::{AppConfig, Builder, JoinWithin, Tumbling};
 use logstead::{Record, Store};
 
 use super::{caught_up, once, run, send, store, values};
-use crate::common::{Random, seed, soak};
+use crate::common::{Random, cases, seed, soak};
 
 const TOPICS: [(&str, u32); 5] = [("left", 3), ("right", 3), ("other", 2), ("middle", 2), ("out", 1)];
 
@@ -36,10 +36,10 @@ fn app() -> Builder {
 
 #[test]
 fn a_backlog_gives_the_results_of_live_input_in_the_same_order() {
-    for seed in (seed()..).take(if soak() { 100 } else { 1 }) {
+    for seed in (seed()..).take(if soak() { 100 } else { cases(1, 10) }) {
         let mut random = Random(seed);
         let mut input = Vec::new();
-        for time in 0..150 {
+        for time in 0..100 {
             let topic = TOPICS[random.below(3) as usize].0;
             input.push((topic, format!("k{}", random.below(6)), format!("k{}", random.below(6)), time));
         }

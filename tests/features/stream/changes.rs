@@ -21,7 +21,7 @@ fn refusal(app: Builder, store: &Store) -> String {
 /// Counts two topics in tables without names. Five filters give the first table the number of the second.
 fn unnamed(filters: usize, calls: &Arc<AtomicU64>) -> Builder {
     let (app, calls) = (Builder::new("app"), Arc::clone(calls));
-    let mut first = app.stream::<String, String>("in").peek(move |_, _| drop(calls.fetch_add(1, SeqCst)));
+    let mut first = app.stream::<String, String>("in").peek(move |_, _| _ = calls.fetch_add(1, SeqCst));
     for _ in 0..filters {
         first = first.filter(|_, _| true);
     }

@@ -6,11 +6,11 @@ use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Serde, Session, 
 use logstead::{HandlerError, Record};
 
 use super::{run, store, values};
-use crate::common::{Random, seed, soak};
+use crate::common::{Random, cases, seed, soak};
 
 const GRACE_MS: u64 = 1_000;
-/// The input covers 100 s. Windows that end after this time may still be open in some task, and are not compared.
-const CLOSED: u64 = 80_000;
+/// The input covers 100 s. Windows that end after this time are not compared, because they may still be open.
+const CLOSED: u64 = 98_000;
 
 const PERSON: u64 = 0;
 const AUCTION: u64 = 1;
@@ -60,7 +60,9 @@ fn events(count: u64, random: &mut Random) -> Vec<Event> {
             _ => Event { kind: BID, time, person, auction, number: random.below(1_000_000) },
         }
     };
-    (0..count).map(event).collect()
+    // Time advances in each task on its own, so the input ends with bids for all of them.
+    let last = |n| Event { kind: BID, time: 100_500, person: count + n, auction: count + n, number: 1 };
+    (0..count).map(event).chain((0..32).map(last)).collect()
 }
 
 fn window_end(time: u64) -> u64 {
@@ -169,7 +171,7 @@ fn closed(mut results: BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<St
 #[test]
 fn seven_queries_give_the_results_of_a_plain_loop_with_four_partitions_and_two_threads() {
     let mut random = Random(seed());
-    let events = events(if soak() { 200_000 } else { 8_000 }, &mut random);
+    let events = events(if soak() { 200_000 } else { cases(3_000, 30_000) as u64 }, &mut random);
     let store = store(&[("events", 4), ("out", 4)]);
     let producer = store.producer().unwrap();
     for event in &events {

@@ -56,7 +56,7 @@ fn stored() -> Store {
 fn an_application_of_an_earlier_version_continues_with_its_rows_and_its_unread_records() {
     let store = stored();
     // Nothing can be computed from the input again.
-    (0..2).for_each(|number| drop(store.delete_records("in", number, 3).unwrap()));
+    (0..2).for_each(|number| assert_eq!(store.delete_records("in", number, 3).unwrap(), 3));
     for (time, teas) in [(14, 5), (21, 6)] {
         send(&store, "in", &[("ada", "tea", time)]);
         let running = run(app(), &store, once());

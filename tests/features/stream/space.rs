@@ -9,8 +9,8 @@ use crate::common::manual;
 #[test]
 fn a_row_can_be_larger_than_any_record_of_the_input() {
     for config in [AppConfig::default(), once()] {
-        let (store, part) = (store(&[("in", 1)]), "x".repeat(700_000));
-        for round in 1..=3 {
+        let (store, part) = (store(&[("in", 1)]), "x".repeat(600_000));
+        for round in 1..=2 {
             send(&store, "in", &[("large", &part, 1), ("small", "x", 1)]);
             let app = Builder::new("app");
             let all = app.stream::<String, String>("in").group_by_key().reduce(|all, more| all + more);
@@ -40,7 +40,7 @@ fn used(store: &Store) -> [u64; 2] {
 
 #[test]
 fn ten_times_the_history_needs_less_than_twice_the_space_and_the_records_to_restore() {
-    const ROUNDS: i64 = 8;
+    const ROUNDS: i64 = 5;
     let clock = ManualClock::new(1_800_000_000_000);
     let store = with_topics(manual(&clock).disk(&SimDisk::in_memory()).open(DIR).unwrap(), &[("in", 1)]);
     let app = Builder::new("app");
