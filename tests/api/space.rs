@@ -7,7 +7,7 @@ use logstead::{
     Store, StoreOptions, Topic, TopicConfig,
 };
 
-use crate::common::manual;
+use crate::common::{cases, manual};
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -150,7 +150,7 @@ fn a_store_near_its_limit_compacts_before_it_refuses() {
     for config in [compacted(), compacted().segment_bytes(64 * MIB)] {
         let bench = Bench::new(|options| options.max_store_bytes(MIB));
         let topic = bench.topic(config);
-        for n in 0..300 {
+        for n in 0..cases(100, 1_000) {
             put(&topic, n % 40, 20 * KIB).unwrap();
             assert!(bench.bytes() <= MIB);
         }

@@ -178,3 +178,20 @@ fn kafkas_schemas_decode_what_our_groups_wrote() {
     let verdict = &oracle.judge(&["--strict"], &[dir])[0];
     assert_eq!(verdict["ok"], true, "{verdict:#}");
 }
+
+#[test]
+fn kafkas_schemas_decode_offsets_that_never_expire() {
+    let Some(oracle) = Oracle::find() else { return };
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("data");
+    let store = Store::open(&dir).unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    store.producer().unwrap().send_all(["a", "b"].map(|value| Record::to("t").value(value))).unwrap();
+    let pool = store.group("pool").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+    assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
+    pool.stop().unwrap();
+    store.group("pool").commit_offsets([("t", 0, OffsetAndMetadata::from(1).metadata("reset"))]).unwrap();
+    let decoded = &offsets(&oracle, &dir, "committed")[0];
+    assert_eq!((&decoded["offset"], &decoded["metadata"]), (&1.into(), &"reset".into()), "{decoded}");
+    assert_eq!(decoded["expireTimestamp"], i64::MAX, "{decoded}");
+}
