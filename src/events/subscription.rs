@@ -47,7 +47,7 @@ pub struct Subscription {
 
 impl Events {
     /// The monotonic time of the store's clock.
-    fn now(&self) -> Duration {
+    pub(super) fn now(&self) -> Duration {
         self.shared.topic.inner.context.clock.monotonic()
     }
 

@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as StdError;
 use std::fmt;
+use std::time::Duration;
 
 use super::{Events, Query, Recorded};
 use crate::log::callback;
@@ -27,6 +28,9 @@ const POSITION: &[u8] = b"\xffposition";
 
 /// How many bytes of changed values are written at once, about. One event can change more.
 const CHANGED_BYTES: usize = 256 * 1024;
+
+/// How often changed values are written while many events are applied.
+const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How many bytes of values are kept in memory for the next events.
 const KNOWN_BYTES: usize = 4 * 1024 * 1024;
@@ -163,7 +167,8 @@ impl Events {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
                 let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
-                let config = config.durability(Durability::PageCache);
+                // Otherwise the size of the topic would depend on how many rows were deleted in a day.
+                let config = config.durability(Durability::PageCache).delete_retention_ms(0);
                 store.open_topic(&name, config.encrypted_if(self.is_encrypted()))
             }
             Ok(topic) if self.is_encrypted() && !topic.config().encrypted => {
@@ -196,7 +201,12 @@ impl View {
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         loop {
             let unstored = self.prepare_read()?;
+            let exchanges = self.shared.partition.log()?.exchanges();
             let mut all = self.all_stored()?;
+            if self.shared.partition.log()?.exchanges() != exchanges {
+                // Compaction may have removed the tombstone of a value that was read.
+                continue;
+            }
             let Some(unstored) = unstored else { return Ok(all) };
             if self.shared.partition.log()?.log_end() != unstored.end {
                 // There is space again, and the topic may have newer values than these.
@@ -323,11 +333,16 @@ impl Follower {
         if self.rows.changed.is_empty() {
             view.reach(place.seen, None);
         }
+        let mut stored_at = view.events.now();
         for event in view.events.read(&view.query, place.seen..end.max(place.seen))? {
             let event = event?;
             self.apply(view, &event)?;
-            if self.rows.changed_bytes >= CHANGED_BYTES && !self.store(view, event.position() + 1)? {
-                return Ok(false);
+            let now = view.events.now();
+            if self.rows.changed_bytes >= CHANGED_BYTES || now >= stored_at + STORE_INTERVAL {
+                stored_at = now;
+                if !self.store(view, event.position() + 1)? {
+                    return Ok(false);
+                }
             }
         }
         let end = end.max(place.seen);

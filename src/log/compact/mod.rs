@@ -189,6 +189,12 @@ impl Log {
         Some(self.compaction.cleaned_to.load(Ordering::Acquire)).filter(|to| *to >= 0)
     }
 
+    /// Returns a number that changes whenever segments are replaced.
+    #[cfg(feature = "events")]
+    pub(crate) fn exchanges(&self) -> u64 {
+        self.compaction.cleaned().exchanges
+    }
+
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
     pub(crate) fn cleanable(&self) -> Result<Option<Cleanable>> {
         let config = self.config();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use logstead::events::{Aggregate, Event, Events, Expected, Query, Recorded, Subscription, View};
 use logstead::{Acks, Cleanup, Durability, ManualClock, Offset, Record, SimDisk, Store, TopicConfig, header};
 
-use crate::common::{Random, manual, seed};
+use crate::common::{Random, cases, manual, seed};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -245,4 +245,66 @@ fn views_and_snapshots_are_as_large_after_ten_times_the_history() {
     let (early, all) = (sizes[..12].iter().max().unwrap(), sizes.iter().max().unwrap());
     assert!(*all <= 2 * early, "{early} {all}");
     assert!(views.iter().all(|view| view.get("s").unwrap().unwrap().len() == 100_120));
+}
+
+#[test]
+fn deleted_rows_do_not_make_a_view_grow() {
+    let (store, events) = open(&SimDisk::in_memory(), &clock(), TopicConfig::default());
+    let queue = events.view("queue", Query::all(), |event, rows| {
+        let key = |position: Offset| format!("{position:50000}");
+        rows.put(key(event.position()), "waiting");
+        rows.delete(key(event.position() - 1));
+        Ok(())
+    });
+    let (queue, mut largest) = (queue.unwrap(), 0);
+    for _ in 0..100 {
+        add(&events, "s", "");
+        queue.update().unwrap();
+        largest = largest.max(store.stats().total().bytes);
+        store.maintain().unwrap();
+    }
+    assert!(largest < 3 << 20, "{largest}");
+    assert_eq!(queue.all().unwrap().len(), 1);
+}
+
+#[test]
+fn a_slow_view_keeps_its_progress_when_it_is_interrupted() {
+    let clock = clock();
+    let (_, events) = open(&SimDisk::new(1), &clock, TopicConfig::default());
+    (0..3).for_each(|_| add(&events, "s", ""));
+    for first in 0..3 {
+        let clock = clock.clone();
+        let view = events.view("slow", Query::all(), move |event, rows| {
+            if event.position() != first {
+                return Err("interrupted".into());
+            }
+            clock.advance(Duration::from_secs(1));
+            rows.put("last", first.to_string());
+            Ok(())
+        });
+        assert_eq!(view.unwrap().update().is_ok(), first == 2);
+    }
+}
+
+#[test]
+fn all_rows_of_a_view_include_no_deleted_one_while_it_is_compacted() {
+    let (store, events) = open(&SimDisk::in_memory(), &clock(), TopicConfig::default());
+    let ring = events.view("ring", Query::all(), |event, rows| {
+        rows.put(event.position().to_string(), event.data());
+        rows.delete((event.position() - 8).to_string());
+        Ok(())
+    });
+    let ring = ring.unwrap();
+    let step = || {
+        add(&events, "s", vec![1; 100_000]);
+        ring.update().unwrap();
+        store.compact_now("e.view.ring").unwrap();
+    };
+    (0..8).for_each(|_| step());
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (0..cases(10, 300)).for_each(|_| step()));
+        while !writer.is_finished() {
+            assert_eq!(ring.all().unwrap().len(), 8);
+        }
+    });
 }
