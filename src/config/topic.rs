@@ -197,8 +197,8 @@ impl TopicConfig {
     /// `segment.bytes`: the maximum size of a segment file. Default 1 GiB, less than 2 GiB.
     ///
     /// With the default, segments are smaller where that frees space sooner. Their size then follows from the limits of
-    /// the topic and the store, and from what compaction leaves: see [`guide::retention`](crate::guide::retention). With
-    /// any other value, segments are filled up to it.
+    /// the topic and the store, and from what compaction leaves: see [`guide::retention`](crate::guide::retention).
+    /// With any other value, segments are filled up to it.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = bytes;

@@ -51,8 +51,9 @@ impl Gaps {
 }
 
 impl Consumer {
-    /// Returns the gaps that [`Consumer::poll`] has skipped since the last call, the oldest first. There is one whenever
-    /// retention or [`Store::delete_records`](crate::Store::delete_records) has passed the position in a partition.
+    /// Returns the gaps that [`Consumer::poll`] has skipped since the last call, the oldest first. There is one
+    /// whenever retention or [`Store::delete_records`](crate::Store::delete_records) has passed the position in a
+    /// partition.
     ///
     /// Of more than 10,000 gaps the oldest are dropped. [`Figures::missed`](crate::Figures::missed) counts all of them.
     ///

@@ -56,9 +56,9 @@ impl Events {
     ///
     /// After a crash, the last events are returned again: each event is handled at least once. The position is stored
     /// whenever a batch of events is handled, at least once a second between two events, and by
-    /// [`Subscription::commit`]. It never expires, and an event may take any time. If several subscriptions have the same
-    /// name, one of them gets all events, and another one takes over when it is dropped. The name is that of a
-    /// consumer group, which [`Store::group`](crate::Store::group) shows.
+    /// [`Subscription::commit`]. It never expires, and an event may take any time. If several subscriptions have
+    /// the same name, one of them gets all events, and another one takes over when it is dropped. The name is that
+    /// of a consumer group, which [`Store::group`](crate::Store::group) shows.
     ///
     /// ```
     /// use std::time::Duration;

@@ -247,8 +247,8 @@ impl View {
     /// # Errors
     /// Returns [`ErrorKind::ViewFailed`] if the function of the view fails. The view stays before this event then, and
     /// the next call tries again. Other errors are those of [`Events::read`] and [`Partition::append`]. After
-    /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory until
-    /// this call or the next event stores them.
+    /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory
+    /// until this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
         self.catch_up(true)?.map_or(Ok(()), Err)
     }
@@ -260,8 +260,8 @@ impl View {
         Ok(self.shared.state.lock().unstored.clone())
     }
 
-    /// Applies all committed events. With `retries`, changes that could not be stored are tried again even if there is no
-    /// new event. Returns the reason if there was no space for changes.
+    /// Applies all committed events. With `retries`, changes that could not be stored are tried again even if there
+    /// is no new event. Returns the reason if there was no space for changes.
     fn catch_up(&self, retries: bool) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
         let view = &*self.shared;

@@ -159,11 +159,12 @@ impl StoreOptions {
     /// The maximum size of all records in the store, in bytes. Default: no limit.
     ///
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the
-    /// next retention check, and topics with compaction are compacted, including their active segments. If that is not enough, appends and sends return [`ErrorKind::StoreFull`], which
-    /// names the largest partitions and why their data is kept. Records that were accepted earlier and not
-    /// written yet can fail with it too. A segment counts until its files are removed. Indexes and small
-    /// files are not included; they add about one percent. Neither is the copy of a segment that is being
-    /// compacted. Commits of groups may exceed the limit by 16 KiB, so that a hold can release its records.
+    /// next retention check, and topics with compaction are compacted, including their active segments. If that is
+    /// not enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why
+    /// their data is kept. Records that were accepted earlier and not written yet can fail with it too. A segment
+    /// counts until its files are removed. Indexes and small files are not included; they add about one percent.
+    /// Neither is the copy of a segment that is being compacted. Commits of groups may exceed the limit by 16 KiB,
+    /// so that a hold can release its records.
     #[must_use]
     pub fn max_store_bytes(mut self, bytes: u64) -> Self {
         self.max_store_bytes = Some(bytes);

@@ -183,8 +183,8 @@ impl Shared {
         done.map(drop)
     }
 
-    /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of them
-    /// became smaller. If a log cannot be compacted, the others still are.
+    /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of
+    /// them became smaller. If a log cannot be compacted, the others still are.
     pub(in crate::store) fn compact_for_room(&self, need: Need) -> bool {
         let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
         let logs = topics.flat_map(|topic| {
