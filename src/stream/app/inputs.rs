@@ -9,7 +9,7 @@ use std::collections::{BinaryHeap, HashMap};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::plan::{Plan, numbers};
+use super::plan::{Plan, end_of, numbers};
 use super::resume::{Offsets, Resume};
 use super::shared::Shared;
 use crate::stream::clock::TIME_MAX;
@@ -52,6 +52,9 @@ struct Input {
     committed: Option<Offset>,
 }
 
+/// The rank, the time, the topic and the offset of a record, and the index of its input.
+type Head = (isize, i64, TopicId, Offset, usize);
+
 /// A record of an input, with all that the error policy needs.
 pub(super) struct Origin {
     polled: Rc<Records>,
@@ -74,9 +77,8 @@ pub(super) struct Inputs<'a> {
     inputs: Vec<Input>,
     /// Where the partitions of each topic are in `inputs`.
     by_name: HashMap<String, std::ops::Range<usize>>,
-    /// The first record of each input that has one: its rank, time, topic and offset, and the input. The consumer does not
-    /// read these inputs meanwhile.
-    heads: BinaryHeap<Reverse<(isize, i64, TopicId, Offset, usize)>>,
+    /// The first record of each input that has one. The consumer does not read these inputs meanwhile.
+    heads: BinaryHeap<Reverse<Head>>,
     /// The input of the record that was taken last.
     last: Option<usize>,
     /// Whether a topic has more partitions than the plan. Then no further record is returned.
@@ -251,12 +253,30 @@ impl<'a> Inputs<'a> {
     /// Reads until each partition has a record or is at its end. The last poll finds nothing, so a partition at its
     /// end has no record that was committed before one of those that were read.
     fn fill(&mut self) -> Result<()> {
+        let mut has_waited = false;
         while !self.have_grown && self.heads.len() < self.inputs.len() {
-            if self.poll(Duration::ZERO)? == Some(false) {
+            if self.poll(Duration::ZERO)? != Some(false) {
+                continue;
+            }
+            if self.heads.is_empty() || std::mem::replace(&mut has_waited, true) || !self.wait_for_syncs()? {
                 break;
             }
         }
         Ok(())
+    }
+
+    /// Waits for records that were written to the partitions at their ends, and returns whether there were any. A
+    /// producer's records in several partitions are committed one partition after the other.
+    fn wait_for_syncs(&self) -> Result<bool> {
+        let mut are_there = false;
+        for input in self.inputs.iter().filter(|input| input.offsets.is_empty()) {
+            let partition = input.topic.partition(input.number)?;
+            let end = end_of(&partition)?;
+            if input.read_to.unwrap_or(0) < end {
+                are_there |= partition.wait_committed(end, None)?;
+            }
+        }
+        Ok(are_there)
     }
 
     /// Waits for records.

@@ -86,7 +86,7 @@ fn threads_call_functions_at_the_same_time() {
     let store = store(&[("in", 2)]);
     store.producer().unwrap().send_all([0, 1].map(|number| Record::to("in").partition(number))).unwrap();
     let (app, both) = (Builder::new("app"), Arc::new(Barrier::new(2)));
-    app.stream::<(), ()>("in").for_each(move |(), ()| drop(both.wait()));
+    app.stream::<(), ()>("in").for_each(move |(), ()| _ = both.wait());
     run(app, &store, AppConfig::default().threads(2)).stop().unwrap();
 }
 

@@ -5,9 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use logstead::stream::{self, AppConfig, Builder, StateStore, Tumbling, Windowed};
-use logstead::{ErrorKind, HandlerError, Offset, Store};
+use logstead::{ErrorKind, HandlerError, Offset, SimDisk, Store};
 
-use super::{PATIENCE, caught_up, count, counter, once, run, send, store, values};
+use super::{DIR, PATIENCE, caught_up, count, counter, once, run, send, store, values, with_topics};
+use crate::common::{cases, seed};
 
 /// Returns the message with which a start is refused, and checks that no topic was deleted.
 fn refusal(app: Builder, store: &Store) -> String {
@@ -93,6 +94,38 @@ fn windows_of_another_length_are_computed_again_and_waiting_results_are_still_em
     let rows = running.table::<Windowed<String>, u64>("windows").unwrap().rows();
     assert_eq!(rows.unwrap().len(), 1);
     assert_eq!(values(&store, "out")["a"], ["10 Some(1)", "20 Some(2)"]);
+}
+
+#[test]
+fn a_start_that_rebuilds_and_a_reset_can_be_repeated_after_a_power_cut() {
+    let changed = || {
+        let app = Builder::new("app");
+        app.stream::<String, String>("in").repartition().group_by_key().count().named("counts");
+        app
+    };
+    for resets in [false, true] {
+        let disk = SimDisk::new(seed());
+        let store = with_topics(Store::options().disk(&disk).open(DIR).unwrap(), &[("in", 2)]);
+        send(&store, "in", &[("a", "v", 1), ("b", "v", 1), ("a", "v", 1)]);
+        run(counter(), &store, once()).stop().unwrap();
+        let change = |store: &Store| {
+            if resets {
+                stream::reset(store, "app").unwrap();
+            }
+            let running = run(changed(), store, once());
+            ["a", "b"].map(|key| count(&running, "counts", key))
+        };
+        disk.record_states(true);
+        change(&store);
+        let points = disk.crash_points();
+        assert!(points.len() > 20);
+        for point in points.iter().step_by(cases(points.len() / 6, 1)) {
+            for disk in point.states(cases(1, 3), seed()) {
+                let store = Store::options().disk(&disk).open(DIR).unwrap();
+                assert_eq!(change(&store), [Some(2), Some(1)], "operation {}, reset: {resets}", point.op());
+            }
+        }
+    }
 }
 
 #[test]

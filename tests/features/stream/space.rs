@@ -61,7 +61,7 @@ fn ten_times_the_history_needs_less_than_twice_the_space_and_the_records_to_rest
         caught_up(&running);
         clock.advance(std::time::Duration::from_secs(1));
         store.maintain().unwrap();
-        if round < ROUNDS || round >= 9 * ROUNDS {
+        if !(ROUNDS..9 * ROUNDS).contains(&round) {
             let highest = &mut highest[usize::from(round >= ROUNDS)];
             highest.iter_mut().zip(used(&store)).for_each(|(most, now)| *most = now.max(*most));
         }
