@@ -240,8 +240,8 @@ impl Shared {
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
         let mut at = self.known.read().next;
-        while at < self.partition.high_watermark() {
-            let records = self.partition.read(at.max(self.partition.log_start_offset()), 1 << 20)?;
+        while at < self.partition.try_high_watermark()? {
+            let records = self.partition.read(at.max(self.partition.try_log_start_offset()?), 1 << 20)?;
             let mut known = self.known.write();
             for record in &records {
                 // Another thread may have read it.

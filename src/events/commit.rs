@@ -208,7 +208,7 @@ impl Events {
             }
         }
         for (condition, checked) in append.conditions.iter().zip(&mut found.checked) {
-            let committed = self.shared.partition.high_watermark();
+            let committed = self.shared.partition.try_high_watermark()?;
             if *checked < committed {
                 if let Some(event) = self.read(&condition.query, *checked..committed)?.next_back() {
                     return Err(self.condition_failed(event?.position()));
@@ -284,6 +284,8 @@ impl Events {
             let record = Record::to(topic).key(&*part.stream).value(&event.data).headers(headers);
             event.timestamp_ms.map_or(record, |timestamp| record.timestamp_ms(timestamp))
         });
+        // An earlier value only makes the heads remember more.
+        let committed = partition.try_high_watermark()?;
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
         let new = append.parts.iter().zip(versions).filter(|(part, _)| !part.events.is_empty());
         let new = new.map(|(part, head)| {
@@ -305,7 +307,7 @@ impl Events {
         });
         let events = events.zip(offsets.clone()).map(|(event, position)| Fresh { position, ..event });
         let end = LogEnd { offset: offsets.end, ..end };
-        locked.heads.appended(end, partition.high_watermark(), new.into_iter(), events);
+        locked.heads.appended(end, committed, new.into_iter(), events);
         Ok(offsets)
     }
 

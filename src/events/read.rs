@@ -44,8 +44,8 @@ impl Events {
     pub fn read(&self, query: &Query, positions: impl RangeBounds<Offset>) -> Result<Reading> {
         let partition = &self.shared.partition;
         let Range { start, end } = offset_range(&positions);
-        let start = start.max(partition.log_start_offset());
-        let positions = start..end.min(partition.high_watermark()).max(start);
+        let start = start.max(partition.try_log_start_offset()?);
+        let positions = start..end.min(partition.try_high_watermark()?).max(start);
         let mut lists = Vec::new();
         for item in &query.items {
             self.lists(item, &positions, &mut lists)?;

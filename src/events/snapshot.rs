@@ -101,9 +101,12 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         let mut partition = topic.partition(0)?;
         partition.without_values = true;
         let mut offsets: Vec<Offset> = Vec::new();
-        for records in partition.scan(partition.log_start_offset()) {
+        for records in partition.scan(partition.try_log_start_offset()?) {
             let records = records?;
-            let erased = records.iter().filter(|record| record.key().is_some_and(is_erased));
+            // A topic of the program can have such a name too.
+            let snapshots =
+                records.iter().filter(|record| record.is_erased() || record.headers().get(NEXT).is_some());
+            let erased = snapshots.filter(|record| record.key().is_some_and(is_erased));
             offsets.extend(erased.map(|record| record.offset()));
         }
         partition.log()?.erase("Events::erase", &offsets)?;

@@ -225,7 +225,7 @@ impl View {
 
     fn all_stored(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         let partition = &self.shared.partition;
-        let (mut all, mut next) = (BTreeMap::new(), partition.log_start_offset());
+        let (mut all, mut next) = (BTreeMap::new(), partition.try_log_start_offset()?);
         // This reads up to the end, even if that moves. An older value may be removed as soon as there is a newer one.
         loop {
             let records = partition.read(next, CHANGED_BYTES)?;

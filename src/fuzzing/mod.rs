@@ -13,13 +13,11 @@ use crate::group::{GroupValue, Key, OFFSETS_TOPIC, OffsetValue};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::committed::Committed;
 use crate::log::offset_files::{epochs_text, read_epochs, read_offsets, write_offsets};
-use crate::record::{self, BatchHeader, Compression, RecordIter};
+use crate::record::{self, BatchBuilder, BatchHeader, Compression, RecordIter};
 use crate::segment::{name::SegmentFile, offset_index, time_index};
 use crate::storage::SimDisk;
 use crate::store::Store;
-use crate::topic::Record;
 use crate::topic::catalog::{self, Catalog};
-use crate::types::Acks;
 
 pub use directory::directory;
 #[cfg(feature = "encryption")]
@@ -235,9 +233,12 @@ pub fn offsets(data: &[u8]) {
         };
         let len = bytes.below(64);
         let value = bytes.take(len);
-        let record = Record::to(&topic).key(&key);
-        let record = if kind & 8 == 0 { record.value(value) } else { record };
-        topic.partition(0).and_then(|p| p.append([record], None, Acks::All)).expect("appended");
+        // No public call appends to this topic.
+        let mut builder = BatchBuilder::new(0);
+        builder.push(0, Some(&key), (kind & 8 == 0).then_some(value), &[]).expect("pushed");
+        let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
+        let log = topic.inner.log(0).expect("opened");
+        log.append_making_room(&mut [batch], None).and_then(|_| log.sync_all()).expect("appended");
     }
     for name in store.group_names().expect("whatever it holds") {
         let group = store.group(&name);

@@ -57,8 +57,7 @@ use target::Installed;
 pub use transaction::GroupMetadata;
 pub(crate) use transaction::{Done, InTransaction};
 
-/// The topic that stores committed offsets.
-pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
 
 /// Creates the offsets topic.
 type MakeTopic = Box<dyn Fn() -> Result<()> + Send + Sync>;

@@ -10,7 +10,7 @@ use std::fmt;
 
 use super::offsets::{By, append, encode, writing};
 use super::{GroupCell, Groups, OffsetAndMetadata, Seat};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::log::{Identity, Log, callback};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -79,6 +79,15 @@ impl Done {
         self.offsets.extend(later.offsets);
         self.member = later.member;
         None
+    }
+
+    /// Returns an error if the consumer belongs to another store than these groups.
+    pub(crate) fn check_store(&self, groups: &Arc<Groups>) -> Result<()> {
+        if Arc::ptr_eq(&self.member.groups, groups) {
+            return Ok(());
+        }
+        let why = "the consumer belongs to another store than the transaction; commit its offsets with the consumer";
+        Err(ErrorKind::InvalidConfig { name: "group.id", value: self.member.cell.id.to_string(), why }.into())
     }
 
     /// Returns an error if the consumer may not commit these offsets now.

@@ -332,7 +332,7 @@ impl Shared {
     }
 
     fn end_of(&self, name: &TopicPartition) -> Result<Offset> {
-        Ok(self.group.store().topic(&name.topic)?.partition(name.partition)?.high_watermark())
+        self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
     }
 
     /// Waits until all records are done that were committed to the assigned partitions when this call first

@@ -101,10 +101,14 @@ impl ByTopic {
         shared: &Arc<Shared>,
         topic: &Arc<TopicInner>,
     ) -> Result<Arc<TopicLanes>> {
+        if !Arc::ptr_eq(&topic.context, &shared.context) {
+            let why = "its handle belongs to another store than the producer; get it from that store with Store::topic";
+            return Err(ErrorKind::InvalidTopic { topic: topic.name.to_string(), why }.into());
+        }
         if let Some(lanes) = self.later.read().get(&topic.index) {
             return Ok(Arc::clone(lanes));
         }
-        super::check_user_topic(topic)?;
+        topic.check_user_topic()?;
         // The clock may be the user's code and may send to the same topic. So it is read before the table is
         // used.
         let now_ms = shared.clock.now_ms();

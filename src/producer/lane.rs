@@ -15,7 +15,7 @@ use super::delivery::{BatchCell, Delivery, Refused, Route};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::{Help, Log, callback};
-use crate::record::{BatchBuilder, Compression, HeadersIn};
+use crate::record::{BatchBuilder, HeadersIn};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank};
 use crate::topic::TopicInner;
 use crate::topic::appender::{Appender, Codec, seal};
@@ -231,7 +231,7 @@ impl Lane {
         {
             return Err(stopped.clone());
         }
-        let (codec, largest) = self.codec_and_largest_batch();
+        let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(largest);
         let with_header = record.bytes + BATCH_HEADER_BYTES;
         let reserved_bytes = batch_size.max(with_header);
@@ -287,20 +287,6 @@ impl Lane {
             state.full_bytes += open.builder.bytes();
             state.full.push_back(open);
         }
-    }
-
-    /// Returns the codec for the next batch, which the topic's settings may determine. Also returns a size up
-    /// to which the topic accepts a batch for certain: compression can make a batch slightly larger, by less
-    /// than the subtracted amount.
-    fn codec_and_largest_batch(&self) -> (Codec, usize) {
-        let config = &self.shared.config;
-        let codec = self.topic.codec(config.compression, config.level(config.compression));
-        let limit = self.topic.largest_batch();
-        let largest = match codec.0 {
-            Compression::None => limit,
-            _ => limit.saturating_sub(limit / 128 + 64),
-        };
-        (codec, largest)
     }
 
     /// Rejects a record that the log would not accept even in a batch of its own. Used for producers with a

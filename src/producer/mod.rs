@@ -28,7 +28,6 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
-use crate::group::OFFSETS_TOPIC;
 use crate::limits::GATHER_BYTES;
 use crate::log::{Goal, Identity, Log, callback};
 use crate::record::BatchBuilder;
@@ -37,7 +36,7 @@ use crate::time::Clock;
 use crate::topic::alive::Alive;
 use crate::topic::partitioner::partition_of;
 use crate::topic::{BatchReceipt, Record, To, TopicInner, Topics};
-use crate::txn::{STATE_TOPIC, Slot};
+use crate::txn::Slot;
 use crate::types::{Acks, Offset};
 
 use by_topic::ByTopic;
@@ -335,19 +334,6 @@ impl fmt::Debug for Producer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Producer").field("config", &self.0.shared.config).finish_non_exhaustive()
     }
-}
-
-/// Rejects the topics of committed offsets and of transactions, because only groups and transactions write to
-/// them.
-fn check_user_topic(topic: &TopicInner) -> Result<()> {
-    let why = match topic.name.as_str() {
-        OFFSETS_TOPIC => {
-            "only consumer groups write to it; commit with a consumer or with Group::commit_offsets"
-        }
-        STATE_TOPIC => "only transactions write to it; begin one with Producer::begin",
-        _ => return Ok(()),
-    };
-    Err(ErrorKind::InvalidTopic { topic: topic.name.to_string(), why }.into())
 }
 
 impl Core {

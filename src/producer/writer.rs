@@ -10,7 +10,7 @@ use crate::log::{Identity, callback};
 use crate::record::BatchBuilder;
 use crate::sync::Arc;
 use crate::time::Clock;
-use crate::topic::appender::{Appender, concerns_one};
+use crate::topic::appender::{Appender, Codec, concerns_one};
 use crate::topic::{Partition, Record};
 use crate::types::{Acks, Offset};
 
@@ -39,6 +39,8 @@ pub struct Writer {
     clock: Arc<dyn Clock>,
     /// `batch.size`, limited to what the topic accepts.
     batch_size: usize,
+    /// The codec of the open batch, for which `batch_size` leaves room.
+    codec: Codec,
     builder: BatchBuilder,
     /// Full batches that are being collected for one write, or that could not be written yet.
     appender: Appender<()>,
@@ -47,6 +49,8 @@ pub struct Writer {
     appended: Appended,
     /// The producer id by which the log detects duplicate batches.
     identity: Option<Identity>,
+    /// Why a batch was discarded, until `flush` has returned it.
+    discarded: Option<Error>,
 }
 
 impl Partition {
@@ -63,7 +67,7 @@ impl Partition {
             let (value, why) = (name.to_string(), "a writer cannot have a name; use a producer");
             return Err(ErrorKind::InvalidConfig { name: "producer.name", value, why }.into());
         }
-        super::check_user_topic(&self.topic().inner)?;
+        self.topic().inner.check_user_topic()?;
         let log = self.log()?;
         log.check_writable()?;
         let identity = config
@@ -71,10 +75,13 @@ impl Partition {
             .then(|| self.topic().inner.context.producer_names.unnamed())
             .transpose()?;
         let end = log.log_end();
+        let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);
         Ok(Writer {
             partition: self.clone(),
             clock: self.topic().clock(),
-            batch_size: config.batch_size.min(self.topic().inner.largest_batch()),
+            batch_size: config.batch_size.min(largest),
+            codec,
+            discarded: None,
             builder: BatchBuilder::new(config.batch_size),
             appender: Appender::default(),
             end,
@@ -93,8 +100,8 @@ impl Writer {
     /// and the next call tries again. The errors are [`ErrorKind::Full`], [`ErrorKind::Poisoned`],
     /// [`ErrorKind::Closed`] and others of an append.
     ///
-    /// There is one exception: [`ErrorKind::RecordTooLarge`] may also mean that an earlier record exceeds the
-    /// topic's `max.message.bytes` even in a batch of its own. That record is discarded.
+    /// A record that exceeds the topic's `max.message.bytes` even in a batch of its own is accepted and discarded, as by a
+    /// producer. The next [`Writer::flush`] returns [`ErrorKind::RecordTooLarge`] then, after it has stored the others.
     #[inline]
     pub fn send(&mut self, record: Record<'_>) -> Result<()> {
         let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
@@ -109,7 +116,8 @@ impl Writer {
         if self.builder.is_empty() {
             // Once per batch, check that the store is open and read the current settings of the topic.
             self.partition.log()?;
-            self.batch_size = self.config.batch_size.min(self.partition.topic().inner.largest_batch());
+            let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
+            (self.codec, self.batch_size) = (codec, self.config.batch_size.min(largest));
         }
         let timestamp = record.timestamp_ms.unwrap_or_else(|| self.clock.now_ms());
         self.builder.push(timestamp, record.key, record.value, record.all_headers()).map_err(Error::from)?;
@@ -136,7 +144,7 @@ impl Writer {
             }
             committed?;
         }
-        Ok(self.end)
+        self.discarded.take().map_or(Ok(self.end), Err)
     }
 
     /// Seals the open batch, so that the next record has room.
@@ -154,9 +162,7 @@ impl Writer {
         if self.builder.is_empty() {
             return Ok(());
         }
-        let topic = &self.partition.topic().inner;
-        let codec = topic.codec(self.config.compression, self.config.level(self.config.compression));
-        let sealed = self.appender.seal(&mut self.builder, codec, self.identity.as_ref(), ());
+        let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), ());
         sealed.map_err(|((), error)| error)
     }
 
@@ -170,7 +176,8 @@ impl Writer {
                 Err(error) if concerns_one(&error) => {
                     // This batch will never be accepted, and would block all later ones.
                     self.appender.give_up_first();
-                    return Err(error);
+                    self.discarded.get_or_insert(error);
+                    continue;
                 }
                 appended => appended?,
             };
@@ -188,7 +195,8 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         // Nobody can receive the error here, so closing the store returns it.
-        if let Err(error) = self.seal().and_then(|()| self.append()) {
+        let appended = self.seal().and_then(|()| self.append());
+        if let Some(error) = appended.err().or(self.discarded.take()) {
             self.partition.topic().inner.context.note_unheard(error);
         }
     }

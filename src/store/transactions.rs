@@ -127,10 +127,7 @@ impl Transaction {
     /// [`ErrorKind::NoGroup`], and [`ErrorKind::InvalidConfig`] if the consumer commits automatically.
     pub fn commit_offsets(&self, consumer: &Consumer) -> Result<()> {
         self.session()?;
-        let Some(done) = consumer.done()? else { return Ok(()) };
-        done.check()?;
-        self.add(done);
-        Ok(())
+        consumer.done()?.map_or(Ok(()), |done| self.add(done))
     }
 
     /// Commits these offsets of a group with this transaction, like [`Transaction::commit_offsets`], but on behalf of a
@@ -168,16 +165,16 @@ impl Transaction {
         self.session()?;
         let offsets =
             offsets.into_iter().map(|(topic, p, offset)| (topic.into(), p, offset.into())).collect();
-        let done = Done::new(member.clone(), offsets);
-        done.check()?;
-        self.add(done);
-        Ok(())
+        self.add(Done::new(member.clone(), offsets))
     }
 
-    fn add(&self, done: Done) {
+    fn add(&self, done: Done) -> Result<()> {
+        done.check_store(&self.store.groups)?;
+        done.check()?;
         let mut all = self.done.lock();
         let rest = all.iter_mut().try_fold(done, |done, known| known.merge(done));
         all.extend(rest);
+        Ok(())
     }
 
     /// Commits the transaction. When this returns, it is durable, whatever the durability of its topics, and

@@ -9,6 +9,7 @@
 pub(crate) mod alive;
 pub(crate) mod appender;
 pub(crate) mod catalog;
+pub(crate) mod checks;
 mod figures;
 mod find;
 mod partition;
@@ -28,9 +29,8 @@ use crate::metrics::span;
 use crate::storage::read_small;
 use crate::sync::{Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Weak};
 use crate::time::Clock;
-use crate::types::{Compression, TopicName};
+use crate::types::TopicName;
 
-use appender::Codec;
 use catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use table::Table;
 
@@ -153,17 +153,6 @@ impl TopicInner {
         Arc::clone(&self.config.read())
     }
 
-    /// Returns the codec and level for a producer with these settings.
-    pub(crate) fn codec(&self, producers: Compression, level: Option<i32>) -> Codec {
-        let topics = u8::try_from(self.often_read.compression.load(Ordering::Relaxed));
-        TopicConfig::codec(topics.ok().and_then(Compression::from_id), producers, level)
-    }
-
-    /// Returns the size of the largest batch that the topic accepts.
-    pub(crate) fn largest_batch(&self) -> usize {
-        self.often_read.largest_batch.load(Ordering::Relaxed)
-    }
-
     /// Changes the settings from the next append on. The number of partitions in `config` is ignored.
     pub(crate) fn set_config(&self, config: TopicConfig) {
         let config = Arc::new(config);
@@ -240,37 +229,6 @@ impl TopicInner {
 
     fn slots(&self) -> impl Iterator<Item = &Slot> {
         (0..self.partitions() as usize).filter_map(|number| self.slots.get(number))
-    }
-
-    /// Rejects a record whose timestamp is too far from the current time, or that has no key in a topic with
-    /// compaction.
-    #[inline]
-    pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
-        self.check_key(record.key)?;
-        let now = || self.context.clock.now_ms();
-        match record.timestamp_ms {
-            Some(timestamp) if !self.takes_timestamp(timestamp, now) => Err(self.wrong_times(vec![0], now())),
-            _ => Ok(()),
-        }
-    }
-
-    #[inline]
-    fn check_key(&self, key: Option<&[u8]>) -> Result<()> {
-        if key.is_none() && self.often_read.needs_keys.load(Ordering::Relaxed) {
-            let why = "its topic is compacted (cleanup.policy), so the record needs a key";
-            return Err(ErrorKind::InvalidRecord { why }.into());
-        }
-        Ok(())
-    }
-
-    fn takes_timestamp(&self, timestamp: i64, now: impl FnOnce() -> i64) -> bool {
-        !self.often_read.limits_timestamps.load(Ordering::Relaxed)
-            || self.config().takes_timestamp(timestamp, now)
-    }
-
-    #[cold]
-    fn wrong_times(&self, records: Vec<u32>, now_ms: i64) -> Error {
-        ErrorKind::InvalidTimestamp { topic: self.name.to_string(), records, now_ms }.into()
     }
 
     #[inline]

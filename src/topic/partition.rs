@@ -117,6 +117,7 @@ impl Partition {
     /// - [`ErrorKind::OffsetMismatch`] if the log does not end at `expected_end`
     /// - [`ErrorKind::InvalidRecord`] if there are no records, or if one has no key in a topic with
     ///   compaction
+    /// - [`ErrorKind::InvalidTopic`] for `__consumer_offsets` and `__transaction_state`
     /// - [`ErrorKind::InvalidTimestamp`] or [`ErrorKind::RecordTooLarge`]
     /// - [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] if there is no space even after everything was
     ///   deleted that may be
@@ -135,6 +136,7 @@ impl Partition {
             callback::check_outside("Partition::append")?;
         }
         let topic = &self.topic.inner;
+        topic.check_user_topic()?;
         let now = topic.context.clock.now_ms();
         let records = records.into_iter();
         let mut builder = BatchBuilder::new(records.size_hint().0.clamp(1, 1_000) * TYPICAL_RECORD_BYTES);
@@ -262,7 +264,7 @@ impl Partition {
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
-        let (start, end) = (self.log_start_offset(), self.read_end()?);
+        let (start, end) = (self.try_log_start_offset()?, self.read_end()?);
         let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
             let from = end.saturating_sub(back).max(start);
@@ -306,14 +308,30 @@ impl Partition {
         }
     }
 
-    /// Returns the first offset that can be read, or -1 if the store is closed.
+    /// Returns the first offset that can be read, or -1 if [`Partition::try_log_start_offset`] fails.
     pub fn log_start_offset(&self) -> Offset {
-        self.log().map_or(-1, |log| log.log_start())
+        self.try_log_start_offset().unwrap_or(-1)
     }
 
-    /// Returns the high watermark: one past the last committed record. Returns -1 if the store is closed.
+    /// Returns the first offset that can be read.
+    ///
+    /// # Errors
+    /// Returns an error if the store is closed, the topic was deleted, or the partition cannot be opened.
+    pub fn try_log_start_offset(&self) -> Result<Offset> {
+        Ok(self.log()?.log_start())
+    }
+
+    /// Returns the high watermark, or -1 if [`Partition::try_high_watermark`] fails.
     pub fn high_watermark(&self) -> Offset {
-        self.log().map_or(-1, |log| log.high_watermark())
+        self.try_high_watermark().unwrap_or(-1)
+    }
+
+    /// Returns the high watermark: one past the last committed record.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::try_log_start_offset`].
+    pub fn try_high_watermark(&self) -> Result<Offset> {
+        Ok(self.log()?.high_watermark())
     }
 
     /// Returns the first offset of the oldest open transaction. If there is none, this is the high watermark.
@@ -331,10 +349,17 @@ impl Partition {
         Ok(log.read_end(self.isolation_level).unwrap_or_else(|_| log.high_watermark()))
     }
 
-    /// Returns one past the last record that was written, committed or not. Returns -1 if the store is
-    /// closed.
+    /// Returns the end of the log, or -1 if [`Partition::try_log_end_offset`] fails.
     pub fn log_end_offset(&self) -> Offset {
-        self.log().map_or(-1, |log| log.log_end())
+        self.try_log_end_offset().unwrap_or(-1)
+    }
+
+    /// Returns one past the last record that was written, committed or not.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::try_log_start_offset`].
+    pub fn try_log_end_offset(&self) -> Result<Offset> {
+        Ok(self.log()?.log_end())
     }
 
     /// Returns the size of the partition's segments in bytes, including data that is not synced yet.

@@ -15,8 +15,7 @@ use crate::sync::{Arc, OnceLock};
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 
-/// The topic that stores the states of transactions.
-pub(crate) const STATE_TOPIC: &str = "__transaction_state";
+pub(crate) use crate::topic::checks::STATE_TOPIC;
 
 /// The header with [`StateValue::first_offsets`]. Kafka ignores it.
 const FIRST_OFFSETS: &str = "logstead-first-offsets";

@@ -582,31 +582,40 @@ fn value(offset: u8) -> Vec<u8> {
     hex(&format!("0003 00000000000000{offset:02x} ffffffff 0000 0000018bcfe56800"))
 }
 
-fn put(store: &Store, key: &[u8], value: Option<&[u8]>) {
-    let topic = match store.topic(OFFSETS) {
-        Ok(topic) => topic,
-        Err(_) => store.create_topic(OFFSETS, TopicConfig::default()).unwrap(),
-    };
-    let record = Record::to(&topic).key(key);
+/// Appends a record to the file of committed offsets, as another program would, and opens that partition again.
+fn put(bench: &Bench, key: &[u8], value: Option<&[u8]>) {
+    let other = Bench::new();
+    let record = Record::to("t").key(key);
     let record = value.map_or(record, |value| record.value(value));
-    topic.partition(0).unwrap().append([record], None, Acks::All).unwrap();
+    let source = other.store.topic("t").unwrap().partition(0).unwrap();
+    source.append([record], None, Acks::All).unwrap();
+    let file = |topic: &str| format!("{DIR}/{topic}-0/{:020}.log", 0);
+    let batch = other.disk.read_file(file("t")).unwrap();
+
+    let offsets = bench.store.open_topic(OFFSETS, TopicConfig::default()).unwrap().partition(0).unwrap();
+    let disk = &bench.disk;
+    let before = disk.read_file(file(OFFSETS)).unwrap();
+    let (before, batch) = (&before[..offsets.size_bytes() as usize], &batch[..source.size_bytes() as usize]);
+    disk.write_file(file(OFFSETS), [before, &offsets.log_end_offset().to_be_bytes(), &batch[8..]].concat())
+        .unwrap();
+    bench.store.recover(OFFSETS, 0).unwrap();
 }
 
 #[test]
 fn the_last_record_of_each_key_counts_and_unknown_kinds_are_ignored() {
     let bench = Bench::new();
     (0..4).for_each(|p| bench.fill("t", p, 9));
-    put(&bench.store, &key(0), Some(&value(5)));
-    put(&bench.store, &key(0), Some(&value(6)));
-    put(&bench.store, &key(1), Some(&value(5)));
-    put(&bench.store, &key(1), None);
-    put(&bench.store, &hex("0063 0001 67"), Some(&[1, 2, 3]));
-    put(&bench.store, &hex("0007 0001 67"), Some(&[1, 2, 3]));
-    put(&bench.store, &key(2), Some(&hex("0000 0000000000000007 0001 6d 0000018bcfe56800")));
+    put(&bench, &key(0), Some(&value(5)));
+    put(&bench, &key(0), Some(&value(6)));
+    put(&bench, &key(1), Some(&value(5)));
+    put(&bench, &key(1), None);
+    put(&bench, &hex("0063 0001 67"), Some(&[1, 2, 3]));
+    put(&bench, &hex("0007 0001 67"), Some(&[1, 2, 3]));
+    put(&bench, &key(2), Some(&hex("0000 0000000000000007 0001 6d 0000018bcfe56800")));
     let v4 = hex(
         "0004 0000000000000003 00000002 03 6d6d 0000018bcfe56800 01 00 10 00112233445566778899aabbccddeeff",
     );
-    put(&bench.store, &key(3), Some(&v4));
+    put(&bench, &key(3), Some(&v4));
     let all: Vec<(i32, i64, String)> = bench
         .group()
         .committed()
@@ -616,7 +625,7 @@ fn the_last_record_of_each_key_counts_and_unknown_kinds_are_ignored() {
         .collect();
     let text = |text: &str| text.to_owned();
     assert_eq!(all, [(0, 6, text("")), (2, 7, text("m")), (3, 3, text("mm"))]);
-    put(&bench.store, &key(0), Some(&value(8)));
+    put(&bench, &key(0), Some(&value(8)));
     assert_eq!(bench.committed(0), Some(8), "what comes later is taken up");
 }
 
@@ -624,9 +633,9 @@ fn the_last_record_of_each_key_counts_and_unknown_kinds_are_ignored() {
 fn an_offset_whose_record_can_not_be_understood_is_an_error_and_not_zero() {
     let bench = Bench::new();
     (0..2).for_each(|p| bench.fill("t", p, 9));
-    put(&bench.store, &key(0), Some(&value(5)));
-    put(&bench.store, &key(0), Some(&hex("0009 00")));
-    put(&bench.store, &key(1), Some(&value(4)));
+    put(&bench, &key(0), Some(&value(5)));
+    put(&bench, &key(0), Some(&hex("0009 00")));
+    put(&bench, &key(1), Some(&value(4)));
     assert_eq!(kind(bench.group().committed()), "OffsetsDamaged");
     let mut a = bench.member();
     assert_eq!(kind(a.poll(Duration::ZERO)), "OffsetsDamaged");
@@ -640,9 +649,9 @@ fn an_offset_whose_record_can_not_be_understood_is_an_error_and_not_zero() {
 fn an_undamaged_record_without_a_group_blocks_no_group() {
     let mut bench = Bench::new();
     bench.fill("t", 0, 9);
-    put(&bench.store, &key(0), Some(&value(5)));
-    put(&bench.store, &[1], Some(&[1, 2, 3]));
-    put(&bench.store, &hex("0001 ffff"), None);
+    put(&bench, &key(0), Some(&value(5)));
+    put(&bench, &[1], Some(&[1, 2, 3]));
+    put(&bench, &hex("0001 ffff"), None);
     bench.reopen(bench.disk.kill());
     assert_eq!(bench.committed(0), Some(5));
     let told = bench.store.group("other").consumer().unwrap().committed([("t", 0)]).unwrap();
@@ -991,7 +1000,7 @@ fn auto_offset_reset_applies_without_a_valid_offset() {
     assert_eq!(kind(first(AutoOffsetReset::None)), "NoPosition");
     // An offset past the end of the partition. logstead refuses such a commit, so another program must have
     // written it.
-    put(&bench.store, &key(0), Some(&value(9)));
+    put(&bench, &key(0), Some(&value(9)));
     let mut a = bench.member();
     assert_eq!(poll(&mut a).first(), Some(&(0, 0)), "out of range is no position");
 }
@@ -1272,7 +1281,7 @@ fn an_invalid_generation_of_another_program_is_replaced() {
         let bench = Bench::new();
         bench.fill("t", 0, 1);
         let empty = format!("0003 0008 636f6e73756d6572 {generation} ffff ffff 0000018bcfe56800 00000000");
-        put(&bench.store, &hex("0002 0001 67"), Some(&hex(&empty)));
+        put(&bench, &hex("0002 0001 67"), Some(&hex(&empty)));
         let mut a = bench.member();
         assert_eq!(poll(&mut a), [(0, 0)], "{generation}");
         let epoch = a.group_epoch().unwrap();

@@ -133,7 +133,7 @@ impl Delete {
         let mut starts = Vec::new();
         for number in numbers {
             let partition = topic.partition(number)?;
-            let end = partition.high_watermark();
+            let end = partition.try_high_watermark()?;
             let before = match before {
                 Point::Offset(offset) => offset.min(end),
                 Point::Time(ms) => partition.offset_for_time(ms)?.map_or(end, |(offset, _)| offset),

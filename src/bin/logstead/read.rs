@@ -123,10 +123,8 @@ impl Read {
 
     /// Returns the first offset to read, and one past the last.
     fn range(&self, partition: &Partition) -> logstead::Result<(i64, i64)> {
-        // Unlike `high_watermark`, this call returns an error if the partition cannot be opened.
-        partition.wait_committed(0, Some(Duration::ZERO))?;
-        let end = partition.high_watermark();
-        let start = partition.log_start_offset();
+        let end = partition.try_high_watermark()?;
+        let start = partition.try_log_start_offset()?;
         let offset = |point: Option<Point>, default: i64| -> logstead::Result<i64> {
             Ok(match point {
                 None => default,

@@ -105,7 +105,7 @@ pub(super) fn numbers(partitions: u32) -> std::ops::Range<i32> {
 pub(super) fn end_of(partition: &Partition) -> Result<i64> {
     // Unlike the end, this offset comes with an error if the partition cannot be opened.
     let stable = partition.last_stable_offset()?;
-    Ok(partition.log_end_offset().max(stable))
+    Ok(partition.try_log_end_offset()?.max(stable))
 }
 
 /// Whether anything was ever written to a topic.

@@ -116,7 +116,7 @@ impl Progress {
         let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(progress) };
         let partition = committed(store, app, &topic, 0)?;
         let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
-        for records in partition.scan(partition.log_start_offset()) {
+        for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
                 last.insert(record.key().unwrap_or_default().to_vec(), record.value().map(<[u8]>::to_vec));
             }

@@ -148,7 +148,7 @@ impl Comparison<'_> {
             let mut has_more = false;
             for number in numbers(topic.partitions()) {
                 let partition = topic.partition(number)?;
-                let position = self.offset(&name, number).unwrap_or(0).max(partition.log_start_offset());
+                let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
                 has_more |= position < end_of(&partition)?;
             }
             let counts =
@@ -253,7 +253,7 @@ impl Comparison<'_> {
                 return Ok(false);
             }
             for number in numbers(topic.partitions()) {
-                if topic.partition(number)?.log_start_offset() != 0 {
+                if topic.partition(number)?.try_log_start_offset()? != 0 {
                     return Ok(false);
                 }
             }

@@ -179,7 +179,9 @@ impl Held {
                 state.commit(0)?;
                 state.clear()?;
             }
-            for records in self.changelog.scan(position.unwrap_or(0).max(self.changelog.log_start_offset())) {
+            for records in
+                self.changelog.scan(position.unwrap_or(0).max(self.changelog.try_log_start_offset()?))
+            {
                 if shared.is_stopping() {
                     return Ok(false);
                 }

@@ -1,0 +1,78 @@
+//! The checks that `Producer`, `Writer` and `Partition::append` share.
+
+use super::appender::Codec;
+use super::{Record, TopicInner};
+use crate::config::{ProducerConfig, TopicConfig};
+use crate::error::{Error, ErrorKind, Result};
+use crate::sync::Ordering;
+use crate::types::Compression;
+
+/// The topic that stores the committed offsets of groups.
+pub(crate) const OFFSETS_TOPIC: &str = "__consumer_offsets";
+
+/// The topic that stores the states of transactions.
+pub(crate) const STATE_TOPIC: &str = "__transaction_state";
+
+impl TopicInner {
+    /// Rejects the topics that only the store writes to.
+    pub(crate) fn check_user_topic(&self) -> Result<()> {
+        let why = match self.name.as_str() {
+            OFFSETS_TOPIC => {
+                "only consumer groups write to it; commit with a consumer or with Group::commit_offsets"
+            }
+            STATE_TOPIC => "only transactions write to it; begin one with Producer::begin",
+            _ => return Ok(()),
+        };
+        Err(ErrorKind::InvalidTopic { topic: self.name.to_string(), why }.into())
+    }
+
+    /// Returns the codec and level for a producer with these settings.
+    pub(crate) fn codec(&self, producers: Compression, level: Option<i32>) -> Codec {
+        let topics = u8::try_from(self.often_read.compression.load(Ordering::Relaxed));
+        TopicConfig::codec(topics.ok().and_then(Compression::from_id), producers, level)
+    }
+
+    /// Returns the codec for the next batch, which the topic's settings may determine. Also returns a size up
+    /// to which the topic accepts a batch for certain: compression can make a batch slightly larger, by less
+    /// than the subtracted amount.
+    pub(crate) fn codec_and_largest_batch(&self, config: &ProducerConfig) -> (Codec, usize) {
+        let codec = self.codec(config.compression, config.level(config.compression));
+        let limit = self.often_read.largest_batch.load(Ordering::Relaxed);
+        let largest = match codec.0 {
+            Compression::None => limit,
+            _ => limit.saturating_sub(limit / 128 + 64),
+        };
+        (codec, largest)
+    }
+
+    /// Rejects a record whose timestamp is too far from the current time, or that has no key in a topic with
+    /// compaction.
+    #[inline]
+    pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
+        self.check_key(record.key)?;
+        let now = || self.context.clock.now_ms();
+        match record.timestamp_ms {
+            Some(timestamp) if !self.takes_timestamp(timestamp, now) => Err(self.wrong_times(vec![0], now())),
+            _ => Ok(()),
+        }
+    }
+
+    #[inline]
+    pub(super) fn check_key(&self, key: Option<&[u8]>) -> Result<()> {
+        if key.is_none() && self.often_read.needs_keys.load(Ordering::Relaxed) {
+            let why = "its topic is compacted (cleanup.policy), so the record needs a key";
+            return Err(ErrorKind::InvalidRecord { why }.into());
+        }
+        Ok(())
+    }
+
+    pub(super) fn takes_timestamp(&self, timestamp: i64, now: impl FnOnce() -> i64) -> bool {
+        !self.often_read.limits_timestamps.load(Ordering::Relaxed)
+            || self.config().takes_timestamp(timestamp, now)
+    }
+
+    #[cold]
+    pub(super) fn wrong_times(&self, records: Vec<u32>, now_ms: i64) -> Error {
+        ErrorKind::InvalidTimestamp { topic: self.name.to_string(), records, now_ms }.into()
+    }
+}
