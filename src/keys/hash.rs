@@ -36,6 +36,11 @@ impl Hasher {
         self.keys.hash(key) >> 16
     }
 
+    /// Returns the hash of entries that stand for records which could not be read. No header has a name of this length.
+    pub(crate) fn unread(&self) -> u64 {
+        self.headers.hash(&u64::MAX.to_le_bytes()) >> 16
+    }
+
     #[inline]
     pub(crate) fn header(&self, name: &[u8], value: &[u8]) -> u64 {
         let mut hasher = self.headers;

@@ -197,6 +197,7 @@ impl Moment {
 
     /// Returns the transactions that were aborted in one of the segments.
     pub(crate) fn aborted(&self, segment: &Segment) -> Result<Vec<AbortedTxn>> {
+        // Whoever reads the copy compares them with its batches.
         let mut aborted = segment.aborted()?;
         aborted.retain(|txn| txn.last_offset < self.end);
         Ok(aborted)

@@ -37,6 +37,7 @@ pub(crate) mod keys;
 mod maxima;
 pub(crate) mod offset_files;
 mod open;
+pub(crate) mod origin;
 mod outcomes;
 pub(crate) mod producers;
 mod read;

@@ -248,7 +248,24 @@ impl Log {
         }
     }
 
+    /// Returns the high watermark, and the first offsets and the producers of the transactions whose outcome is not shown.
+    pub(super) fn undecided(&self) -> Result<(Offset, Vec<(Offset, i64)>)> {
+        let looked = self.context.outcomes.look(|| self.look())?;
+        self.with_decisions(looked.as_ref(), |is_decided| self.producers.unstable(is_decided))
+    }
+
     fn stable_end_after(&self, looked: Option<&Looked>) -> Result<Offset> {
+        let (end, first) =
+            self.with_decisions(looked, |is_decided| self.producers.first_unstable(is_decided))?;
+        Ok(first.map_or(end, |first| first.min(end)))
+    }
+
+    /// Returns the high watermark and the result of `ask`, which learns whether a transaction without a marker is decided.
+    fn with_decisions<T>(
+        &self,
+        looked: Option<&Looked>,
+        ask: impl FnOnce(&dyn Fn(i64, i16, Offset) -> bool) -> Result<T>,
+    ) -> Result<(Offset, T)> {
         // Read before the state of the producers, which may then be newer but not older.
         let end = self.high_watermark();
         let outcome = |id, epoch, first| {
@@ -262,7 +279,6 @@ impl Log {
         let is_decided = |id, epoch, first| {
             outcome(id, epoch, first) != Outcome::Unknown || self.context.outcomes.is_committed(id, epoch)
         };
-        let first = self.producers.first_unstable(is_decided)?;
-        Ok(first.map_or(end, |first| first.min(end)))
+        Ok((end, ask(&is_decided)?))
     }
 }

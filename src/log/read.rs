@@ -1,8 +1,10 @@
 //! Reads records: selects a segment, finds the batch, reads its bytes, and verifies and unpacks them.
 
+use std::cell::OnceCell;
 use std::ops::Range;
 
 use super::encryption::{Encryption, is_marker};
+use super::producers::TxnEnds;
 use super::records::Part;
 use super::segments::Chosen;
 use super::{Log, Records, SharedRecord};
@@ -10,7 +12,7 @@ use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
-use crate::segment::{AbortedTxn, CheckedBatch, Fault, Landing, RecordStart, Segment};
+use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, Landing, RecordStart, Segment};
 use crate::storage::{Region, prefetch};
 use crate::sync::{Arc, Weak};
 use crate::types::Offset;
@@ -243,7 +245,7 @@ impl Log {
         let segment = &chosen.segment;
         let had_index = segment.has_index_in_memory();
         if segment.youngest()? < timestamp {
-            if segment.is_contiguous() {
+            if segment.is_contiguous() || segment.lost_from().is_some() {
                 // The largest timestamp is only reliable if no records are missing at the end.
                 self.land(chosen, chosen.next_base.min(end) - 1)?;
             }
@@ -331,6 +333,9 @@ impl Log {
                 Err(Fault::Bytes { position: landing.position, why })
             }
             None if is_contiguous => Err(Fault::Bytes { position: chosen.segment.visible(), why }),
+            None if chosen.segment.lost_from().is_some() => {
+                Err(Fault::Bytes { position: chosen.segment.visible(), why: END_IS_MISSING })
+            }
             _ => Ok(landing),
         }
     }
@@ -411,12 +416,6 @@ impl Log {
         let want = options.max_bytes.max(landing.header.size()) as u64;
         let region = chosen.segment.read(landing.position, want)?;
         let expected = landing.expected_base;
-        let aborted = match options.isolation_level {
-            IsolationLevel::ReadUncommitted => Vec::new(),
-            IsolationLevel::ReadCommitted => {
-                self.producers.aborted_in(landing.header.base_offset..end.min(chosen.next_base))?
-            }
-        };
         Ok(Walk {
             log: self,
             chosen,
@@ -424,7 +423,8 @@ impl Log {
             end,
             check_crcs: options.check_crcs,
             decrypt_to: options.decrypt_to,
-            aborted,
+            isolation_level: options.isolation_level,
+            txn_ends: OnceCell::new(),
             region,
             at: 0,
             landing,
@@ -536,8 +536,9 @@ struct Walk<'l> {
     end: Offset,
     check_crcs: bool,
     decrypt_to: Offset,
-    /// The aborted transactions in the order of their first offsets, if their records are to be left out.
-    aborted: Vec<AbortedTxn>,
+    isolation_level: IsolationLevel,
+    /// Looked up when the first batch of a transaction is found.
+    txn_ends: OnceCell<TxnEnds>,
     region: Region,
     at: usize,
     landing: Landing,
@@ -592,7 +593,7 @@ impl Walk<'_> {
         let start = self.at;
         self.at += size;
         self.expected = Some(header.next_offset());
-        if header.max_timestamp < self.not_older_than || self.is_aborted(&header) {
+        if header.max_timestamp < self.not_older_than || self.is_aborted(&header)? {
             return Ok(Step::LeftOut(header.next_offset()));
         }
         let (header, section) = if header.is_legacy() {
@@ -652,14 +653,23 @@ impl Walk<'_> {
         Ok(Step::Part(part))
     }
 
-    /// Returns true if a data batch belongs to an aborted transaction. Only the producer's id is compared,
-    /// not its epoch.
-    fn is_aborted(&self, header: &BatchHeader) -> bool {
-        let holds = |txn: &AbortedTxn| {
-            txn.producer_id == header.producer_id
-                && (txn.first_offset..txn.last_offset).contains(&header.base_offset)
+    /// Returns true if a data batch is left out because its transaction was aborted.
+    fn is_aborted(&self, header: &BatchHeader) -> Result<bool> {
+        if self.isolation_level == IsolationLevel::ReadUncommitted
+            || !header.is_transactional()
+            || header.is_control()
+        {
+            return Ok(false);
+        }
+        let ends = match self.txn_ends.get() {
+            Some(ends) => ends,
+            None => {
+                let ends =
+                    self.log.producers.ends_in(header.base_offset..self.end.min(self.chosen.next_base))?;
+                self.txn_ends.get_or_init(|| ends)
+            }
         };
-        header.is_transactional() && !header.is_control() && self.aborted.iter().any(holds)
+        ends.is_aborted(header.producer_id, header.base_offset..header.next_offset())
     }
 
     /// The bytes may end inside any batch but the first, which was requested as a whole.

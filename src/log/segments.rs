@@ -71,15 +71,16 @@ impl Segments {
     }
 
     /// Of the segments that may hold a part of `offsets`, those for which `keep` returns true.
-    pub(super) fn overlapping(
-        &self,
-        offsets: Range<Offset>,
-        keep: impl Fn(&Segment) -> bool,
-    ) -> Vec<Arc<Segment>> {
+    pub(super) fn overlapping(&self, offsets: Range<Offset>, keep: impl Fn(&Segment) -> bool) -> Vec<Chosen> {
         let list = self.list.read();
         let first = list.partition_point(|segment| segment.base() <= offsets.start).saturating_sub(1);
-        let overlapping = list.iter().skip(first).take_while(|segment| segment.base() < offsets.end);
-        overlapping.filter(|segment| keep(segment)).map(Arc::clone).collect()
+        let overlapping =
+            list.iter().enumerate().skip(first).take_while(|(_, segment)| segment.base() < offsets.end);
+        let chosen = |(i, segment): (usize, &Arc<Segment>)| Chosen {
+            segment: Arc::clone(segment),
+            next_base: list.get(i + 1).map_or(Offset::MAX, |next| next.base()),
+        };
+        overlapping.filter(|(_, segment)| keep(segment)).map(chosen).collect()
     }
 
     /// Returns `at`, or the base of the first later segment that may have a record with at least this

@@ -62,7 +62,7 @@ impl Segment {
                 }
             }
         }
-        if self.is_contiguous() && next != end {
+        if self.lacks_end(next, end) {
             damage.get_or_insert(format!(
                 "the offsets {next}..{end} are missing in or after {}",
                 self.path().display()

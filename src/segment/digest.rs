@@ -9,19 +9,22 @@
 //! (4) in increasing order, then the length of the `.log` (8), the number of batches (4), and the CRC-32 of
 //! all of it (4).
 //!
+//! An erasure rewrites only some segments. Those before them get a file of this name with another magic, the base and a
+//! CRC-32. It says that their offsets still have no gaps.
+//!
 //! Invariants:
 //! - The digest is written and synced with its segment, and replaced together with it.
-//! - It is used only if it is whole and names the length of the `.log`. Otherwise the segment is read without
-//!   it, like one that a broker has compacted.
+//! - It is used only if it is whole. Otherwise the segment is read without it, like one that a broker has compacted. If
+//!   it names another length than that of the `.log`, and no broker has used the store, the `.log` is damaged.
 
 use std::path::Path;
 
 use super::batches::NOT_KNOWN;
 use super::{Fault, Segment, name};
 use crate::error::Result;
-use crate::limits::BATCH_HEADER_BYTES;
+use crate::limits::{BATCH_HEADER_BYTES, SEGMENT_BYTES_MAX};
 use crate::record::BatchHeader;
-use crate::storage::{File, Open, Region, Storage};
+use crate::storage::{File, Open, Region, Storage, write_new};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -117,6 +120,57 @@ impl Digest {
     }
 }
 
+/// What the file of a digest says about its segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Digested {
+    /// It was never compacted.
+    WithoutGaps,
+    /// A compaction has written it with this length.
+    Compacted(u64),
+}
+
+fn without_gaps(base: Offset) -> Vec<u8> {
+    let head = [*b"lsnogaps", base.to_be_bytes()].concat();
+    [&head[..], &crc32fast::hash(&head).to_be_bytes()].concat()
+}
+
+impl Digested {
+    /// The length of the file for a segment without gaps. Every digest is longer.
+    pub(crate) const WITHOUT_GAPS_BYTES: usize = HEAD_BYTES + size_of::<u32>();
+    /// Returns `None` if the file is missing or damaged. If it agrees with `log_bytes`, only its end is read.
+    pub(crate) fn read(
+        storage: &dyn Storage,
+        dir: &Path,
+        base: Offset,
+        log_bytes: u64,
+    ) -> Result<Option<Digested>> {
+        let path = dir.join(name::digest(base));
+        let file = match storage.open(&path, Open::Read) {
+            Err(error) if error.is_not_found() => return Ok(None),
+            file => file?,
+        };
+        let (len, mut end) = (file.len()?, [0; Self::WITHOUT_GAPS_BYTES]);
+        let Some(position) = len.checked_sub(end.len() as u64) else { return Ok(None) };
+        file.read_at(&mut end, position)?;
+        if position == 0 {
+            return Ok((end[..] == without_gaps(base)).then_some(Digested::WithoutGaps));
+        }
+        let told = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
+        let told = told.map_or(u64::MAX, |told| u64::from_be_bytes(*told));
+        let is_valid = told == log_bytes
+            || told <= SEGMENT_BYTES_MAX && load(storage, &path, base, told, false)?.is_some();
+        Ok(is_valid.then_some(Digested::Compacted(told)))
+    }
+
+    /// Writes that the offsets from `base` to the next segment have no gaps. The caller syncs the directory.
+    pub(crate) fn write_without_gaps(storage: &dyn Storage, dir: &Path, base: Offset) -> Result<()> {
+        if Digested::read(storage, dir, base, 0)?.is_some() {
+            return Ok(());
+        }
+        write_new(storage, &dir.join(name::digest(base)), &without_gaps(base))
+    }
+}
+
 /// Returns true if `bytes` are a valid digest for a `.log` with this base and length.
 pub(crate) fn is_whole(bytes: &[u8], base: Offset, log_bytes: u64) -> bool {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else { return false };
@@ -192,7 +246,8 @@ impl Segment {
             return Ok(digest.as_deref());
         }
         let path = self.current_path(name::digest(self.base));
-        let digest = load(self.storage.as_ref(), &path, self.base, self.written(), self.config.maps)?;
+        let len = self.compacted_len.map_or(self.written(), u64::from);
+        let digest = load(self.storage.as_ref(), &path, self.base, len, self.config.maps)?;
         Ok(self.digest.get_or_init(|| digest.map(Box::new)).as_deref())
     }
 

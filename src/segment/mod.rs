@@ -38,14 +38,14 @@ use ahead::Ahead;
 pub(crate) use batches::{Batches, Found, Knows, Range as OffsetRange};
 pub(crate) use copy::IndexBytes;
 use digest::Digest;
-pub(crate) use digest::{DigestDraft, reader as digest_reader};
+pub(crate) use digest::{DigestDraft, Digested, reader as digest_reader};
 pub(crate) use index::{Fill, IndexDraft};
 use index::{Growing, Index};
 use read::LogMap;
 pub(crate) use read::{CheckedBatch, RecordStart};
 pub(crate) use scan::{Scan, Step};
-use txn_index::Aborted;
 pub(crate) use txn_index::AbortedTxn;
+use txn_index::{Aborted, Findings};
 pub(crate) use verify::{Disagreement, IndexCheck};
 
 #[derive(Clone, Copy, Debug)]
@@ -96,6 +96,10 @@ pub(crate) struct Landing {
     pub(crate) expected_base: Option<Offset>,
 }
 
+/// Why the offsets between the last batch of a segment and the next segment cannot be read.
+pub(crate) const END_IS_MISSING: Invalid =
+    Invalid::Field { name: "length", why: "records at the end of the file, or the next file, are missing" };
+
 /// The value of [`Segment::youngest`] until it is needed. No record has this timestamp.
 const NOT_ASKED: i64 = i64::MIN;
 
@@ -112,11 +116,18 @@ pub(crate) struct Segment {
     index: RwLock<Index>,
     /// For a closed segment whose offsets may have gaps.
     digest: OnceLock<Option<Box<Digest>>>,
+    /// The length with which a compaction has written the file, if it has another one now.
+    compacted_len: Option<u32>,
+    /// See [`Segment::lost_from`]. -1 if nothing is lost.
+    lost_from: AtomicI64,
     /// Whether many entries of the growing index are not in its files yet.
     index_is_due: AtomicBool,
     aborted: RwLock<Aborted>,
     /// Whether aborted transactions are known that are not in the index file yet.
     aborted_is_due: AtomicBool,
+    /// The entries of `aborted` for the markers from this offset on are known to agree with the log.
+    compared_from: AtomicI64,
+    findings: RwLock<Option<Arc<Findings>>>,
     /// The number of bytes written to the file. Only the holder of the append lock changes it.
     written: AtomicU64,
     visible: AtomicU64,
@@ -168,6 +179,7 @@ impl Segment {
         let segment = Segment::existing(storage, dir, base, config, pins, now_ms);
         *segment.index.write() = Index::Growing(Growing::new(base, &config));
         *segment.aborted.write() = Aborted::none();
+        segment.note_compared(base, None);
         segment.entry_synced.store(false, Ordering::Release);
         // This cannot fail, because the segment was just created.
         let _ = segment.log.set(log);
@@ -193,9 +205,13 @@ impl Segment {
             map: LogMap::default(),
             index: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
             digest: OnceLock::new(),
+            compacted_len: None,
+            lost_from: AtomicI64::new(-1),
             index_is_due: AtomicBool::new(false),
             aborted: RwLock::new(Aborted::InFile),
             aborted_is_due: AtomicBool::new(false),
+            compared_from: AtomicI64::new(Offset::MAX),
+            findings: RwLock::new(None),
             written: AtomicU64::new(0),
             visible: AtomicU64::new(0),
             found: AtomicU64::new(0),
@@ -236,6 +252,36 @@ impl Segment {
     pub(crate) fn standing_in(mut self, log: Option<PathBuf>) -> Self {
         self.stand_in = log.map(PathBuf::into_boxed_path);
         self
+    }
+
+    /// Says that a compaction has written the file with this other length. Only the batches of that file count.
+    pub(crate) fn compacted_to(mut self, len: Option<u64>) -> Self {
+        self.compacted_len = len.and_then(|len| u32::try_from(len).ok());
+        self
+    }
+
+    /// In a segment whose offsets may have gaps: returns an offset from which records before the next segment are lost.
+    pub(crate) fn lost_from(&self) -> Option<Offset> {
+        Some(self.lost_from.load(Ordering::Acquire)).filter(|from| *from >= 0)
+    }
+
+    /// Returns the base for [`Digested::write_without_gaps`] if this segment is in the compacted part of a log: its own if
+    /// it has no gaps, or that of a lost segment after it.
+    pub(crate) fn base_to_note(&self) -> Option<Offset> {
+        if self.config.contiguous {
+            Some(self.base)
+        } else {
+            self.lost_from().filter(|from| *from > self.base)
+        }
+    }
+
+    pub(crate) fn note_lost(&self, from: Offset) {
+        self.lost_from.store(from, Ordering::Release);
+    }
+
+    /// Returns true if records are missing between `end`, the offset after the last batch, and the next segment.
+    pub(crate) fn lacks_end(&self, end: Offset, next_base: Offset) -> bool {
+        end < next_base && (self.config.contiguous || self.lost_from().is_some())
     }
 
     pub(crate) fn is_contiguous(&self) -> bool {
@@ -307,7 +353,7 @@ impl Segment {
     pub(crate) fn hold_files(&self) -> Result<()> {
         self.file(Open::Read)?;
         self.digest()?;
-        self.aborted()?;
+        self.hold_aborted()?;
         match self.with_index(|_, _| ()) {
             Err(Fault::Disk(error)) => Err(error),
             Ok(()) | Err(Fault::Bytes { .. }) => Ok(()),

@@ -31,7 +31,7 @@ impl SegmentFile {
             };
         }
         let digits = name.split('.').next()?;
-        if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+        if !is_offset(digits) {
             return None;
         }
         let base: Offset = digits.parse().ok()?;
@@ -51,6 +51,11 @@ impl SegmentFile {
 
 const DIGEST_PREFIX: &str = "seg-";
 
+/// Offsets in names have twenty digits, so a file such as `2024.log` belongs to somebody else.
+fn is_offset(digits: &str) -> bool {
+    digits.len() == 20 && digits.bytes().all(|byte| byte.is_ascii_digit())
+}
+
 /// Splits the name of a segment's file into its base offset (for a snapshot, its offset), its regular name,
 /// and its temporary suffix, if any (`.cleaned`, `.swap` or `.deleted`).
 pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
@@ -61,7 +66,7 @@ pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
     };
     let len = digits.find('.')?;
     let (digits, rest) = digits.split_at_checked(len)?;
-    if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
+    if !is_offset(digits) {
         return None;
     }
     let base = digits.parse().ok()?;

@@ -6,12 +6,15 @@
 //! - The offsets of the markers increase. If there is no file, there are no aborted transactions.
 //! - Entries that are only in memory are written and synced before any bytes of the segment count as synced.
 //! - The file is only cut together with a sync.
-//! - A file that cannot be right is not used: the caller rebuilds it from the log.
+//! - The file has no checksum. Readers use only entries that were compared with the log (`log::producers::aborted`).
+
+use std::ops::Range;
+use std::path::PathBuf;
 
 use super::{Segment, name};
 use crate::error::Result;
 use crate::storage::{Open, read_small, replace};
-use crate::sync::Ordering;
+use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
 pub(crate) const ENTRY_BYTES: usize = 34;
@@ -94,13 +97,56 @@ impl Aborted {
     }
 }
 
+/// Records of a transaction whose marker may have been in a damaged part of the log.
+#[derive(Clone, Debug)]
+pub(crate) struct Doubt {
+    pub(crate) producer_id: i64,
+    pub(crate) epoch: i16,
+    pub(crate) offsets: Range<Offset>,
+    /// Where the damage is.
+    pub(crate) file: PathBuf,
+    pub(crate) position: u64,
+}
+
+/// What the batches of a segment say about its transactions, besides the entries.
+#[derive(Debug)]
+pub(crate) struct Findings {
+    /// The first offsets, producers and epochs of the transactions that are open at its end, if they are known.
+    pub(crate) open: Option<Vec<(Offset, i64, i16)>>,
+    pub(crate) doubts: Vec<Doubt>,
+}
+
 /// The largest file of a closed segment that is kept in memory.
 const KEPT_BYTES_MAX: usize = 4_096;
 
 impl Segment {
     /// Returns the transactions that were aborted in this segment, in the order of their markers.
+    /// The first entry that cannot be right ends the list.
     pub(crate) fn aborted(&self) -> Result<Vec<AbortedTxn>> {
-        self.with_aborted(|bytes| entries(bytes).collect())
+        match self.with_aborted(|bytes| entries(sane_prefix(bytes, self.base)).collect()) {
+            Err(error) if error.is_corrupt() || error.is_unreadable() => Ok(Vec::new()),
+            entries => entries,
+        }
+    }
+
+    /// Notes that the entries for the markers from this offset on agree with the log.
+    pub(crate) fn note_compared(&self, from: Offset, findings: Option<Findings>) {
+        *self.findings.write() = findings.map(Arc::new);
+        self.compared_from.fetch_min(from, Ordering::AcqRel);
+    }
+
+    /// Returns true if the entries are right for a reader of the offsets from this one on.
+    pub(crate) fn is_compared_from(&self, offset: Offset) -> bool {
+        self.compared_from.load(Ordering::Acquire) <= offset.max(self.base)
+    }
+
+    /// Returns true if, besides that, there are no findings.
+    pub(crate) fn has_no_findings_from(&self, offset: Offset) -> bool {
+        self.is_compared_from(offset) && self.findings.read().is_none()
+    }
+
+    pub(crate) fn findings(&self) -> Option<Arc<Findings>> {
+        self.findings.read().clone()
     }
 
     /// Adds the transactions that overlap the offsets `from..upper` to `into`, like Kafka's
@@ -116,8 +162,8 @@ impl Segment {
             if sane_prefix(bytes, self.base).len() / ENTRY_BYTES != bytes.len() / ENTRY_BYTES {
                 return None;
             }
-            for entry in entries(bytes) {
-                if entry.last_offset >= from && entry.first_offset < upper {
+            for entry in entries(bytes).filter(|entry| entry.last_offset >= from) {
+                if entry.first_offset < upper {
                     into.push(entry);
                 }
                 if entry.last_stable_offset >= upper {
@@ -153,6 +199,16 @@ impl Segment {
         Ok(answer)
     }
 
+    /// Keeps the entries in memory from now on, because the file is going to be removed or replaced.
+    pub(super) fn hold_aborted(&self) -> Result<()> {
+        let bytes = self.with_aborted(<[u8]>::to_vec)?;
+        match &mut *self.aborted.write() {
+            Aborted::Known { in_file, .. } => *in_file = None,
+            aborted => *aborted = Aborted::Known { bytes, in_file: None },
+        }
+        Ok(())
+    }
+
     /// Removes the entries from memory if the file has all of them.
     pub(super) fn forget_aborted(&self) {
         let mut aborted = self.aborted.write();
@@ -161,9 +217,17 @@ impl Segment {
         }
     }
 
-    /// Loads the entries into memory, which [`Segment::note_aborted`] requires.
-    pub(crate) fn load_aborted(&self) -> Result<()> {
-        self.with_aborted(|_| ())
+    /// Loads the entries into memory, which [`Segment::note_aborted`] requires. `end` is the end of the log.
+    pub(crate) fn load_aborted(&self, end: Offset) -> Result<()> {
+        // New entries must not follow wrong ones. Those that are missing then are found when they are needed.
+        let mut kept = self.aborted()?;
+        kept.retain(|txn| txn.last_offset < end);
+        let len = kept.len() * ENTRY_BYTES;
+        if !matches!(&*self.aborted.read(), Aborted::Known { bytes, .. } if bytes.len() == len) {
+            self.set_aborted(&kept)?;
+        }
+        self.compared_from.fetch_min(end, Ordering::AcqRel);
+        Ok(())
     }
 
     pub(crate) fn note_aborted(&self, txn: &AbortedTxn) {
@@ -179,7 +243,7 @@ impl Segment {
         let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base))) {
             Ok(None) if bytes.is_empty() => Some(0),
             Ok(Some(there)) if bytes.starts_with(&there) => Some(there.len()),
-            Err(error) if !error.is_unreadable() => return Err(error),
+            Err(error) if !error.is_unreadable() && !error.is_corrupt() => return Err(error),
             _ => None,
         };
         self.aborted_is_due.store(in_file != Some(bytes.len()), Ordering::Release);

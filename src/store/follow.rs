@@ -7,6 +7,7 @@
 //! - If a topic is deleted and created again, it is a new topic. Handles of the old one return an error.
 //! - While a checkpoint is being updated and cannot be read as a store, the known topics are kept.
 
+use super::dirs::partition_dirs;
 use super::{RecoveryReport, Shared, open};
 use crate::error::Result;
 use crate::log::copy::is_unfinished;
@@ -32,7 +33,7 @@ impl Shared {
         let mut catalog = self.catalog.lock();
         let now = open::read_catalog(&self.context, &mut RecoveryReport::default())?;
         let is_same = now.topics == catalog.topics;
-        if is_same && name.map_or_else(|| self.has_same_dirs(), |name| self.is_up_to_date(&now, name)) {
+        if is_same && name.map_or_else(|| self.has_same_dirs(&now), |name| self.is_up_to_date(&now, name)) {
             return Ok(());
         }
         let found = match open::open(&self.context) {
@@ -63,9 +64,10 @@ impl Shared {
 
     /// Returns true if there are the same directories as before, so that a store with many partitions does not
     /// have to be opened again when its topics are listed.
-    fn has_same_dirs(&self) -> bool {
-        let entries = open::list_root(self.context.storage.as_ref(), &self.context.root);
-        let dirs = entries.map(|entries| open::partition_dirs(&entries));
+    fn has_same_dirs(&self, catalog: &Catalog) -> bool {
+        let (storage, root) = (self.context.storage.as_ref(), &self.context.root);
+        let entries = open::list_root(storage, root);
+        let dirs = entries.map(|entries| partition_dirs(storage, root, &entries, catalog));
         dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())
             && !self.topics.sorted().iter().any(|topic| topic.has_gone_logs())
     }

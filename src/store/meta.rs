@@ -3,10 +3,11 @@
 use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::origin::FIRST_LINES;
 use crate::storage::{Storage, read_small, replace};
 use crate::topic::catalog::TopicId;
 
-pub(super) const FILE_NAME: &str = "meta.properties";
+pub(super) use crate::log::origin::{FILE_NAME, is_of_ours};
 
 /// The first line of the file if the directory already contained topics.
 const FOR_OTHERS: &str = "# The first topics of this directory were not made by logstead.\n";
@@ -30,18 +31,6 @@ pub(super) fn ensure(storage: &dyn Storage, root: &Path, for_others: bool) -> Re
 /// Returns `true` if the text contains a version, as every such file does.
 pub(super) fn has_version(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| text.lines().any(|line| line.starts_with("version=")))
-}
-
-/// The beginning of the file in a store that this crate created in an empty directory. A broker writes a
-/// comment first.
-const FIRST_LINES: &str = "version=1\nnode.id=1\ncluster.id=";
-
-/// Returns `true` if this crate created the store, instead of taking it over from a broker. Such a store has
-/// a catalog of its topics.
-pub(super) fn is_of_ours(storage: &dyn Storage, root: &Path) -> bool {
-    let text = read_small(storage, &root.join(FILE_NAME)).ok().flatten().unwrap_or_default();
-    text.starts_with(FIRST_LINES.as_bytes())
-        && text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"directory.id="))
 }
 
 /// Syncs all parent directories, so that the name of a directory is durable.

@@ -7,6 +7,7 @@
 
 mod broker;
 mod copy;
+mod dirs;
 #[cfg(feature = "encryption")]
 mod encryption;
 #[cfg(feature = "metrics")]
@@ -128,7 +129,7 @@ struct Shared {
     coordinator: Coordinator,
     catalog: Mutex<Catalog>,
     /// See [`open::Opened::dirs`].
-    dirs: Mutex<Option<open::Found>>,
+    dirs: Mutex<Option<dirs::Found>>,
     producers: Mutex<producers::Open>,
     /// The producers that have a batch waiting to become due.
     lingering: Arc<Lingering>,

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::copy::marker::{self, Marker};
+use super::dirs::{self, Found, parse_dir, partition_dirs};
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, meta};
 use crate::config::TopicConfig;
@@ -17,7 +18,7 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names;
 use crate::log::{Context, OpenHints, PartitionReport, RecoveryEvent};
-use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX};
+use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
 use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
@@ -27,9 +28,6 @@ use crate::types::TopicName;
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
 pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 pub(super) const CLEAN_MARK: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
-
-/// The partitions of topics whose directories were found.
-pub(super) type Found = BTreeMap<TopicName, BTreeSet<u32>>;
 
 pub(super) struct Opened {
     pub(super) lock: Option<Box<dyn LockGuard>>,
@@ -74,14 +72,14 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
     // transactions there, which nobody can end any more.
     let mark = if clean { read_small(storage, &root.join(CLEAN_SHUTDOWN))? } else { None };
     let looks = !clean || mark.is_some_and(|mark| mark != CLEAN_MARK);
-    report.clean = clean || !entries.iter().any(|entry| entry.kind == EntryKind::Directory);
+    report.clean =
+        clean || !entries.iter().any(|entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name));
     if !context.read_only {
         if clean {
             storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
             storage.sync_dir(root)?;
         }
-        let has_catalog = entries.iter().any(|entry| entry.name == catalog::FILE_NAME);
-        meta::ensure(storage, root, !has_catalog && !partition_dirs(&entries).is_empty())?;
+        meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries))?;
         if !clean {
             // A second crash must not lose the names of files whose records are about to be used.
             storage.sync_dir(root)?;
@@ -93,7 +91,7 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
     let recovery_points = read_offset_file(context, RECOVERY_POINTS, &mut report);
     let log_starts = read_offset_file(context, LOG_STARTS, &mut report);
     let cleaned = read_offset_file(context, CLEANER_OFFSETS, &mut report);
-    let mut found = partition_dirs(&entries);
+    let mut found = partition_dirs(storage, root, &entries, &catalog);
     let mut opened = Opened {
         lock,
         catalog,
@@ -136,15 +134,17 @@ pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>
 /// written.
 pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) -> Result<()> {
     let ours = |entry: &Entry| {
-        [catalog::FILE_NAME, meta::FILE_NAME, RECOVERY_POINTS, LOG_STARTS].contains(&entry.name.as_str())
+        [catalog::FILE_NAME, catalog::COPY_NAME, meta::FILE_NAME, RECOVERY_POINTS, LOG_STARTS]
+            .contains(&entry.name.as_str())
     };
-    let neutral =
-        |entry: &&Entry| entry.name == LOCK || entry.name == "lost+found" || entry.name.ends_with(".tmp");
+    let neutral = |entry: &&Entry| dirs::is_neutral(&entry.name);
     if entries.iter().any(ours) || entries.iter().all(|entry| neutral(&entry)) {
         return Ok(());
     }
-    let holds_log =
-        |dir: PathBuf| storage.list(&dir).is_ok_and(|files| files.iter().any(|f| f.name.ends_with(".log")));
+    let holds_log = |dir: PathBuf| {
+        let is_log = |file: &Entry| matches!(SegmentFile::parse(&file.name), Some(SegmentFile::Log(_)));
+        storage.list(&dir).is_ok_and(|files| files.iter().any(is_log))
+    };
     if entries.iter().any(|entry| parse_dir(entry).is_some() && holds_log(root.join(&entry.name))) {
         return Ok(());
     }
@@ -152,26 +152,6 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
         entries.iter().find(|entry| !neutral(entry)).map(|entry| entry.name.clone()).unwrap_or_default();
     let why = format!("it contains {name:?} but no log; use an empty or a new directory");
     Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into())
-}
-
-/// Splits `<topic>-<partition>` at the last dash. Directories with other endings (`…-delete`, `…-stray`) and
-/// the metadata log of a Kafka cluster are ignored.
-pub(super) fn parse_dir(entry: &Entry) -> Option<(TopicName, u32)> {
-    if entry.kind != EntryKind::Directory || entry.name.starts_with("__cluster_metadata-") {
-        return None;
-    }
-    let (topic, partition) = entry.name.rsplit_once('-')?;
-    let partition =
-        partition.parse::<u32>().ok().filter(|p| p.to_string() == partition && *p <= i32::MAX as u32)?;
-    Some((TopicName::new(topic).ok()?, partition))
-}
-
-pub(super) fn partition_dirs(entries: &[Entry]) -> Found {
-    let mut found = Found::new();
-    for (topic, partition) in entries.iter().filter_map(parse_dir) {
-        found.entry(topic).or_default().insert(partition);
-    }
-    found
 }
 
 /// Lists the directories together with the matching catalog. A writer may be changing both.
@@ -197,15 +177,29 @@ pub(super) fn read_catalog(context: &Context, report: &mut RecoveryReport) -> Re
             }
             Ok(Catalog::empty(&context.root))
         }
-        other => other,
+        read => {
+            let mut catalog = read?;
+            report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| context.root.join(file)));
+            if !context.read_only {
+                // On a full disk the store opens nevertheless. The next change or open tries again.
+                let _ = catalog.mend(storage);
+            }
+            Ok(catalog)
+        }
     }
 }
 
 /// Returns `true` if this crate created the store, it has topics, and the catalog is missing.
 pub(super) fn lacks_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> bool {
-    !entries.iter().any(|entry| entry.name == catalog::FILE_NAME)
-        && entries.iter().any(|entry| parse_dir(entry).is_some())
-        && meta::is_of_ours(storage, root)
+    has_topics_without_catalog(storage, root, entries) && meta::is_of_ours(storage, root)
+}
+
+fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> bool {
+    let has_files = |entry: &Entry| {
+        storage.list(&root.join(&entry.name)).is_ok_and(|files| files.iter().any(dirs::is_of_partition))
+    };
+    !entries.iter().any(|entry| [catalog::FILE_NAME, catalog::COPY_NAME].contains(&entry.name.as_str()))
+        && entries.iter().any(|entry| parse_dir(entry).is_some() && has_files(entry))
 }
 
 /// Reads the names of producers. If their file is missing or damaged, a second file replaces it, and the
@@ -351,7 +345,7 @@ fn add_topics(context: &Arc<Context>, opened: &mut Opened, mut found: Found) -> 
     for (name, entry) in before.clone() {
         let dirs = found.remove(&name).unwrap_or_default();
         match entry.state {
-            TopicState::Deleting => finish_deletion(context, opened, &name),
+            TopicState::Deleting => finish_deletion(context, opened, &name, &entry),
             TopicState::Creating => made.extend(finish_creation(context, opened, name, entry)),
             TopicState::Ready => add_ready(context, opened, name, entry, &dirs),
             TopicState::Foreign => add_foreign(context, opened, name, entry.config, &dirs),
@@ -385,10 +379,10 @@ fn add_ready(
     dirs: &BTreeSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
-    if let (Some(last), false) = (dirs.last().filter(|p| **p >= partitions.end), context.read_only) {
+    for left in dirs.range(partitions.end..).filter(|_| !context.read_only) {
         // These directories are left over from an interrupted call that added partitions. If they contain
         // records, they belong to someone else and are kept.
-        let _ = unmake_partitions(context, &name, &entry.id, partitions.end..last + 1);
+        let _ = unmake_partitions(context, &name, &entry.id, *left..left + 1);
     }
     let hints = partitions.clone().map(|p| Some(opened.hints(&name, p, true))).collect();
     let topic = opened.insert(context, name, Some(entry.id), entry.config, hints);
@@ -455,11 +449,11 @@ fn finish_creation(
 }
 
 /// Completes the deletion of a topic that was interrupted. The caller writes the catalog afterwards.
-fn finish_deletion(context: &Context, opened: &mut Opened, name: &TopicName) {
+fn finish_deletion(context: &Context, opened: &mut Opened, name: &TopicName, entry: &CatalogEntry) {
     if context.read_only {
         return;
     }
-    let Ok(left) = put_partitions_away(context, name) else { return };
+    let Ok(left) = put_partitions_away(context, name, entry) else { return };
     for dir in left {
         // The next open removes what could not be removed now.
         let _ = remove_partition_dir(context.storage.as_ref(), &dir);
@@ -505,12 +499,23 @@ fn recover_all(context: &Context, opened: &mut Opened) -> Result<()> {
 
 /// Durably renames the directories of a deleted topic to Kafka's `<topic>-<p>.<32 hex>-delete`. The topic's
 /// name is cut if the result would be too long for a file name. Returns the new paths.
-pub(super) fn put_partitions_away(context: &Context, name: &TopicName) -> Result<Vec<PathBuf>> {
+pub(super) fn put_partitions_away(
+    context: &Context,
+    name: &TopicName,
+    entry: &CatalogEntry,
+) -> Result<Vec<PathBuf>> {
     const FILE_NAME_MAX: usize = 255;
     let storage = context.storage.as_ref();
     let entries = list_root(storage, &context.root)?;
     let mut away = Vec::new();
-    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(|(topic, _)| topic == name) {
+    let is_counted =
+        |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
+    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_counted) {
+        // A broker's topic can lack partitions, and a user's directory can have the name of one.
+        let files = storage.list(&partition_dir(context, name, partition)).unwrap_or_default();
+        if dirs::is_of_user(&files) {
+            continue;
+        }
         let suffix = format!("-{partition}.{}{DELETED}", TopicId::random()?.hex());
         let topic = topic.as_str();
         let cut = topic.get(..FILE_NAME_MAX - suffix.len()).unwrap_or(topic);

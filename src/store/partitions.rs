@@ -10,16 +10,15 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use super::dirs::{METADATA, holds_records, is_neutral, is_of_user};
 use super::open::list_root;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::Context;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
-use crate::storage::{Entry, Open, read_small, write_new};
+use crate::storage::{Open, read_small, write_new};
 use crate::sync::{OnceLock, in_parallel};
 use crate::topic::catalog::TopicId;
 use crate::types::TopicName;
-
-const METADATA: &str = "partition.metadata";
 
 pub(super) fn partition_dir(context: &Context, name: &TopicName, partition: u32) -> PathBuf {
     context.root.join(format!("{name}-{partition}"))
@@ -41,11 +40,7 @@ pub(super) fn make_partitions(
     let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(context, name, id));
     in_parallel(context.threads, &partitions, |partition| {
         match dirs.belongs_to_other_topic(*partition)? {
-            true => {
-                let why = "the directory of one of its partitions belongs to another topic, maybe because the \
-                           file system ignores upper and lower case; choose another name";
-                Err(ErrorKind::InvalidTopic { topic: name.to_string(), why }.into())
-            }
+            true => Err(taken(name)),
             false => dirs.make(*partition),
         }
     })?;
@@ -63,8 +58,21 @@ pub(super) fn check_free(context: &Context, name: &TopicName, partitions: Range<
     Ok(())
 }
 
-fn holds_records(files: &[Entry]) -> bool {
-    files.iter().any(|file| file.name.ends_with(".log") && file.len > 0)
+/// Returns an error if a directory with the name of a new partition contains anything.
+pub(super) fn check_empty(context: &Context, name: &TopicName, partitions: Range<u32>) -> Result<()> {
+    for path in partitions.map(|partition| partition_dir(context, name, partition)) {
+        if context.storage.list(&path).is_ok_and(|files| files.iter().any(|file| !is_neutral(&file.name))) {
+            return Err(taken(name));
+        }
+    }
+    Ok(())
+}
+
+#[cold]
+fn taken(name: &TopicName) -> Error {
+    let why = "the directory of one of its partitions belongs to another topic or program, maybe because the \
+               file system ignores upper and lower case; choose another name, or move that directory away";
+    ErrorKind::InvalidTopic { topic: name.to_string(), why }.into()
 }
 
 /// Removes what [`make_partitions`] has created, before anyone used it. Other files and their directories are
@@ -130,7 +138,7 @@ impl<'c> Dirs<'c> {
         storage.sync_dir(&dir)
     }
 
-    /// Returns `true` if the directory of a partition exists and belongs to another topic.
+    /// Returns `true` if the directory of a partition exists and belongs to another topic or program.
     fn belongs_to_other_topic(&self, partition: u32) -> Result<bool> {
         let (storage, dir) =
             (self.context.storage.as_ref(), partition_dir(self.context, self.name, partition));
@@ -148,7 +156,7 @@ impl<'c> Dirs<'c> {
             Err(error) if error.is_not_found() => return Ok(false),
             files => files?,
         };
-        Ok(holds_records(&files) || !self.is_listed(partition)?)
+        Ok(holds_records(&files) || is_of_user(&files) || !self.is_listed(partition)?)
     }
 
     fn is_listed(&self, partition: u32) -> Result<bool> {

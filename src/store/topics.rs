@@ -13,7 +13,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use super::{Shared, Store, open, partitions as dirs, transactions};
+use super::{Shared, Store, meta, open, partitions as dirs, transactions};
 use crate::config::{Cleanup, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
@@ -100,6 +100,8 @@ impl Store {
     /// [`Durability::Disk`](crate::Durability::Disk) topic, it is synced first. With more partitions, keys
     /// are assigned to different partitions than before, as in Kafka.
     ///
+    /// Encryption can be switched on only for a topic whose settings were lost, as its first change.
+    ///
     /// ```
     /// use logstead::{Store, TopicConfig};
     ///
@@ -120,8 +122,16 @@ impl Store {
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
     pub fn alter_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         config.validate()?;
+        let topic = self.shared().topics.get(name)?;
+        let was_encrypted = topic.config().encrypted;
         self.shared().alter_topic(name, config)?;
         self.shared().topics.tell_change();
+        if topic.config().encrypted && !was_encrypted {
+            // A log gets its cipher when it is opened.
+            for (partition, _) in topic.opened_logs() {
+                self.recover(name, partition)?;
+            }
+        }
         Ok(())
     }
 
@@ -305,7 +315,12 @@ impl Shared {
         let mut config = settled(&topic.name, config);
         let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
         config.check_stays_append_only(&before)?;
-        config.check_stays_encrypted(&before)?;
+        // A topic that was found without its settings may have been encrypted.
+        if catalog.topics.contains_key(&topic.name)
+            || !meta::is_of_ours(self.context.storage.as_ref(), &self.context.root)
+        {
+            config.check_stays_encrypted(&before)?;
+        }
         config.index.note_partitions(&before.index, partitions.start, partitions.end);
         if name == OFFSETS_TOPIC && !partitions.is_empty() {
             let why = "it cannot be changed for this topic, because each group's offsets are in the partition \
@@ -368,7 +383,9 @@ impl Shared {
         let mut catalog = self.change_catalog("Store::delete_topic")?;
         let topic = self.topics.get(name)?;
         let before = catalog.topics.get(&topic.name).cloned();
-        let entry = CatalogEntry { state: TopicState::Deleting, ..self.entry_of(&catalog, &topic)? };
+        let mut entry = CatalogEntry { state: TopicState::Deleting, ..self.entry_of(&catalog, &topic)? };
+        // A broker may have added partitions since the entry was written.
+        entry.config.partitions = topic.partitions();
         catalog.topics.insert(topic.name.clone(), entry);
         if let Err(error) = catalog.write_topic(self.context.storage.as_ref(), &topic.name) {
             match before {
@@ -412,7 +429,7 @@ impl Shared {
         name: &TopicName,
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
-        let left = open::put_partitions_away(&self.context, name)?;
+        let left = open::put_partitions_away(&self.context, name, &entry)?;
         self.forget_saved_offsets(name)?;
         catalog.topics.remove(name);
         let written = catalog.write_topic(self.context.storage.as_ref(), name);

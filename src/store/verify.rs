@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::copy::marker::{self, Marker};
-use super::copy::place::METADATA;
-use super::open::{CLEAN_SHUTDOWN, Found, check_ours, lacks_catalog, list_root, partition_dirs};
+use super::dirs::{Found, METADATA, parse_dir, partition_dirs};
+use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog, list_root};
 use super::{Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{
@@ -12,8 +12,9 @@ use crate::log::offset_files::{
     read_offsets,
 };
 use crate::log::producers::names::{self, ProducerNames};
+use crate::log::recovery::compacted::{WITHOUT_LOG, without_log};
 use crate::log::recovery::start::{self, Told, read_start};
-use crate::log::{Claims, VerifyReport, readable, verify};
+use crate::log::{Claims, VerifyReport, compact, readable, verify};
 use crate::producer::{SPREAD, read_spread};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Storage, read_small};
@@ -100,7 +101,9 @@ impl Root<'_> {
             self.report.damage(&root.join(catalog::FILE_NAME), 0, why);
         }
         let said = self.root_files(clean, marker)?;
-        let mut found = partition_dirs(&list_root(storage, root)?);
+        let none = Catalog::empty(root);
+        let mut found =
+            partition_dirs(storage, root, &list_root(storage, root)?, said.catalog.as_ref().unwrap_or(&none));
         let topics: Vec<(TopicName, CatalogEntry)> =
             said.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
         for (name, entry) in topics.iter().filter(|(_, entry)| entry.state != TopicState::Foreign) {
@@ -132,6 +135,9 @@ impl Root<'_> {
         let (storage, root) = (self.storage, self.root);
         let topics = Catalog::read(storage, root);
         let topics = readable(topics, &root.join(catalog::FILE_NAME), self.report)?;
+        if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
+            self.report.damage(&root.join(file), 0, why);
+        }
         let mut offsets = |name: &str| -> Result<Offsets> {
             let path = root.join(name);
             Ok(readable(read_offsets(storage, &path), &path, self.report)?.unwrap_or_default())
@@ -198,17 +204,30 @@ impl Root<'_> {
         }
         let epochs =
             read_epochs(self.storage, &dir.join(LEADER_EPOCHS)).ok().filter(|epochs| !epochs.is_empty());
-        let names: Vec<_> = self.storage.list(dir)?.into_iter().map(|entry| entry.name).collect();
+        let entries = self.storage.list(dir)?;
         let mut bases = Vec::new();
-        for name in &names {
-            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(name) {
+        for entry in &entries {
+            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
                 bases.push(base);
             }
         }
         bases.sort_unstable();
         let told = Told { own, offset_file, epochs: epochs.as_deref() };
-        for base in start::without_log(names.iter().map(String::as_str), &bases, epochs.as_deref()) {
-            self.report.damage(&dir.join(name::log(base)), 0, start::WITHOUT_LOG);
+        let cleaned = compact::readable(self.storage, dir)?;
+        let first = epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
+        let mut lost = without_log(&entries, &bases, first, cleaned.sparse_below);
+        if !lost.is_empty() {
+            // During an exchange of segments, the files of one are renamed one after the other.
+            let now: Vec<_> = self.storage.list(dir)?;
+            let still = without_log(&now, &bases, first, cleaned.sparse_below);
+            lost.retain(|base| {
+                cleaned.swap.is_none()
+                    && still.contains(base)
+                    && now.iter().all(|entry| entry.name != name::log(*base))
+            });
+        }
+        for base in lost {
+            self.report.damage(&dir.join(name::log(base)), 0, WITHOUT_LOG);
         }
         let found = if said.clean { told.difference(&bases) } else { told.doubt(&bases) };
         if let Some((file, why)) = found {
@@ -235,7 +254,7 @@ impl Root<'_> {
     fn is_still_there(&self, name: &TopicName, partition: u32, was: Option<&CatalogEntry>) -> Result<bool> {
         let Some(was) = was else {
             let entries = list_root(self.storage, self.root)?;
-            return Ok(partition_dirs(&entries).get(name).is_some_and(|found| found.contains(&partition)));
+            return Ok(entries.iter().filter_map(parse_dir).any(|dir| dir == (name.clone(), partition)));
         };
         let catalog = Catalog::read(self.storage, self.root)?;
         let now = catalog.topics.get(name).filter(|now| now.state == TopicState::Ready && now.id == was.id);

@@ -101,6 +101,8 @@ pub(crate) enum Rank {
     Descriptor,
     /// The lock files of the process: `storage::lock`.
     LockFiles,
+    /// The entries of an index by key: `log::keys`.
+    KeyEntries,
     /// Every lock that is made without a rank.
     Other,
     /// The files that the process has mapped: `storage::mmap`. Records keep maps, and may be dropped while

@@ -10,6 +10,10 @@
 //! While the file is small, each change replaces it. A large file grows by one line for each change (see
 //! [`Ledger`]). The line contains the new state of the topic, or its name and `gone`. Closing the store
 //! replaces such a file, so that older versions can read it.
+//!
+//! Whether a topic is encrypted or append-only must not depend on one file. So a store with such a topic has the same
+//! lines in `logstead-settings`. This copy is written second. It is used if the first file is missing or damaged, or
+//! lacks a change that is never taken back.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -17,11 +21,12 @@ use std::path::{Path, PathBuf};
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::storage::{Ledger, Storage};
+use crate::storage::{Ledger, Storage, read_small};
 use crate::types::TopicName;
 
 pub(crate) const FILE_NAME: &str = "logstead-topics";
 
+pub(crate) const COPY_NAME: &str = "logstead-settings";
 const VERSION_LINE: &str = "logstead-topics 1";
 
 /// Follows the name of a topic that was removed from the catalog.
@@ -125,58 +130,233 @@ pub(crate) struct CatalogEntry {
     pub(crate) config: TopicConfig,
 }
 
-/// The catalog in memory, and its file.
+impl CatalogEntry {
+    /// Returns `true` if the loss of the settings would expose or endanger the topic's records.
+    fn needs_copy(&self) -> bool {
+        self.config.encrypted || self.config.append_only
+    }
+
+    /// Returns `true` if the first directory of the topic exists and has its id.
+    fn is_on_disk(&self, storage: &dyn Storage, root: &Path, name: &TopicName) -> Result<bool> {
+        let text = match read_small(storage, &root.join(format!("{name}-0")).join("partition.metadata")) {
+            Err(error) if error.is_corrupt() => None,
+            text => text?,
+        };
+        Ok(text.and_then(|text| TopicId::of_metadata(&text)) == Some(self.id))
+    }
+}
+
+type Entries = BTreeMap<TopicName, CatalogEntry>;
+
+/// The catalog in memory, and its files.
 #[derive(Debug)]
 pub(crate) struct Catalog {
-    path: PathBuf,
+    root: PathBuf,
     file: Ledger,
-    pub(crate) topics: BTreeMap<TopicName, CatalogEntry>,
+    copy: SecondFile,
+    pub(crate) topics: Entries,
+    /// The file that could not be used, and the reason. The other one was used instead.
+    pub(crate) damage: Option<(&'static str, String)>,
+}
+
+/// What is known about [`COPY_NAME`].
+#[derive(Debug, Default)]
+struct SecondFile {
+    file: Ledger,
+    /// The topics in the file. `None` if there is no file.
+    ids: Option<BTreeMap<TopicName, TopicId>>,
+    /// The file lacks a change, or cannot be read.
+    is_behind: bool,
 }
 
 impl Catalog {
     pub(crate) fn empty(root: &Path) -> Self {
-        Catalog { path: root.join(FILE_NAME), file: Ledger::default(), topics: BTreeMap::new() }
+        let (file, copy, topics) = Default::default();
+        Catalog { root: root.to_owned(), file, copy, topics, damage: None }
     }
 
-    /// Reads the catalog of a store. A missing file is an empty catalog. The file of a later version is not
+    /// Reads the catalog of a store. Without its files it is empty. The file of a later version is not
     /// treated as damaged: it is left unchanged, and this returns [`ErrorKind::NotAStore`].
     pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<Self> {
         let mut catalog = Catalog::empty(root);
-        if let Some(text) = catalog.file.read(storage, &catalog.path)? {
-            parse(&text, &mut catalog.topics).map_err(|line| {
-                let why = format!(
-                    "its {FILE_NAME} contains {line:?}, which this version of logstead does not know; open the \
-                     store with the version that wrote it"
-                );
-                Error::from(ErrorKind::NotAStore { path: root.to_owned(), why })
-            })?;
-        }
+        // The copy is read first. Otherwise a writer in another process could make the first file look older.
+        let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME) {
+            Err(error) if error.is_corrupt() || error.is_unreadable() => {
+                catalog.damage = Some((COPY_NAME, error.to_string()));
+                catalog.copy.ids = Some(BTreeMap::new());
+                None
+            }
+            copy => copy?,
+        };
+        let first = read_entries(&mut catalog.file, storage, root, FILE_NAME);
+        let Some(mut copy) = copy else {
+            catalog.topics = first?.unwrap_or_default();
+            catalog.copy.is_behind = catalog.copy.ids.is_some() || catalog.needs_copy();
+            return Ok(catalog);
+        };
+        catalog.copy.ids = Some(ids(&copy));
+        let why = match first {
+            Ok(Some(first)) if !is_older(storage, root, &first, &copy)? => {
+                catalog.copy.is_behind = first != copy;
+                catalog.topics = first;
+                return Ok(catalog);
+            }
+            Ok(Some(first)) => {
+                // A version that does not know the copy may have added topics since.
+                for (name, entry) in first {
+                    if entry.is_on_disk(storage, root, &name)?
+                        && copy.get(&name).is_none_or(|copied| copied.id != entry.id)
+                    {
+                        copy.insert(name, entry);
+                    }
+                }
+                format!("it is older than {COPY_NAME}")
+            }
+            Ok(None) => "it is missing".to_owned(),
+            Err(error) if error.is_corrupt() || error.is_unreadable() => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        (catalog.topics, catalog.file) = (copy, Ledger::default());
+        catalog.damage = Some((FILE_NAME, why));
         Ok(catalog)
     }
 
-    /// Replaces the file with the state in memory.
+    /// Replaces the files with the state in memory.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
-        let mut text = format!("{VERSION_LINE}\n");
-        for (name, entry) in &self.topics {
-            write_line(&mut text, name, Some(entry));
+        let is_gone = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
+        if self.copy.ids.iter().flatten().any(is_gone) {
+            // After a crash, a topic that only the copy has would make the first file look older.
+            let _ = self.write_copy(storage);
+            return self.write_first(storage).inspect_err(|_| self.copy.is_behind = true);
         }
-        self.file.replace(storage, &self.path, text)
+        self.write_first(storage)?;
+        // The change has happened. The next change, closing the store and opening it try again.
+        let _ = self.write_copy(storage);
+        Ok(())
     }
 
     /// Saves the change of one topic. Nothing else may have changed since the last write.
     pub(crate) fn write_topic(&mut self, storage: &dyn Storage, name: &TopicName) -> Result<()> {
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
-        match self.file.add(storage, &self.path, line)? {
-            true => Ok(()),
-            false => self.write(storage),
+        if !self.file.add(storage, &self.root.join(FILE_NAME), line.clone())? {
+            self.write_first(storage)?;
+        }
+        let copied = self.add_to_copy(storage, name, line);
+        // A topic that needs the copy is not created without it. Other changes have happened, as in `write`.
+        let begins = |entry: &CatalogEntry| entry.state == TopicState::Creating && entry.needs_copy();
+        if self.topics.get(name).is_some_and(begins) { copied } else { Ok(()) }
+    }
+
+    /// Replaces the files that are damaged or behind.
+    pub(crate) fn mend(&mut self, storage: &dyn Storage) -> Result<()> {
+        match &self.damage {
+            Some((FILE_NAME, _)) => self.write(storage),
+            _ if self.copy.is_behind => self.write_copy(storage),
+            _ => Ok(()),
         }
     }
 
-    /// Replaces the file if it has lines that older versions cannot read.
+    /// Does the same, and replaces the first file if it has lines that older versions cannot read.
     pub(crate) fn settle(&mut self, storage: &dyn Storage) -> Result<()> {
-        if self.file.has_changes() { self.write(storage) } else { Ok(()) }
+        if self.file.has_changes() { self.write(storage) } else { self.mend(storage) }
     }
+
+    fn needs_copy(&self) -> bool {
+        self.topics.values().any(CatalogEntry::needs_copy)
+    }
+
+    fn text(&self) -> String {
+        let mut text = format!("{VERSION_LINE}\n");
+        for (name, entry) in &self.topics {
+            write_line(&mut text, name, Some(entry));
+        }
+        text
+    }
+
+    fn write_first(&mut self, storage: &dyn Storage) -> Result<()> {
+        let text = self.text();
+        self.file.replace(storage, &self.root.join(FILE_NAME), text)?;
+        self.damage = None;
+        Ok(())
+    }
+
+    fn add_to_copy(&mut self, storage: &dyn Storage, name: &TopicName, line: String) -> Result<()> {
+        let can_grow = !std::mem::replace(&mut self.copy.is_behind, true) && self.needs_copy();
+        if can_grow
+            && let Some(ids) = &mut self.copy.ids
+            && self.copy.file.add(storage, &self.root.join(COPY_NAME), line)?
+        {
+            ids.remove(name);
+            ids.extend(self.topics.get(name).map(|entry| (name.clone(), entry.id)));
+            self.copy.is_behind = false;
+            return Ok(());
+        }
+        self.write_copy(storage)
+    }
+
+    /// Replaces the copy, or removes it if no topic needs it.
+    fn write_copy(&mut self, storage: &dyn Storage) -> Result<()> {
+        let path = self.root.join(COPY_NAME);
+        self.copy.is_behind = true;
+        if self.needs_copy() {
+            // The file may exist even if this fails.
+            self.copy.ids.get_or_insert_default();
+            let text = self.text();
+            self.copy.file.replace(storage, &path, text)?;
+            self.copy.ids = Some(ids(&self.topics));
+        } else if self.copy.ids.is_some() {
+            match storage.remove_file(&path) {
+                Err(error) if !error.is_not_found() => return Err(error),
+                _ => storage.sync_dir(&self.root)?,
+            }
+            self.copy.ids = None;
+        }
+        self.copy.is_behind = false;
+        Ok(())
+    }
+}
+
+fn ids(entries: &Entries) -> BTreeMap<TopicName, TopicId> {
+    entries.iter().map(|(name, entry)| (name.clone(), entry.id)).collect()
+}
+
+/// Reads one of the two files. Returns `None` if it does not exist.
+fn read_entries(
+    file: &mut Ledger,
+    storage: &dyn Storage,
+    root: &Path,
+    name: &str,
+) -> Result<Option<Entries>> {
+    let Some(text) = file.read(storage, &root.join(name))? else { return Ok(None) };
+    let mut entries = Entries::new();
+    parse(&text, &mut entries).map_err(|line| {
+        let why = format!(
+            "its {name} contains {line:?}, which this version of logstead does not know; open the store with the \
+             version that wrote it"
+        );
+        Error::from(ErrorKind::NotAStore { path: root.to_owned(), why })
+    })?;
+    Ok(Some(entries))
+}
+
+/// Returns `true` if the copy has a change that the first file lacks, and that is never taken back.
+fn is_older(storage: &dyn Storage, root: &Path, first: &Entries, copy: &Entries) -> Result<bool> {
+    let exists = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
+    for (name, copied) in copy.iter().filter(|(_, copied)| exists(copied)) {
+        let is_newer = match first.get(name).filter(|entry| entry.id == copied.id) {
+            Some(entry) => {
+                entry.state == TopicState::Creating
+                    || entry.config.partitions < copied.config.partitions
+                    || !entry.config.append_only && copied.config.append_only
+            }
+            None => copied.is_on_disk(storage, root, name)?,
+        };
+        if is_newer {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Writes the line of a topic. `None` means that the topic was removed. Writing to a `String` cannot fail.

@@ -13,7 +13,8 @@ impl Partition {
     /// [`TopicConfig::index_keys`](crate::TopicConfig::index_keys).
     ///
     /// The record can be a tombstone, which has no value. Everything that was committed before the call is found.
-    /// See [`guide::keys`](crate::guide::keys).
+    /// With [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) this includes records behind a
+    /// transaction that is still open, where reads end. See [`guide::keys`](crate::guide::keys).
     ///
     /// ```
     /// use logstead::{Acks, Record, Store, TopicConfig};

@@ -35,7 +35,7 @@ use super::Log;
 use super::producers::state::LastOfProducer;
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
-use crate::segment::{AbortedTxn, Fault, Segment, SegmentConfig, name};
+use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::storage::Open;
 use crate::sync::{Arc, AtomicI64, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset};
@@ -552,6 +552,21 @@ impl Pass<'_> {
         SegmentConfig { contiguous: false, ..config }
     }
 
+    /// Writes down which of the first `count` segments the compacted part is going to include although they have no
+    /// gaps, and which are lost. Otherwise missing records would count as removed there.
+    fn mark_skipped(&self, count: usize) -> Result<()> {
+        let (log, sparse_below) = (self.log, self.log.compaction.cleaned().sparse_below);
+        for segment in self.closed.segments.iter().take(count) {
+            let base = segment.base_to_note();
+            if let Some(base) =
+                base.filter(|base| *base >= sparse_below && *base >= log.segments.first_base().unwrap_or(0))
+            {
+                Digested::write_without_gaps(log.context.storage.as_ref(), &log.dir, base)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Replaces the segments of a group by the new one.
     fn exchange(
         &self,
@@ -570,6 +585,7 @@ impl Pass<'_> {
             return Err(Stopped::Overtaken);
         }
         old.iter().try_for_each(|segment| segment.hold_files())?;
+        self.mark_skipped(group.start)?;
         let mut cleaned = log.compaction.cleaned();
         let exchanged = swap::exchange(log.context.storage.as_ref(), &log.dir, &mut cleaned, swap, needed_to);
         log.compaction.set_cleaned(cleaned);
@@ -588,6 +604,7 @@ impl Pass<'_> {
             first.created_ms,
         );
         new.set_end(made.bytes);
+        new.note_compared(swap.base, None);
         new.seal();
         let new = Arc::new(new);
         for gone in old.iter().filter(|old| old.base() != new.base()) {

@@ -10,7 +10,7 @@ use std::ops::Range;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
-use crate::segment::{Fault, Segment};
+use crate::segment::{END_IS_MISSING, Fault, Segment};
 use crate::storage::Region;
 use crate::types::Offset;
 
@@ -61,7 +61,11 @@ impl<'s> Source<'s> {
         let (segment, position) = (self.segment, self.position);
         let end = segment.visible();
         if position >= end {
-            return Ok(None);
+            // In a compacted segment the missing records would look like removed ones.
+            return match segment.lacks_end(self.expected, self.next_base) {
+                true => Err(corrupt(segment, position, self.expected..self.next_base, END_IS_MISSING)),
+                false => Ok(None),
+            };
         }
         let offsets = self.expected..self.next_base;
         let bad = |why| corrupt(segment, position, offsets.clone(), why);

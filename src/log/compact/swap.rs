@@ -27,7 +27,7 @@ use super::super::recovery::judge::RecoveryEvent;
 use crate::error::{ErrorKind, Result};
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Scan, Step};
+use crate::segment::{Digested, Scan, Step};
 use crate::storage::{Entry, EntryKind, File, Open, Storage, check_sum, read_small, replace_summed};
 use crate::types::Offset;
 
@@ -130,7 +130,10 @@ impl Cleaned {
 /// Returns true if a directory contains the digest of a segment. Every segment that this crate compacts gets
 /// one, after [`FILE_NAME`] was written.
 fn has_digest(storage: &dyn Storage, dir: &Path) -> Result<bool> {
-    let is_digest = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)));
+    let is_digest = |entry: &Entry| {
+        matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)))
+            && entry.len > Digested::WITHOUT_GAPS_BYTES as u64
+    };
     match storage.list(dir) {
         Ok(entries) => Ok(entries.iter().any(is_digest)),
         Err(error) if error.is_not_found() => Ok(false),

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::Plan;
+use super::unread::behind_damage;
 use crate::error::{ErrorKind, Result};
 use crate::keys::{Entry, Mark};
 use crate::log::{Log, Place, ReadOptions, RecordRef};
@@ -63,12 +64,10 @@ impl Log {
             let records = match self.read_on(place, at, options) {
                 Ok(records) => records,
                 Err(error) => {
-                    at = match error.kind() {
-                        // Damaged records cannot be found. Reading them returns the error.
-                        ErrorKind::Corrupt { resume_at, .. } if *resume_at > at => (*resume_at).min(limit),
-                        ErrorKind::Forged { offset, .. } => (offset + 1).min(limit),
+                    at = match (behind_damage(&error, at), error.kind()) {
+                        (Some(next), _) => plan.add_unread(at..next.min(limit), &mut entries),
                         // They were deleted in the meantime.
-                        ErrorKind::OffsetOutOfRange { valid, .. } if valid.start > at => {
+                        (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
                             valid.start.min(limit)
                         }
                         _ => return Err(error),

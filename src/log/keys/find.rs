@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::iter::FusedIterator;
 use std::ops::Range;
 
-use super::Plan;
+use super::{Plan, State};
 use crate::config::{IndexedBy, IsolationLevel};
 use crate::error::{ErrorKind, Result};
 use crate::keys::Run;
 use crate::log::records::Picked;
-use crate::log::{Log, RecordRef, Records, SharedRecord};
+use crate::log::{Log, ReadOptions, RecordRef, Records, SharedRecord};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -32,7 +32,7 @@ impl Wanted {
         }
     }
 
-    fn is_in(&self, record: &RecordRef<'_>) -> bool {
+    pub(super) fn is_in(&self, record: &RecordRef<'_>) -> bool {
         match self {
             Wanted::Key(key) => record.key() == Some(key),
             Wanted::Header(name, value) => {
@@ -151,10 +151,17 @@ impl Log {
         isolation_level: IsolationLevel,
     ) -> Result<Option<SharedRecord>> {
         self.check_indexed(&wanted)?;
+        if isolation_level == IsolationLevel::ReadCommitted
+            && let Some(record) = self.last_behind_open(&wanted)?
+        {
+            return Ok(Some(record));
+        }
         let latest = {
             let state = self.keys_up_to_date()?;
-            let hash = state.plan.as_ref().map(|plan| wanted.hash(plan));
-            hash.and_then(|hash| state.tail.recent.back(hash).next())
+            state.plan.as_ref().and_then(|plan| {
+                let latest = state.tail.recent.back(wanted.hash(plan)).next()?;
+                plan.unread.within(&(latest.offset..Offset::MAX)).is_empty().then_some(latest)
+            })
         };
         // Usually the latest entry leads to the record, and the others need not be collected.
         if let Some(latest) = latest
@@ -167,6 +174,34 @@ impl Log {
         self.find(wanted, 0..Offset::MAX, isolation_level)?.next_back().transpose()
     }
 
+    /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
+    /// program must find what it has committed, whatever other transactions do.
+    fn last_behind_open(self: &Arc<Self>, wanted: &Wanted) -> Result<Option<SharedRecord>> {
+        let stable = self.stable_end()?;
+        if stable >= self.high_watermark() {
+            return Ok(None);
+        }
+        let (end, undecided) = self.undecided()?;
+        for record in self.find(wanted.clone(), stable..end, IsolationLevel::ReadUncommitted)?.rev() {
+            let record = record?;
+            let offset = record.record().offset();
+            let records = self.read(offset, ReadOptions::without_values(1))?;
+            // A compaction may have removed it meanwhile.
+            let Some(batch) = records.batches().next().filter(|batch| batch.base_offset() <= offset) else {
+                continue;
+            };
+            let id = batch.producer_id();
+            let is_undecided = undecided.iter().any(|(first, producer)| *producer == id && *first <= offset);
+            if !batch.is_transactional()
+                || !is_undecided
+                    && !self.producers.ends_in(offset..offset + 1)?.is_aborted(id, offset..offset + 1)?
+            {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the committed records with this value.
     pub(crate) fn find(
         self: &Arc<Self>,
@@ -175,10 +210,25 @@ impl Log {
         isolation_level: IsolationLevel,
     ) -> Result<OfKey> {
         self.check_indexed(&wanted)?;
-        let places = self.places(&wanted, offsets)?;
-        let log = Arc::clone(self);
-        let search = Search { log, wanted, isolation_level, places, batch: None, repairs: 0 };
-        Ok(OfKey { searches: VecDeque::from([search]) })
+        let offsets = offsets.start.max(self.log_start())..offsets.end;
+        let state = self.keys_up_to_date()?;
+        let search = |offsets: Range<Offset>, is_indexed: bool| Search {
+            log: Arc::clone(self),
+            wanted: wanted.clone(),
+            isolation_level,
+            places: state.places(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
+            unread: if is_indexed { 0..0 } else { offsets },
+            found: VecDeque::new(),
+            batch: None,
+            repairs: 0,
+        };
+        let (mut searches, mut next) = (VecDeque::new(), offsets.start);
+        for unread in state.plan.iter().flat_map(|plan| plan.unread.within(&offsets)) {
+            searches.extend([search(next..unread.start, true), search(unread.clone(), false)]);
+            next = unread.end;
+        }
+        searches.push_back(search(next..offsets.end, true));
+        Ok(OfKey { searches })
     }
 
     fn check_indexed(&self, wanted: &Wanted) -> Result<()> {
@@ -190,24 +240,6 @@ impl Log {
             Wanted::Header(name, _) => format!("the header {name:?}"),
         };
         Err(ErrorKind::NotIndexed { topic: self.topic.to_string(), by }.into())
-    }
-
-    fn places(self: &Arc<Self>, wanted: &Wanted, offsets: Range<Offset>) -> Result<Places> {
-        let start = offsets.start.max(self.log_start());
-        let state = self.keys_up_to_date()?;
-        let hash = state.plan.as_ref().map_or(0, |plan| wanted.hash(plan));
-        let mut recent = VecDeque::new();
-        if state.tail.recent.to() > start {
-            let back = state.tail.recent.back(hash).skip_while(|entry| entry.offset >= offsets.end);
-            for entry in back.take_while(|entry| entry.offset >= start) {
-                recent.push_front((entry.offset, entry.position));
-            }
-        }
-        let runs = Arc::clone(&state.runs);
-        let first = runs.partition_point(|run| run.head.to <= start);
-        let end = runs.partition_point(|run| run.head.from < offsets.end);
-        let left = first..end.max(first);
-        Ok(Places { hash, offsets: start..offsets.end, runs, left, front: None, back: None, recent })
     }
 
     /// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
@@ -222,6 +254,23 @@ impl Log {
     }
 }
 
+impl State {
+    fn places(&self, wanted: &Wanted, offsets: Range<Offset>) -> Places {
+        let hash = self.plan.as_ref().map_or(0, |plan| wanted.hash(plan));
+        let mut recent = VecDeque::new();
+        if self.tail.recent.to() > offsets.start && !offsets.is_empty() {
+            let back = self.tail.recent.back(hash).skip_while(|entry| entry.offset >= offsets.end);
+            for entry in back.take_while(|entry| entry.offset >= offsets.start) {
+                recent.push_front((entry.offset, entry.position));
+            }
+        }
+        let runs = Arc::clone(&self.runs);
+        let first = runs.partition_point(|run| run.head.to <= offsets.start);
+        let end = runs.partition_point(|run| run.head.from < offsets.end);
+        Places { hash, offsets, runs, left: first..end.max(first), front: None, back: None, recent }
+    }
+}
+
 /// The batch that was read last.
 #[derive(Debug)]
 struct Batch {
@@ -230,23 +279,32 @@ struct Batch {
     found: Option<Option<Picked>>,
 }
 
-/// A search in one partition.
+/// A search in a range of offsets of one partition.
 #[derive(Debug)]
 struct Search {
     log: Arc<Log>,
     wanted: Wanted,
     isolation_level: IsolationLevel,
     places: Places,
+    /// Offsets that the index lacks, until they are read.
+    unread: Range<Offset>,
+    /// Results that were found without `places`.
+    found: VecDeque<Result<SharedRecord>>,
     batch: Option<Batch>,
     repairs: usize,
 }
 
 impl Search {
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
+        if !self.unread.is_empty() {
+            let unread = std::mem::take(&mut self.unread);
+            self.found = self.log.search_unread(&self.wanted, unread, self.isolation_level);
+        }
         loop {
             let place = match self.places.take(from_back) {
                 Ok(Some(place)) => place,
-                Ok(None) => return Ok(None),
+                Ok(None) if from_back => return self.found.pop_back().transpose(),
+                Ok(None) => return self.found.pop_front().transpose(),
                 Err(damaged) => {
                     self.repair(&damaged)?;
                     continue;
@@ -267,7 +325,16 @@ impl Search {
         if let Some(keys) = self.log.keys.get() {
             keys.drop_run(&self.log, damaged);
         }
-        self.places = self.log.places(&self.wanted, self.places.offsets.clone())?;
+        let offsets = self.places.offsets.start.max(self.log.log_start())..self.places.offsets.end;
+        let state = self.log.keys_up_to_date()?;
+        if state.plan.as_ref().is_some_and(|plan| !plan.unread.within(&offsets).is_empty()) {
+            // The records are damaged too, so the rest of the range is searched without the index.
+            self.places = state.places(&self.wanted, 0..0);
+            drop(state);
+            self.found = self.log.search_unread(&self.wanted, offsets, self.isolation_level);
+        } else {
+            self.places = state.places(&self.wanted, offsets);
+        }
         Ok(())
     }
 
@@ -314,7 +381,7 @@ impl Search {
 #[derive(Debug)]
 #[must_use = "records are read when the iterator returns them"]
 pub struct OfKey {
-    /// One for each partition that can have such records.
+    /// In the order of the partitions and their offsets.
     searches: VecDeque<Search>,
 }
 

@@ -12,6 +12,7 @@
 //!   replaced the records before that batch.
 //! - Files are written and removed only with `work` or `merging` locked and the log in use, so they never belong
 //!   to the next log of this directory.
+//! - Records that could not be read are not taken for absent: each search reads their offsets itself ([`unread`]).
 //! - An index that cannot be read or written is never a reason to refuse a search or an append.
 
 mod build;
@@ -19,6 +20,7 @@ mod files;
 mod find;
 mod memory;
 mod tail;
+mod unread;
 mod upkeep;
 
 use std::ops::{Deref, Range};
@@ -37,6 +39,7 @@ pub(crate) use find::Wanted;
 use memory::BUILDERS;
 pub(crate) use memory::IndexMemory;
 use tail::Tail;
+use unread::Unread;
 
 /// How many entries a new file has. Smaller ones are replaced when more entries follow.
 pub(crate) const RUN_ENTRIES: usize = 1 << 16;
@@ -83,12 +86,15 @@ impl Keys {
             memory: Arc::clone(memory),
             work: Mutex::ranked(Rank::KeyIndex, None),
             merging: Mutex::ranked(Rank::KeyMerge, ()),
-            state: RwLock::new(State {
-                plan: None,
-                runs: Arc::default(),
-                is_whole: false,
-                tail: Tail::new(0, memory.run_entries),
-            }),
+            state: RwLock::ranked(
+                Rank::KeyEntries,
+                State {
+                    plan: None,
+                    runs: Arc::default(),
+                    is_whole: false,
+                    tail: Tail::new(0, memory.run_entries),
+                },
+            ),
             stale: AtomicBool::new(false),
             counted: AtomicUsize::new(0),
             entries: AtomicU64::new(0),
@@ -127,6 +133,7 @@ struct Plan {
     by: IndexedBy,
     checksum: u32,
     hasher: Hasher,
+    unread: Unread,
 }
 
 impl State {
@@ -234,7 +241,7 @@ impl Keys {
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
         files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
-        let mut runs: Vec<Arc<Run>> = Vec::new();
+        let (mut runs, unread): (Vec<Arc<Run>>, Unread) = Default::default();
         for (range, name) in files {
             let covered = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
@@ -245,6 +252,7 @@ impl Keys {
                     run.head.settings == checksum
                         && secret.is_none_or(|secret| secret == run.head.secret)
                         && log.still_has(run)
+                        && unread.take_over(log, run)
                 });
             match run {
                 Some(run) => runs.push(Arc::new(run)),
@@ -254,7 +262,7 @@ impl Keys {
         }
         let hasher = runs.first().map_or_else(Hasher::random, |run| Hasher::new(run.head.secret));
         let end = runs.last().map_or(log_start, |run| run.head.to);
-        let plan = Some(Arc::new(Plan { by: by.clone(), checksum, hasher }));
+        let plan = Some(Arc::new(Plan { by: by.clone(), checksum, hasher, unread }));
         let tail = Tail::new(end, self.memory.run_entries);
         let new = State { plan, runs: Arc::new(runs), is_whole: false, tail };
         let old = std::mem::replace(&mut *self.state.write(), new);

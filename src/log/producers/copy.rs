@@ -1,8 +1,9 @@
 //! The producers of a log for a copy of it.
 
 use super::state::ProducerState;
-use super::{Producers, snapshot};
+use super::{Producers, Walked, snapshot};
 use crate::error::Result;
+use crate::log::segments::Chosen;
 use crate::segment::Segment;
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -22,9 +23,11 @@ impl Producers {
         end: Offset,
     ) -> Result<Vec<u8>> {
         let first = segments.partition_point(|segment| segment.base() <= state.end()).saturating_sub(1);
-        for segment in segments.iter().skip(first) {
+        for (i, segment) in segments.iter().enumerate().skip(first) {
             if state.end() < end {
-                self.walk_batches(segment, &mut state, end)?;
+                let next_base = segments.get(i + 1).map_or(Offset::MAX, |next| next.base());
+                let chosen = Chosen { segment: Arc::clone(segment), next_base };
+                self.walk_batches(&chosen, &mut state, end, &mut Walked::default())?;
             }
         }
         state.set_end(end);

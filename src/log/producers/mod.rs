@@ -11,6 +11,7 @@
 //!   log are removed, a snapshot at the new start is durable. Before anything is appended to a log that was
 //!   opened, snapshots beyond its end are removed, durably.
 
+mod aborted;
 mod copy;
 mod markers;
 pub(crate) mod names;
@@ -18,19 +19,20 @@ pub(crate) mod snapshot;
 pub(crate) mod state;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
 use super::Context;
 use super::ends::Ends;
-use super::segments::Segments;
+use super::segments::{Chosen, Segments};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
-use crate::segment::{AbortedTxn, Fault, Found, Landing, Segment, name};
+use crate::segment::{AbortedTxn, Segment, name};
 use crate::storage::{Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
+pub(super) use aborted::TxnEnds;
+use aborted::Walked;
 pub(crate) use markers::Markers;
 use state::{Checked, LastOfProducer, ProducerEntry, ProducerState, Refused};
 
@@ -179,7 +181,7 @@ impl Producers {
                 let state = self.read(known, end)?;
                 if !self.context.read_only {
                     // Appends add to these entries.
-                    self.segments.last().map_or(Ok(()), |active| active.load_aborted())?;
+                    self.segments.last().map_or(Ok(()), |active| active.load_aborted(end))?;
                 }
                 known.state = Some(state);
                 self.ready.store(!self.context.read_only, Ordering::Release);
@@ -239,83 +241,18 @@ impl Producers {
             return Ok(false);
         };
         let mut found = ProducerState::new(last.base(), []);
-        self.walk_batches(last, &mut found, Offset::MAX)?;
+        let last = Chosen { segment: Arc::clone(last), next_base: Offset::MAX };
+        self.walk_batches(&last, &mut found, Offset::MAX, &mut Walked::default())?;
         Ok(found.entries().len() > 0)
     }
 
     /// Adds the batches up to `end` to the state, and the transactions aborted in them to the segments.
     fn replay(&self, state: &mut ProducerState, end: Offset) -> Result<()> {
-        for segment in &self.segments.overlapping(state.end()..end, |_| true) {
-            self.replay_segment(segment, state, end)?;
+        for chosen in &self.segments.overlapping(state.end()..end, |_| true) {
+            self.replay_segment(chosen, state, end)?;
         }
         state.set_end(end);
         Ok(())
-    }
-
-    fn replay_segment(&self, segment: &Segment, state: &mut ProducerState, end: Offset) -> Result<()> {
-        let from = state.end();
-        let found = self.walk_batches(segment, state, end)?;
-        if from > segment.base() && found.is_empty() {
-            return Ok(());
-        }
-        let mut aborted = if from > segment.base() { segment.aborted()? } else { Vec::new() };
-        aborted.retain(|txn| txn.last_offset < from);
-        aborted.extend(found);
-        segment.set_aborted(&aborted)?;
-        if !self.context.read_only && segment.is_sealed() {
-            // A closed segment is not synced again later. If this fails, the entries are still in memory.
-            let _ = segment.flush_aborted(true);
-        }
-        Ok(())
-    }
-
-    /// Adds the batches of a segment from the state's end up to `end`, if they are whole and in their place.
-    /// Returns the transactions that were aborted in it.
-    fn walk_batches(
-        &self,
-        segment: &Segment,
-        state: &mut ProducerState,
-        end: Offset,
-    ) -> Result<Vec<AbortedTxn>> {
-        let from = state.end();
-        let first = (0, segment.base(), true);
-        let (position, next_offset, follows) = match from > segment.base() {
-            false => first,
-            true => match segment.find(from) {
-                Ok(Some(Landing { position, expected_base: Some(expected), .. })) => {
-                    (position, expected, true)
-                }
-                Ok(Some(Landing { position, header, .. })) => (position, header.base_offset, false),
-                Ok(None) => return Ok(Vec::new()),
-                Err(Fault::Bytes { .. }) => first,
-                Err(Fault::Disk(error)) => return Err(error),
-            },
-        };
-        let file = match segment.file(Open::Read) {
-            // If there is no file, nothing was ever written.
-            Err(error) if error.is_not_found() && segment.written() == 0 => return Ok(Vec::new()),
-            file => file?,
-        };
-        let mut aborted = Vec::new();
-        let mut batches =
-            segment.batches(file.as_ref(), position..segment.written(), next_offset, follows)?;
-        loop {
-            match batches.next()? {
-                Found::Batch { header, .. } if header.base_offset >= end => return Ok(aborted),
-                Found::Batch { header, .. } if header.base_offset < from => {}
-                Found::Batch { position, header } => {
-                    let marker = match header.is_control() && !header.is_legacy() {
-                        true => EndMarker::of(&header, batches.batch(position, &header)?),
-                        false => None,
-                    };
-                    aborted.extend(state.apply(&header, marker.as_ref(), true));
-                    self.bound(state);
-                }
-                // Reads report the damage. If a marker is lost, its transaction stays open.
-                Found::Damage { .. } => {}
-                Found::End => return Ok(aborted),
-            }
-        }
     }
 
     /// Returns the state at an earlier end, from the files alone.
@@ -328,17 +265,11 @@ impl Producers {
         }
         let start = self.segments.first_base().unwrap_or(0);
         let mut state = known.unwrap_or_else(|| ProducerState::new(start, []));
-        for segment in &self.segments.overlapping(state.end()..end, |_| true) {
-            self.walk_batches(segment, &mut state, end)?;
+        for chosen in &self.segments.overlapping(state.end()..end, |_| true) {
+            self.walk_batches(chosen, &mut state, end, &mut Walked::default())?;
         }
         state.set_end(end);
         Ok(state)
-    }
-
-    /// Rebuilds the index of aborted transactions of a segment whose file cannot be right.
-    fn find_aborted(&self, segment: &Segment) -> Result<()> {
-        let mut state = self.state_at(segment.base())?;
-        self.replay_segment(segment, &mut state, Offset::MAX)
     }
 
     // ───────── appends
@@ -371,6 +302,15 @@ impl Producers {
         let log_start = self.ends.log_start();
         let first = self.with(|state| state.first_unstable(log_start, is_decided))?;
         Ok(first.map(|first| first.max(log_start)))
+    }
+
+    /// Returns the first offsets and the producers of all such transactions.
+    pub(super) fn unstable(
+        &self,
+        is_decided: impl Fn(i64, i16, Offset) -> bool,
+    ) -> Result<Vec<(Offset, i64)>> {
+        let log_start = self.ends.log_start();
+        self.with(|state| state.unstable(log_start, is_decided))
     }
 
     /// In a read-only store: from now on the open transactions below `end` count as aborted for which `is_aborted`
@@ -429,31 +369,6 @@ impl Producers {
     /// Returns the first offset of this producer's open transaction, if there is one.
     pub(crate) fn first_of_transaction(&self, producer_id: i64) -> Result<Option<Offset>> {
         self.with(|state| state.get(producer_id).and_then(|entry| entry.txn_first))
-    }
-
-    /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets.
-    pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
-        self.prepare()?;
-        // The marker of a transaction may be in a later segment than its records.
-        let segments = self.segments.overlapping(offsets.start..Offset::MAX, Segment::may_have_aborted);
-        let mut found = Vec::new();
-        for segment in segments {
-            let mut answer = segment.collect_aborted(offsets.start, offsets.end, &mut found)?;
-            if answer.is_none() {
-                self.find_aborted(&segment)?;
-                answer = segment.collect_aborted(offsets.start, offsets.end, &mut found)?;
-            }
-            if answer == Some(true) {
-                break;
-            }
-        }
-        if self.context.read_only {
-            let is_there =
-                |txn: &&AbortedTxn| txn.first_offset < offsets.end && txn.last_offset > offsets.start;
-            found.extend(self.presumed.lock().iter().filter(is_there).copied());
-        }
-        found.sort_unstable_by_key(|txn| txn.first_offset);
-        Ok(found)
     }
 
     /// Returns what compaction must keep of each producer.

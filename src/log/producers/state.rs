@@ -143,8 +143,8 @@ pub(crate) struct ProducerState {
     producers: BTreeMap<i64, ProducerEntry>,
     /// The first offsets of open transactions, and their producers.
     open: BTreeMap<Offset, i64>,
-    /// The first offsets and the markers of ended transactions whose outcome is not shown yet.
-    hidden: Vec<(Offset, Offset)>,
+    /// The first offsets, the producers and the markers of ended transactions whose outcome is not shown yet.
+    hidden: Vec<(Offset, i64, Offset)>,
     /// Everything below this offset was added.
     end: Offset,
     crowd: Crowd,
@@ -265,7 +265,7 @@ impl ProducerState {
         let first_offset = entry.txn_first.take()?;
         self.open.remove(&first_offset);
         if !is_shown {
-            self.hidden.push((first_offset, last_offset));
+            self.hidden.push((first_offset, producer_id, last_offset));
         }
         let last_stable_offset = self.open.keys().next().copied().unwrap_or(last_offset + 1);
         let aborted = AbortedTxn { producer_id, first_offset, last_offset, last_stable_offset };
@@ -274,7 +274,7 @@ impl ProducerState {
 
     /// Shows the outcomes of the transactions that these markers have ended.
     pub(crate) fn show(&mut self, markers: &[Offset]) {
-        self.hidden.retain(|(_, marker)| !markers.contains(marker));
+        self.hidden.retain(|(_, _, marker)| !markers.contains(marker));
     }
 
     /// Returns the first offsets of the open transactions, and their producers. A transaction that is
@@ -293,11 +293,35 @@ impl ProducerState {
         log_start: Offset,
         is_decided: impl Fn(i64, i16, Offset) -> bool,
     ) -> Option<Offset> {
-        let is_open = |first, id| !self.get(id).is_some_and(|entry| is_decided(id, entry.epoch, first));
-        let mut open = self.open_transactions(log_start);
-        let open = open.find(|(first, id)| is_open(*first, *id)).map(|(first, _)| first);
-        let hidden = self.hidden.iter().map(|(first, _)| *first).min();
-        open.into_iter().chain(hidden).min()
+        let hidden = self.hidden.iter().map(|(first, ..)| *first);
+        self.undecided(log_start, is_decided).map(|(first, _)| first).take(1).chain(hidden).min()
+    }
+
+    /// Returns the first offsets and the producers of all such transactions.
+    pub(crate) fn unstable(
+        &self,
+        log_start: Offset,
+        is_decided: impl Fn(i64, i16, Offset) -> bool,
+    ) -> Vec<(Offset, i64)> {
+        let hidden = self.hidden.iter().map(|(first, id, _)| (*first, *id));
+        self.undecided(log_start, is_decided).chain(hidden).collect()
+    }
+
+    fn undecided(
+        &self,
+        log_start: Offset,
+        is_decided: impl Fn(i64, i16, Offset) -> bool,
+    ) -> impl Iterator<Item = (Offset, i64)> {
+        let is_decided =
+            move |first, id| self.get(id).is_some_and(|entry| is_decided(id, entry.epoch, first));
+        self.open_transactions(log_start).filter(move |(first, id)| !is_decided(*first, *id))
+    }
+
+    /// Ends the open transaction of a producer whose marker cannot be read.
+    pub(crate) fn end_without_marker(&mut self, producer_id: i64) {
+        if let Some(first) = self.producers.get_mut(&producer_id).and_then(|entry| entry.txn_first.take()) {
+            self.open.remove(&first);
+        }
     }
 
     /// Removes producers that have written nothing for `expiration_ms`, according to the timestamps of their

@@ -19,6 +19,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::committed::{self, Committed, Stop, is_outlived};
 use crate::log::compact::{self, Cleaned};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
+use crate::log::recovery::compacted::Compacted;
 use crate::log::recovery::judge::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
 use crate::log::{Context, Log};
 use crate::metrics::Pins;
@@ -83,6 +84,7 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) in_flux: Option<String>,
     /// What is known about compactions.
     pub(in crate::log) cleaned: Cleaned,
+    pub(in crate::log) compacted: Compacted,
     /// The segment whose `.log` has a temporary name, and that name.
     pub(in crate::log) stand_in: Option<(Offset, PathBuf)>,
     /// The log's start according to the partition's own file.
@@ -154,6 +156,7 @@ impl<'c> Opening<'c> {
             is_outlived,
             in_flux: None,
             cleaned: Cleaned::default(),
+            compacted: Compacted::default(),
             stand_in: None,
             own_start: None,
             epochs: None,
@@ -179,6 +182,7 @@ impl<'c> Opening<'c> {
     /// Returns all segments, of which the last one is active, and the next offset.
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let found = self.find_segments()?;
+        self.note_losses(&found.0)?;
         if self.is_outlived && !is_outlived(self.context.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
             self.in_flux = Some(committed::FILE_NAME.to_owned());
@@ -341,6 +345,11 @@ impl<'c> Opening<'c> {
         if segments.is_empty() {
             return self.fresh(next_offset);
         }
+        if let Some(last) = segments.last().filter(|_| self.compacted.has_last && !self.context.read_only) {
+            // Its digest would not know new batches.
+            last.seal();
+            return self.go_on_behind_rot(segments, next_offset.max(self.cleaned.sparse_below));
+        }
         if let Some(active) = segments.last().filter(|_| !self.context.read_only) {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
@@ -358,7 +367,8 @@ impl<'c> Opening<'c> {
 
     fn segment(&self, base: Offset) -> Arc<Segment> {
         let config = self.segment_config();
-        let contiguous = config.contiguous && !self.may_have_gaps(base);
+        let contiguous =
+            config.contiguous && (!self.may_have_gaps(base) || self.compacted.without_gaps.contains(&base));
         let segment = Segment::existing(
             &self.context.storage,
             &self.dir,
@@ -368,6 +378,7 @@ impl<'c> Opening<'c> {
             self.context.clock.now_ms(),
         );
         let stand_in = self.stand_in.as_ref().filter(|(of, _)| *of == base);
+        let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
         Arc::new(segment.standing_in(stand_in.map(|(_, log)| self.dir.join(log))))
     }
 

@@ -24,8 +24,7 @@ use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text, read_epochs, read_offsets};
 use crate::log::recovery::judge::RecoveryEvent;
 use crate::log::recovery::open::Opening;
-use crate::segment::Segment;
-use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Segment, name};
 use crate::storage::{Storage, check_sum, read_small, replace, with_sum};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -58,26 +57,6 @@ pub(in crate::log) fn write_start(storage: &dyn Storage, dir: &Path, start: Offs
 /// The content of [`FILE_NAME`].
 pub(crate) fn start_file(start: Offset) -> Vec<u8> {
     with_sum(format!("{VERSION_LINE}\n{start}\n")).into_bytes()
-}
-
-/// The description of a segment that [`without_log`] finds.
-pub(crate) const WITHOUT_LOG: &str =
-    "the file is missing, and with it the records that a compaction had kept";
-
-/// Returns the bases of compacted segments whose `.log` is missing. Offsets have gaps there, so nothing else
-/// shows the loss. A deletion removes the `.log` first too, but only below the start. `bases` are those of
-/// the existing `.log` files, in increasing order.
-pub(crate) fn without_log<'n>(
-    names: impl Iterator<Item = &'n str>,
-    bases: &[Offset],
-    epochs: Option<&[(i32, Offset)]>,
-) -> Vec<Offset> {
-    let start = first_of(epochs).unwrap_or(Offset::MAX);
-    let digests = names.filter_map(|name| match SegmentFile::parse(name) {
-        Some(SegmentFile::Digest(base)) => Some(base),
-        _ => None,
-    });
-    digests.filter(|base| *base >= start && bases.binary_search(base).is_err()).collect()
 }
 
 /// The log's start according to each of the files.

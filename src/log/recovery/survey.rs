@@ -6,7 +6,6 @@
 
 use std::collections::{BTreeSet, HashSet};
 
-use super::start;
 use crate::error::Result;
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::log::compact::{self, Unsettled};
@@ -132,17 +131,7 @@ impl Opening<'_> {
             }
         }
         let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
-        let lost = match self.hints.contiguous {
-            true => {
-                let names = entries.iter().map(|entry| entry.name.as_str());
-                start::without_log(names, &bases, self.epochs.as_deref())
-            }
-            false => Vec::new(),
-        };
-        for base in &lost {
-            let file = self.dir.join(name::log(*base));
-            self.events.push(RecoveryEvent::Rot { file, position: 0, why: start::WITHOUT_LOG.to_owned() });
-        }
+        let lost = self.survey_compacted(&entries, &logs)?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
         if !self.context.read_only && !leftovers.is_empty() {

@@ -15,6 +15,7 @@ use std::path::Path;
 use super::committed::{Committed, Stop};
 use super::compact::{self, Cleaned};
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
+use super::origin;
 use super::recovery::judge::{Verdict, judge, last_whole};
 use super::recovery::start::{below, confirmed};
 use super::verify::findings::VerifyReport;
@@ -22,7 +23,9 @@ use super::verify::transactions::Transactions;
 use crate::error::{ErrorKind, Result};
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Batches, Disagreement, Found, IndexCheck, Knows, OffsetRange, Scan, digest_reader};
+use crate::segment::{
+    Batches, Digested, Disagreement, Found, IndexCheck, Knows, OffsetRange, Scan, digest_reader,
+};
 use crate::storage::{Entry, EntryKind, File, Open, Storage};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -243,9 +246,11 @@ impl Verifying<'_> {
             };
             // The segment may have grown since it was listed. If there is a later one, it is closed now.
             let len = if later.is_empty() { len } else { file.len()? };
-            let contiguous = self.claims.contiguous && base >= self.cleaned.sparse_below;
+            let contiguous = self.claims.contiguous
+                && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let piece = Piece { len, contiguous, ..piece };
             if contiguous && sparse_before {
+                self.follow_compacted(base);
                 // Compaction may have removed what was before this segment.
                 self.expected = self.expected.map(|expected| expected.max(base));
             }
@@ -277,6 +282,26 @@ impl Verifying<'_> {
                 }
             }
             _ => own,
+        }
+    }
+
+    /// Returns true if an erasure has left this segment as it was, and no broker can have compacted it since.
+    fn was_skipped(&self, base: Offset, len: u64) -> Result<bool> {
+        Ok(!self.is_in_motion(base)
+            && Digested::read(self.storage, self.dir, base, len)? == Some(Digested::WithoutGaps)
+            && self.is_of_ours())
+    }
+
+    fn is_of_ours(&self) -> bool {
+        self.dir.parent().is_some_and(|root| origin::is_of_ours(self.storage, root))
+    }
+
+    /// Checks that the first segment after the compacted part, which has this base, begins where that part ends.
+    fn follow_compacted(&mut self, base: Offset) {
+        let end = self.cleaned.sparse_below;
+        if end < base && self.expected.is_some_and(|expected| expected <= end) && self.is_of_ours() {
+            let why = format!("offsets {end}..{base} before it are missing");
+            self.report.damage(&self.dir.join(name::log(base)), 0, why);
         }
     }
 

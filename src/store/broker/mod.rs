@@ -12,13 +12,15 @@ mod take;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use super::dirs::partition_dirs;
 use super::meta;
-use super::open::{LOCK, list_root, parse_dir};
+use super::open::{LOCK, list_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Context, RecoveryEvent};
 use crate::record::move_to_another_cluster;
 use crate::segment::{Scan, Step};
 use crate::storage::{Entry, File, LockGuard, Open, Storage, read_small};
+use crate::topic::catalog::Catalog;
 use crate::types::{Offset, TopicName};
 
 /// How many bytes are written at once.
@@ -123,9 +125,8 @@ impl<'s> Broker<'s> {
     /// Returns the number of the topic's partitions. They must be numbered from 0 without gaps.
     pub(super) fn partitions(&self) -> Result<u32> {
         let entries = list_root(self.storage, &self.root)?;
-        let mut found: Vec<u32> =
-            entries.iter().filter_map(parse_dir).filter(|dir| dir.0 == self.topic).map(|dir| dir.1).collect();
-        found.sort_unstable();
+        let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root));
+        let found = found.remove(&self.topic).unwrap_or_default();
         match (0..).zip(&found).find(|(expected, found)| expected != *found) {
             Some((missing, _)) => self.refuse(format!(
                 "partition {missing} is missing; all partitions must be in this one directory, not on other \

@@ -21,6 +21,7 @@ use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{Broker, Copying, OpenTransaction, Piece, Transfer};
 use crate::store::copy::place::METADATA;
 use crate::store::open::{CLEAN_SHUTDOWN, remove_partition_dir};
+use crate::store::partitions::check_empty;
 use crate::store::{Shared, Store};
 use crate::sync::{Arc, in_parallel};
 use crate::topic::TopicInner;
@@ -86,6 +87,7 @@ impl Shared {
         let partitions = broker.gives()?;
         let config = config.partitions(partitions);
         config.validate()?;
+        check_empty(&self.context, name, 0..partitions)?;
         let id = read_small(broker.storage, &broker.dir(0).join(METADATA))?;
         let id = id.and_then(|text| TopicId::of_metadata(&text)).map_or_else(TopicId::random, Ok)?;
         let entry = CatalogEntry { id, state: TopicState::Deleting, config };

@@ -31,12 +31,13 @@ use crate::log::recovery::start;
 use crate::log::{Moment, committed};
 use crate::producer::SPREAD;
 use crate::segment::name::{self, SegmentFile};
-use crate::segment::{IndexBytes, Segment, txn_index};
+use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::storage::{
     Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, replace, write_new,
 };
 use crate::store::copy::Checkpoint;
 use crate::store::copy::marker::{Marker, Tail};
+use crate::store::dirs;
 use crate::store::open::remove_partition_dir;
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
@@ -131,7 +132,7 @@ impl<'s> Placing<'s> {
         place.if_valid(&here, SPREAD, |bytes| check_sum(bytes).is_ok())?;
         place.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
         pieces.iter_mut().try_for_each(|piece| place.piece(piece))?;
-        let kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
+        let mut kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
         if !kept.contains(&moment.log_start) {
             place.small_file(start::FILE_NAME, Some(start::start_file(moment.log_start)))?;
@@ -157,6 +158,7 @@ impl<'s> Placing<'s> {
         // The file with the committed end is written after the data to which it refers.
         place.settle()?;
         place.small_file(committed::FILE_NAME, moment.committed())?;
+        kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
         let damage = damage.map(|why| moment.damaged(format!("{why}, in the checkpoint too")));
         Ok(Placed { stale: place.stale(&kept, &here, moment.end), damage })
     }
@@ -167,6 +169,10 @@ impl<'s> Placing<'s> {
         let storage = self.storage;
         match storage.list(to) {
             Err(error) if error.is_not_found() => return Ok(Default::default()),
+            Ok(files) if dirs::is_of_user(&files) => {
+                let why = "it has the name of a partition, but other files".to_owned();
+                return Err(ErrorKind::NotACheckpoint { path: to.to_owned(), why }.into());
+            }
             listed => drop(listed?),
         }
         if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
@@ -292,8 +298,13 @@ impl Place<'_, '_> {
         Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
     }
 
-    /// Copies the digest of a compacted segment if it differs.
+    /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and where
+    /// it lacks a segment.
     fn digest(&mut self, segment: &Segment) -> Result<()> {
+        if let Some(base) = segment.base_to_note().filter(|base| *base < self.moment.cleaned.sparse_below) {
+            Digested::write_without_gaps(self.storage(), self.to, base)?;
+            self.dirty = true;
+        }
         let name = name::digest(segment.base());
         match segment.digest_bytes()? {
             Some(bytes) if !has_content(self.storage(), &self.to.join(&name), bytes)? => {

@@ -9,8 +9,9 @@ use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::storage::{Storage, read_small, replace};
+use crate::store::dirs::{is_neutral, partition_dirs};
 use crate::store::meta;
-use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, parse_dir, remove_partition_dir};
+use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN, remove_partition_dir};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
@@ -185,23 +186,22 @@ impl<'s> Target<'s> {
             }
         }
         dirs.into_iter().try_for_each(|dir| self.storage.sync_dir(dir))?;
-        for entry in self.storage.list(&self.root)? {
-            if parse_dir(&entry).is_some()
-                && !self.marker.tails.contains_key(&entry.name)
-                && !left.contains(&entry.name)
-            {
-                remove_partition_dir(self.storage, &self.root.join(&entry.name)).1?;
+        let entries = self.storage.list(&self.root)?;
+        for (topic, partitions) in partition_dirs(self.storage, &self.root, &entries, &self.catalog) {
+            // The last one first, so that what a crash leaves still counts as partitions.
+            for dir in partitions.iter().rev().map(|partition| format!("{topic}-{partition}")) {
+                if !self.marker.tails.contains_key(&dir) && !left.contains(&dir) {
+                    remove_partition_dir(self.storage, &self.root.join(dir)).1?;
+                }
             }
-            if entry.name.ends_with(".tmp") {
-                self.storage.remove_file(&self.root.join(&entry.name))?;
-            }
+        }
+        let kafkas = [meta::FILE_NAME, CLEAN_SHUTDOWN, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
+        let is_ours = |name: &str| name.starts_with("logstead-") || kafkas.contains(&name);
+        for entry in entries.iter().filter(|entry| entry.name.strip_suffix(".tmp").is_some_and(is_ours)) {
+            self.storage.remove_file(&self.root.join(&entry.name))?;
         }
         Ok(())
     }
-}
-
-fn is_neutral(name: &str) -> bool {
-    name == LOCK || name == "lost+found" || name.ends_with(".tmp")
 }
 
 #[cold]

@@ -1,0 +1,19 @@
+//! Tells from `meta.properties` whether a broker has ever used the directory of a store.
+
+use std::path::Path;
+
+use crate::storage::{Storage, read_small};
+
+pub(crate) const FILE_NAME: &str = "meta.properties";
+
+/// The beginning of the file in a store that this crate created in an empty directory. A broker writes a
+/// comment first.
+pub(crate) const FIRST_LINES: &str = "version=1\nnode.id=1\ncluster.id=";
+
+/// Returns `true` if this crate created the store, and no broker has taken it over. Such a store has a catalog of its
+/// topics, and only this crate has changed their files.
+pub(crate) fn is_of_ours(storage: &dyn Storage, root: &Path) -> bool {
+    let text = read_small(storage, &root.join(FILE_NAME)).ok().flatten().unwrap_or_default();
+    text.starts_with(FIRST_LINES.as_bytes())
+        && text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"directory.id="))
+}

@@ -1,0 +1,309 @@
+//! How the transactions of a log have ended.
+//!
+//! The markers in the log decide. A `.txnindex` file has no checksum, and a missing one looks like "nothing was
+//! aborted". So the entries of a segment are compared with its batches before a reader first depends on them.
+//!
+//! Invariants:
+//! - Entries are used only if this process has noted them with an append, or has found them in the log.
+//! - A transaction that is open where records are damaged or missing may have lost its marker. Its records before that
+//!   place are neither returned nor left out: reading them is an error, unless something else proves the outcome.
+
+use std::collections::HashMap;
+use std::ops::Range;
+
+use super::Producers;
+use super::names::is_for_transactions;
+use super::state::{ProducerEntry, ProducerState};
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::segments::Chosen;
+use crate::record::{BatchHeader, EndMarker};
+use crate::segment::txn_index::{Doubt, Findings};
+use crate::segment::{AbortedTxn, Fault, Found, Landing, Segment};
+use crate::storage::Open;
+use crate::types::Offset;
+
+/// The transactions in a range of offsets that are not known to be committed.
+#[derive(Debug, Default)]
+pub(in crate::log) struct TxnEnds {
+    /// In the order of their first offsets.
+    aborted: Vec<AbortedTxn>,
+    doubts: Vec<Doubt>,
+}
+
+impl TxnEnds {
+    /// Returns whether a transactional batch of this producer is aborted. The epoch of the producer is not compared.
+    pub(in crate::log) fn is_aborted(&self, producer_id: i64, batch: Range<Offset>) -> Result<bool> {
+        let mut doubts = self.doubts.iter().filter(|doubt| doubt.producer_id == producer_id);
+        if let Some(doubt) = doubts.find(|doubt| doubt.offsets.contains(&batch.start)) {
+            return Err(unknown(doubt, batch));
+        }
+        let mut aborted = self.aborted.iter().filter(|txn| txn.producer_id == producer_id);
+        Ok(aborted.any(|txn| (txn.first_offset..txn.last_offset).contains(&batch.start)))
+    }
+}
+
+#[cold]
+fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
+    let why =
+        "the end of the transaction with these offsets may have been there, so it is not known whether they \
+               are committed"
+            .to_owned();
+    let (file, position, resume_at) = (doubt.file.clone(), doubt.position, offsets.end);
+    ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into()
+}
+
+/// What the batches of one segment say about its transactions.
+#[derive(Debug, Default)]
+pub(super) struct Walked {
+    aborted: Vec<AbortedTxn>,
+    doubts: Vec<Doubt>,
+    /// The entries of the segment's file, once they were needed.
+    listed: Option<Vec<AbortedTxn>>,
+    /// The offset of the last marker of each producer, in a segment with gaps.
+    markers: HashMap<i64, Offset>,
+}
+
+impl Walked {
+    fn listed(&mut self, segment: &Segment) -> Result<&[AbortedTxn]> {
+        if self.listed.is_none() {
+            self.listed = Some(segment.aborted()?);
+        }
+        Ok(self.listed.as_deref().unwrap_or_default())
+    }
+
+    fn take_marker(
+        &mut self,
+        segment: &Segment,
+        state: &mut ProducerState,
+        header: &BatchHeader,
+        marker: &EndMarker,
+    ) -> Result<()> {
+        let (id, offset) = (header.producer_id, header.base_offset);
+        let mut found = state.apply(header, Some(marker), true);
+        if !marker.is_abort && is_for_transactions(id) {
+            // This crate continues with a higher epoch after an abort. So there was none in the damaged part.
+            self.doubts.retain(|doubt| (doubt.producer_id, doubt.epoch) != (id, header.producer_epoch));
+        }
+        if !segment.is_contiguous() {
+            let floor = self.markers.insert(id, offset).map_or(segment.base(), |before| before + 1);
+            if marker.is_abort {
+                // An entry can be older than a compaction that removed the first records of transactions. It stays if
+                // it hides the same records.
+                let stable = state.open_transactions(0).next().map_or(offset + 1, |(first, _)| first);
+                let first = found.map_or(offset, |found| found.first_offset);
+                let listed = self.listed(segment)?;
+                let entry = listed.get(listed.partition_point(|entry| entry.last_offset < offset));
+                let fits = |entry: &&AbortedTxn| {
+                    (entry.producer_id, entry.last_offset) == (id, offset)
+                        && (floor.min(first)..=first).contains(&entry.first_offset)
+                        && entry.last_stable_offset <= stable
+                };
+                found = entry.filter(fits).copied().or(found);
+            }
+        }
+        self.aborted.extend(found);
+        Ok(())
+    }
+
+    /// Passes offsets that cannot be read, from `position` on. Only the file can tell which markers were there.
+    fn pass(
+        &mut self,
+        segment: &Segment,
+        state: &mut ProducerState,
+        position: u64,
+        lost: Range<Offset>,
+    ) -> Result<()> {
+        if lost.is_empty() {
+            return Ok(());
+        }
+        let listed = self.listed(segment)?.iter().filter(|entry| lost.contains(&entry.last_offset));
+        let listed: Vec<AbortedTxn> = listed.copied().collect();
+        for (first, producer_id, epoch) in open_in(state) {
+            if listed.iter().any(|entry| entry.producer_id == producer_id && entry.first_offset <= first) {
+                state.end_without_marker(producer_id);
+            } else {
+                let (offsets, file) = (first..lost.start, segment.path());
+                self.doubts.push(Doubt { producer_id, epoch, offsets, file, position });
+            }
+        }
+        self.aborted.extend(listed);
+        Ok(())
+    }
+}
+
+/// Returns the first offsets, the producers and the epochs of the open transactions.
+fn open_in(state: &ProducerState) -> Vec<(Offset, i64, i16)> {
+    state.open_transactions(0).filter_map(|(first, id)| Some((first, id, state.get(id)?.epoch))).collect()
+}
+
+impl Producers {
+    /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets. Returns an
+    /// error if the outcome of one is not known.
+    pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
+        let TxnEnds { aborted, doubts } = self.ends_in(offsets)?;
+        doubts.first().map_or(Ok(aborted), |doubt| Err(unknown(doubt, doubt.offsets.clone())))
+    }
+
+    /// Returns how the transactions that overlap these offsets have ended.
+    pub(in crate::log) fn ends_in(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
+        self.prepare()?;
+        let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
+        let matters =
+            |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
+        let mut ends = TxnEnds::default();
+        // The marker of a transaction may be in a later segment than its records.
+        for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
+            let segment = &chosen.segment;
+            let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut ends.aborted);
+            let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
+            if is_complete.is_none() {
+                self.compare(chosen)?;
+                is_complete = collect()?;
+            }
+            let findings = segment.findings();
+            let doubts = findings.iter().flat_map(|findings| &findings.doubts);
+            ends.doubts.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
+            let open = findings.as_ref().and_then(|findings| findings.open.as_ref());
+            let are_ended = open.is_some_and(|open| open.iter().all(|(first, ..)| *first >= offsets.end));
+            if is_complete == Some(true) || are_ended && chosen.next_base >= offsets.end {
+                break;
+            }
+        }
+        if self.context.read_only {
+            let presumed = self.presumed.lock();
+            ends.aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
+        }
+        ends.aborted.sort_unstable_by_key(|txn| txn.first_offset);
+        Ok(ends)
+    }
+
+    /// Reads a segment, and corrects its entries and its file.
+    #[cold]
+    fn compare(&self, chosen: &Chosen) -> Result<()> {
+        let (segment, mut walked) = (&chosen.segment, Walked::default());
+        let mut state = self.open_at(segment.base())?;
+        let is_closed = chosen.next_base != Offset::MAX;
+        self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
+        // Appends add entries under this lock, so only what they have added meanwhile is read with it.
+        let appends = (!is_closed).then(|| self.known.lock());
+        if appends.is_some() && state.end() < self.ends.log_end() {
+            self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
+        }
+        segment.set_aborted(&walked.aborted)?;
+        let open = is_closed.then(|| open_in(&state));
+        segment.note_compared(segment.base(), Some(Findings { open, doubts: walked.doubts }));
+        drop(appends);
+        self.store_aborted(chosen);
+        Ok(())
+    }
+
+    /// Returns a state with the transactions that are open at the base of a segment.
+    fn open_at(&self, base: Offset) -> Result<ProducerState> {
+        // Without snapshots, each segment would need all batches before it.
+        let before = self.segments.of(base - 1).filter(|before| before.next_base == base);
+        let findings =
+            before.and_then(|before| before.segment.findings()).filter(|found| found.doubts.is_empty());
+        let Some(open) = findings.as_ref().and_then(|findings| findings.open.as_ref()) else {
+            return self.state_at(base);
+        };
+        let entry =
+            |&(first, id, epoch)| (id, ProducerEntry { txn_first: Some(first), ..ProducerEntry::new(epoch) });
+        Ok(ProducerState::new(base, open.iter().map(entry)))
+    }
+
+    /// Adds the batches of a segment up to `end` to the state, and the transactions aborted in them to the segment.
+    pub(super) fn replay_segment(
+        &self,
+        chosen: &Chosen,
+        state: &mut ProducerState,
+        end: Offset,
+    ) -> Result<()> {
+        let (segment, from) = (&chosen.segment, state.end());
+        let continues = from > segment.base();
+        let doubts = segment.findings().filter(|_| continues).map(|findings| findings.doubts.clone());
+        let mut walked = Walked { doubts: doubts.unwrap_or_default(), ..Walked::default() };
+        self.walk_batches(chosen, state, end, &mut walked)?;
+        if !continues || !walked.aborted.is_empty() {
+            let mut aborted = if continues { segment.aborted()? } else { Vec::new() };
+            aborted.retain(|txn| txn.last_offset < from);
+            aborted.extend(walked.aborted);
+            segment.set_aborted(&aborted)?;
+            self.store_aborted(chosen);
+        }
+        let findings = (!walked.doubts.is_empty()).then(|| Findings { open: None, doubts: walked.doubts });
+        segment.note_compared(from, findings);
+        Ok(())
+    }
+
+    /// Writes the entries of a closed segment, which is not synced again later. If this fails, they are still in memory.
+    fn store_aborted(&self, Chosen { segment, .. }: &Chosen) {
+        if !self.context.read_only && segment.is_sealed() && self.segments.hold(std::slice::from_ref(segment))
+        {
+            let _ = segment.flush_aborted(true);
+        }
+    }
+
+    /// Adds the batches of a segment from the state's end up to `end`, if they are whole and in their place.
+    pub(super) fn walk_batches(
+        &self,
+        Chosen { segment, next_base }: &Chosen,
+        state: &mut ProducerState,
+        end: Offset,
+        walked: &mut Walked,
+    ) -> Result<()> {
+        let from = state.end().max(segment.base());
+        let (bytes, end) = (segment.written(), end.min(*next_base));
+        let first = (0, segment.base(), true);
+        let (position, next_offset, follows) = match from > segment.base() {
+            false => first,
+            true => match segment.find(from) {
+                Ok(Some(Landing { position, expected_base: Some(expected), .. })) => {
+                    (position, expected, true)
+                }
+                Ok(Some(Landing { position, header, .. })) => (position, header.base_offset, false),
+                // Batches that are not committed yet cannot be found.
+                Ok(None) => (segment.visible().min(bytes), from, false),
+                Err(Fault::Bytes { .. }) => first,
+                Err(Fault::Disk(error)) => return Err(error),
+            },
+        };
+        let file = match segment.file(Open::Read) {
+            // If there is no file, nothing was ever written.
+            Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
+            file => file?,
+        };
+        let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows)?;
+        // The offset after the last batch, and the position of damage behind it.
+        let (mut next, mut damage) = (from, None);
+        loop {
+            match batches.next()? {
+                Found::Batch { header, .. } if header.base_offset < from => damage = None,
+                Found::Batch { position, header } => {
+                    if let Some(position) = damage.take() {
+                        walked.pass(segment, state, position, next..header.base_offset.min(end))?;
+                    }
+                    if header.base_offset >= end {
+                        return Ok(());
+                    }
+                    let marker = match header.is_control() && !header.is_legacy() {
+                        true => EndMarker::of(&header, batches.batch(position, &header)?),
+                        false => None,
+                    };
+                    match marker {
+                        Some(marker) => walked.take_marker(segment, state, &header, &marker)?,
+                        None => drop(state.apply(&header, None, true)),
+                    }
+                    next = header.next_offset();
+                    self.bound(state);
+                }
+                Found::Damage { position, .. } => damage = damage.or(Some(position)),
+                Found::End => {
+                    let is_short = *next_base != Offset::MAX && segment.lacks_end(next, *next_base);
+                    let position = damage.or(is_short.then_some(bytes));
+                    return position
+                        .map_or(Ok(()), |position| walked.pass(segment, state, position, next..end));
+                }
+            }
+        }
+    }
+}

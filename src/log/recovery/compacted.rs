@@ -1,0 +1,150 @@
+//! Notices lost records where compactions and erasures have left gaps between offsets. There the offsets prove nothing,
+//! so the other files of a segment must: its digest, its index, and the end of the compacted part.
+//!
+//! A broker that compacts a log leaves the files of this crate behind. So they count only if no broker has used the
+//! store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::judge::RecoveryEvent;
+use super::open::Opening;
+use crate::error::Result;
+use crate::log::{compact, origin};
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Digested, Fault, Segment};
+use crate::storage::Entry;
+use crate::sync::Arc;
+use crate::types::Offset;
+
+/// The description of a segment that [`without_log`] finds.
+pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
+                                      files with its number to go on without them";
+
+/// What the files of a directory say about the compacted part of its log.
+#[derive(Debug, Default)]
+pub(in crate::log) struct Compacted {
+    /// The segments in this part that were never rewritten.
+    pub(super) without_gaps: BTreeSet<Offset>,
+    /// The segments that have another length than a compaction gave them, with that length.
+    pub(super) changed: BTreeMap<Offset, u64>,
+    /// The bases of segments that have existed, and whose `.log` is missing.
+    missing: BTreeSet<Offset>,
+    /// A compaction has written the last segment, so the one after it is missing.
+    pub(super) has_last: bool,
+}
+
+/// Returns the bases of segments whose `.log` is missing, although their digest or their filled index is there. A
+/// deletion removes the `.log` first too, but only below `start`. `bases` are those of the existing `.log` files, in
+/// increasing order.
+pub(crate) fn without_log(
+    entries: &[Entry],
+    bases: &[Offset],
+    start: Option<Offset>,
+    sparse_below: Offset,
+) -> BTreeSet<Offset> {
+    let is_inside =
+        |base| bases.first().zip(bases.last()).is_some_and(|(first, last)| (*first..*last).contains(&base));
+    let existed = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
+        SegmentFile::Digest(base) => Some(base),
+        // A segment that could not be created leaves empty indexes.
+        SegmentFile::TimeIndex(base) if entry.len > 0 && base <= sparse_below && is_inside(base) => {
+            Some(base)
+        }
+        _ => None,
+    });
+    existed
+        .filter(|base| start.is_some_and(|start| *base >= start) && bases.binary_search(base).is_err())
+        .collect()
+}
+
+impl Opening<'_> {
+    /// Compares the `.log` files, which are given by base and length, with the other `entries` of the directory.
+    /// Returns the bases of missing ones, whose other files must stay.
+    pub(super) fn survey_compacted(
+        &mut self,
+        entries: &[Entry],
+        logs: &[(Offset, u64)],
+    ) -> Result<BTreeSet<Offset>> {
+        self.compacted = Compacted::default();
+        if !self.hints.contiguous {
+            return Ok(BTreeSet::new());
+        }
+        let (storage, sparse_below) = (self.context.storage.as_ref(), self.cleaned.sparse_below);
+        let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
+        let start = self.epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
+        let lost = without_log(entries, &bases, start, sparse_below);
+        let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let mut found = Compacted::default();
+        if sparse_below > 0 && origin::is_of_ours(storage, &self.context.root) {
+            found.missing.extend(&lost);
+            // A compaction ends where a segment begins.
+            found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
+            let is_exchanged =
+                |base| self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
+            for (i, &(base, len)) in logs.iter().enumerate() {
+                if is_exchanged(base) || !names.contains(name::digest(base).as_str()) {
+                    continue;
+                }
+                match (Digested::read(storage, &self.dir, base, len)?, bases.get(i + 1)) {
+                    (None, _) => {}
+                    (Some(Digested::WithoutGaps), _) => drop(found.without_gaps.insert(base)),
+                    (Some(Digested::Compacted(told)), Some(next)) => {
+                        found.changed.extend((told != len).then_some((base, told)));
+                        if base >= sparse_below {
+                            // The file that says how far compactions went is older than this segment.
+                            self.cleaned.sparse_below = *next;
+                        }
+                    }
+                    (Some(Digested::Compacted(told)), None) if told == len => found.has_last = true,
+                    (Some(Digested::Compacted(_)), None) if self.context.read_only => {}
+                    // The segment is going to grow, so the digest would never fit.
+                    (Some(Digested::Compacted(_)), None) => {
+                        storage.remove_file(&self.dir.join(name::digest(base)))?
+                    }
+                }
+            }
+        } else {
+            found
+                .missing
+                .extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
+        }
+        if self.context.read_only
+            && !found.changed.is_empty()
+            && compact::readable(storage, &self.dir)?.exchanges != self.cleaned.exchanges
+        {
+            self.in_flux = Some(compact::FILE_NAME.to_owned());
+        }
+        for base in &lost {
+            let file = self.dir.join(name::log(*base));
+            self.events.push(RecoveryEvent::Rot { file, position: 0, why: WITHOUT_LOG.to_owned() });
+        }
+        self.compacted = found;
+        Ok(lost)
+    }
+
+    /// Tells the segments behind which records are lost, so that reads return errors there.
+    pub(super) fn note_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
+        for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
+            let (file, position) = (segment.path(), segment.written());
+            let why = if let Some(len) = self.compacted.changed.get(&segment.base()) {
+                segment.note_lost(segment.base());
+                format!("it was cut or replaced: a compaction has written it with {len} bytes")
+            } else if let Some(&base) =
+                self.compacted.missing.range(segment.base() + 1..next.base()).next_back()
+                && !segment.is_contiguous()
+            {
+                match segment.find(base) {
+                    // The missing segment has become a part of this one.
+                    Ok(Some(_)) => continue,
+                    Ok(None) | Err(Fault::Bytes { .. }) => segment.note_lost(base),
+                    Err(Fault::Disk(error)) => return Err(error),
+                }
+                format!("the records from offset {base} up to the next segment are missing")
+            } else {
+                continue;
+            };
+            self.events.push(RecoveryEvent::Rot { file, position, why });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides which directories in a store are partitions.
+//!
+//! A name such as `export-2024` proves nothing. A directory is a partition if the catalog says so, or if it has the
+//! files of one. In a store that this crate has created, it must not be a user's copy of a partition either.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use super::meta;
+use crate::keys::range_of;
+use crate::log::offset_files::{LEADER_EPOCHS, RECOVERY_POINTS, read_offsets};
+use crate::log::{committed, compact};
+use crate::segment::name::SegmentFile;
+use crate::storage::{Entry, EntryKind, Storage, read_small};
+use crate::sync::OnceLock;
+use crate::topic::catalog::{Catalog, TopicId, TopicState};
+use crate::types::TopicName;
+
+pub(super) const METADATA: &str = "partition.metadata";
+
+/// The partitions of topics whose directories were found.
+pub(super) type Found = BTreeMap<TopicName, BTreeSet<u32>>;
+
+/// What file systems and file managers put into any directory, besides names that begin with a dot.
+const SYSTEM_NAMES: [&str; 7] = [
+    "lost+found",
+    "desktop.ini",
+    "Thumbs.db",
+    "$RECYCLE.BIN",
+    "System Volume Information",
+    "@eaDir",
+    "#recycle",
+];
+
+/// Returns `true` for names that leave a directory empty in the eyes of its user.
+pub(super) fn is_neutral(name: &str) -> bool {
+    name.starts_with('.') || name.ends_with(".tmp") || SYSTEM_NAMES.contains(&name)
+}
+
+/// Returns `true` for the files that a store or a broker writes to the directory of a partition.
+pub(super) fn is_of_partition(file: &Entry) -> bool {
+    let name = file.name.as_str();
+    SegmentFile::parse(name).is_some()
+        || range_of(name).is_some()
+        || [METADATA, LEADER_EPOCHS, committed::FILE_NAME, compact::FILE_NAME].contains(&name)
+}
+
+/// Returns `true` if a directory with these files is neither empty nor a partition.
+pub(super) fn is_of_user(files: &[Entry]) -> bool {
+    !files.iter().any(is_of_partition) && files.iter().any(|file| !is_neutral(&file.name))
+}
+
+pub(super) fn holds_records(files: &[Entry]) -> bool {
+    files
+        .iter()
+        .any(|file| matches!(SegmentFile::parse(&file.name), Some(SegmentFile::Log(_))) && file.len > 0)
+}
+
+/// Splits `<topic>-<partition>` at the last dash. Directories with other endings (`…-delete`, `…-stray`) and
+/// the metadata log of a Kafka cluster are ignored.
+pub(super) fn parse_dir(entry: &Entry) -> Option<(TopicName, u32)> {
+    if entry.kind != EntryKind::Directory || entry.name.starts_with("__cluster_metadata-") {
+        return None;
+    }
+    let (topic, partition) = entry.name.rsplit_once('-')?;
+    let partition =
+        partition.parse::<u32>().ok().filter(|p| p.to_string() == partition && *p <= i32::MAX as u32)?;
+    Some((TopicName::new(topic).ok()?, partition))
+}
+
+/// Returns the partitions among the `entries` of a store's directory.
+pub(super) fn partition_dirs(
+    storage: &dyn Storage,
+    root: &Path,
+    entries: &[Entry],
+    catalog: &Catalog,
+) -> Found {
+    let (is_ours, used) = (OnceLock::new(), OnceLock::new());
+    let is_ours = || *is_ours.get_or_init(|| meta::is_of_ours(storage, root));
+    let was_used = |topic: &TopicName, partition: u32| {
+        let used =
+            used.get_or_init(|| read_offsets(storage, &root.join(RECOVERY_POINTS)).unwrap_or_default());
+        used.contains_key(&(topic.to_string(), partition.cast_signed()))
+    };
+    let mut found = Found::new();
+    for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<BTreeSet<_>>() {
+        let entry = catalog.topics.get(&topic);
+        let is_counted = entry.is_some_and(|entry| partition < entry.config.partitions);
+        let is_next =
+            partition == 0 || found.get(&topic).is_some_and(|found| found.contains(&(partition - 1)));
+        let dir = root.join(format!("{topic}-{partition}"));
+        let is_copy = || {
+            let id = read_small(storage, &dir.join(METADATA)).ok().flatten();
+            let id = id.and_then(|text| TopicId::of_metadata(&text));
+            catalog.topics.iter().any(|(name, entry)| *name != topic && Some(entry.id) == id)
+        };
+        let is_listed = is_counted && entry.is_some_and(|entry| entry.state != TopicState::Foreign);
+        let is_partition = is_listed
+            || match storage.list(&dir) {
+                Err(error) if error.is_not_found() => false,
+                // Reading such a partition returns the error.
+                Err(_) => is_counted || is_next || was_used(&topic, partition),
+                // A broker was stopped while it created the partition.
+                Ok(files) if files.is_empty() => is_next && !is_ours(),
+                Ok(files) if !files.iter().any(is_of_partition) => false,
+                // The directory of a broker can have any partitions of a topic.
+                Ok(_) if is_counted || !is_ours() => true,
+                // A call that added partitions was interrupted.
+                Ok(files) if entry.is_some() && !holds_records(&files) => true,
+                Ok(_) => is_next && !is_copy() || was_used(&topic, partition),
+            };
+        if is_partition {
+            found.entry(topic).or_default().insert(partition);
+        }
+    }
+    found
+}
