@@ -22,6 +22,7 @@ mod codecs;
 mod compaction;
 mod consumer;
 mod follow;
+mod foreign;
 mod groups;
 mod keys;
 mod last_handle;

@@ -12,6 +12,7 @@ mod common;
 
 mod crash_states;
 mod damage;
+mod damage_unknown;
 mod events_crash;
 mod every_feature;
 mod exactly_once;

@@ -1,0 +1,404 @@
+//! What is missing or cannot be read is never taken for "there is none". It is built again, or it is an error.
+
+use std::path::PathBuf;
+
+use logstead::events::{Event, Events, Query};
+use logstead::{
+    Acks, Cleanup, ErrorKind, IsolationLevel, ManualClock, Partition, ProducerConfig, Record, Result,
+    SimDisk, Store, TopicConfig, Transaction,
+};
+
+use crate::common::{self, manual, sample};
+
+const DIR: &str = "/s";
+
+fn open(disk: &SimDisk) -> Store {
+    manual(&ManualClock::new(1_000)).disk(disk).open(DIR).unwrap()
+}
+
+fn open_as(disk: &SimDisk, read_only: bool) -> Store {
+    let reader = || manual(&ManualClock::new(1_000)).disk(disk).open_read_only(DIR).unwrap();
+    if read_only { reader() } else { open(disk) }
+}
+
+fn is_sound(disk: &SimDisk) -> bool {
+    Store::options().disk(disk).verify(DIR).unwrap().is_sound()
+}
+
+fn files(disk: &SimDisk, end: &str) -> Vec<PathBuf> {
+    let is_it = |path: &PathBuf| path.starts_with("/s/t-0") && path.to_str().unwrap().ends_with(end);
+    disk.files().into_iter().filter(is_it).collect()
+}
+
+/// Returns a copy of a disk with other content in these files, or without them.
+fn with(disk: &SimDisk, paths: &[PathBuf], bytes: Option<&[u8]>) -> SimDisk {
+    let copy = SimDisk::new(1);
+    for path in disk.files() {
+        let old = disk.read_file(&path).unwrap();
+        if let Some(bytes) = if paths.contains(&path) { bytes } else { Some(&old[..]) } {
+            copy.write_file(path, bytes).unwrap();
+        }
+    }
+    copy
+}
+
+/// The positions of the batches in a `.log` file.
+fn batches(bytes: &[u8]) -> Vec<usize> {
+    let length = |at: usize| Some(u32::from_be_bytes(*bytes.get(at + 8..)?.first_chunk()?) as usize);
+    let positions = std::iter::successors(Some(0), |at| Some(at + 12 + length(*at)?));
+    positions.take_while(|at| length(*at).is_some_and(|length| length > 0)).collect()
+}
+
+fn committed(store: &Store) -> Partition {
+    store.topic("t").unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted)
+}
+
+fn text(value: Option<&[u8]>) -> String {
+    String::from_utf8(value.unwrap_or_default().to_vec()).unwrap()
+}
+
+/// The values that can be read, and the offsets that errors name.
+fn scan(partition: &Partition) -> (Vec<(i64, String)>, Vec<i64>) {
+    let (mut values, mut named) = (Vec::new(), Vec::new());
+    for records in partition.scan(0) {
+        match records.as_ref().map_err(|error| error.kind()) {
+            Ok(records) => {
+                values.extend(records.iter().map(|record| (record.offset(), text(record.value()))))
+            }
+            Err(ErrorKind::Corrupt { offsets, .. }) => named.extend(offsets.clone()),
+            Err(other) => panic!("{other}"),
+        }
+    }
+    (values, named)
+}
+
+/// Checks that each record is returned or named by an error, and that no other one is returned among them.
+fn assert_right_or_named(partition: &Partition, right: &[(i64, String)], case: &str) {
+    let (mut values, named) = scan(partition);
+    values.retain(|(offset, _)| right.last().is_some_and(|(last, _)| offset <= last));
+    assert!(values.iter().all(|value| right.contains(value)), "{case}: {values:?}");
+    let lost = right.iter().find(|value| !values.contains(value) && !named.contains(&value.0));
+    assert_eq!(lost, None, "{case}");
+}
+
+fn send(txn: &Transaction, key: &str, value: &str) {
+    txn.send(Record::to("t").key(key).value(value)).unwrap().wait().unwrap();
+}
+
+/// A store with committed and aborted transactions in several segments, after a kill and after a clean stop. Also
+/// returns the committed records.
+fn with_transactions() -> ([SimDisk; 2], Vec<(i64, String)>) {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all().segment_bytes(900)).unwrap();
+    let producer = store.producer().unwrap();
+    let long = producer.begin().unwrap();
+    send(&long, "k", "aborted");
+    for is_aborted in [true, false, false, false, true, false, true, true, false, false] {
+        let txn = producer.begin().unwrap();
+        send(&txn, "k", if is_aborted { "aborted" } else { "committed" });
+        if is_aborted { txn.abort() } else { txn.commit() }.unwrap();
+    }
+    long.abort().unwrap();
+    committed(&store).append([Record::to("t").value("committed")], None, Acks::All).unwrap();
+    let (right, killed) = (scan(&committed(&store)).0, disk.kill());
+    assert!(right.len() == 7 && right.iter().all(|(_, value)| value == "committed"));
+    store.close().unwrap();
+    ([killed, disk], right)
+}
+
+#[test]
+fn a_wrong_index_of_aborted_transactions_is_built_again() {
+    let (disks, right) = with_transactions();
+    for (disk, path) in
+        disks.iter().flat_map(|disk| files(disk, ".txnindex").into_iter().map(move |path| (disk, path)))
+    {
+        let good = disk.read_file(&path).unwrap();
+        // The lowest byte of the version, the producer and each of the three offsets.
+        let flipped = [1, 9, 17, 25, 33].map(|at| {
+            let mut bytes = good.clone();
+            bytes[at] ^= 4;
+            Some(bytes)
+        });
+        let cut = [None, Some(good[..good.len() - 34].to_vec()), Some(good[..good.len() - 3].to_vec())];
+        for bytes in sample(cut.into_iter().chain(flipped), 4) {
+            let disk = with(disk, std::slice::from_ref(&path), bytes.as_deref());
+            for read_only in [true, false] {
+                let store = open_as(&disk, read_only);
+                assert_eq!(scan(&committed(&store)), (right.clone(), vec![]), "{path:?} {bytes:?}");
+                store.close().unwrap();
+            }
+            assert_eq!(disk.read_file(&path).unwrap(), good, "{path:?} {bytes:?}");
+        }
+    }
+}
+
+#[test]
+fn a_lost_marker_neither_commits_nor_aborts_a_transaction() {
+    let (disks, right) = with_transactions();
+    for disk in &disks {
+        for path in files(disk, ".log") {
+            let good = disk.read_file(&path).unwrap();
+            let markers = batches(&good).into_iter().filter(|at| good[at + 22] & 0x20 != 0);
+            let flipped = markers.map(|at| {
+                let mut bytes = good.clone();
+                bytes[at + 30] ^= 1;
+                Some(bytes)
+            });
+            for (n, bytes) in sample(flipped.chain([None]).enumerate(), 4) {
+                let mut disk = with(disk, std::slice::from_ref(&path), bytes.as_deref());
+                if n % 2 == 1 {
+                    disk = with(&disk, &[path.with_extension("txnindex")], None);
+                }
+                // The second writer finds what the first one has made of it.
+                for read_only in [true, false, false] {
+                    let store = open_as(&disk, read_only);
+                    assert_right_or_named(&committed(&store), &right, &format!("{path:?} {n} {read_only}"));
+                    store.close().unwrap();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_search_by_key_returns_the_errors_of_records_that_it_could_not_index() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all().index_keys(true)).unwrap();
+    for (key, value) in [("a", "old"), ("b", "old"), ("a", "new"), ("b", "new"), ("c", "new")] {
+        committed(&store).append([Record::to("t").key(key).value(value)], None, Acks::All).unwrap();
+    }
+    store.close().unwrap();
+    let log = files(&disk, ".log").remove(0);
+    let rot = || disk.rot(&log, batches(&disk.read_file(&log).unwrap())[2] as u64 + 64, 1).unwrap();
+    let of = |store: &Store, key: &str| -> Vec<Option<i64>> {
+        let offset = |record: Result<logstead::SharedRecord>| Some(record.ok()?.record().offset());
+        committed(store).of_key(key, ..).unwrap().map(offset).collect()
+    };
+    rot();
+    // The index is built in memory, then in a file, and then read from that file.
+    for read_only in [true, false, false] {
+        let store = open_as(&disk, read_only);
+        let partition = committed(&store);
+        for key in ["a", "never written"] {
+            assert!(partition.last_of(key).unwrap_err().is_corrupt(), "{key}");
+        }
+        assert_eq!(partition.last_of("b").unwrap().unwrap().record().offset(), 3);
+        assert_eq!(of(&store, "b"), [Some(1), None, Some(3)]);
+        assert_eq!(partition.of_key("b", 3..).unwrap().map(Result::unwrap).count(), 1);
+        store.close().unwrap();
+    }
+    assert!(files(&disk, "").iter().any(|path| path.to_str().unwrap().contains("keys-")));
+    // The file is restored.
+    rot();
+    assert_eq!(of(&open(&disk), "a"), [Some(0), Some(2)]);
+}
+
+#[test]
+fn the_last_record_of_a_key_is_found_behind_an_open_transaction() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("t", TopicConfig::keep_all().index_keys(true)).unwrap();
+    let producer = store.producer().unwrap();
+    let begin = |value: &str| {
+        let txn = producer.begin().unwrap();
+        send(&txn, "k", value);
+        txn
+    };
+    let reader = open_as(&disk, true);
+    let assert_last = |value: &str| {
+        for store in [&store, &reader] {
+            assert_eq!(text(committed(store).last_of("k").unwrap().unwrap().record().value()), value);
+        }
+    };
+    begin("first").commit().unwrap();
+    let slow = begin("slow");
+    assert_last("first");
+    begin("second").commit().unwrap();
+    assert_last("second");
+    begin("aborted").abort().unwrap();
+    send(&slow, "k", "slow again");
+    assert_last("second");
+    slow.commit().unwrap();
+    assert_last("slow again");
+}
+
+#[test]
+fn a_lost_segment_is_noticed_between_compacted_ones_and_after_an_erasure() {
+    for erases in [false, true] {
+        let disk = SimDisk::new(1);
+        let store = open(&disk);
+        let config = TopicConfig::default().segment_bytes(600);
+        if erases {
+            let events = Events::open_with(&store, "t", config).unwrap();
+            (0..22).for_each(|n| drop(events.append(n.to_string(), 0, [Event::new("made", "")]).unwrap()));
+            events.erase(["14"]).unwrap();
+        } else {
+            store.create_topic("t", config.cleanup_policy(Cleanup::COMPACT)).unwrap();
+            for key in (0..36).map(|n| if n % 4 == 3 { "same".to_owned() } else { n.to_string() }) {
+                committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
+            }
+            store.compact_now("t").unwrap();
+        }
+        let right = scan(&committed(&store)).0;
+        store.close().unwrap();
+        assert!(is_sound(&disk) && files(&disk, ".log").len() > 3);
+
+        for path in files(&disk, ".log") {
+            let good = disk.read_file(&path).unwrap();
+            let Some(&last) = batches(&good).last() else { continue };
+            let all = ["log", "index", "timeindex", "snapshot"].map(|end| path.with_extension(end));
+            let damages = [(&all[..1], None), (&all[..], None), (&all[..1], Some(&good[..last]))];
+            for (n, (paths, bytes)) in sample(damages.into_iter().enumerate(), 4) {
+                let (disk, case) = (with(&disk, paths, bytes), format!("{erases} {path:?} {n}"));
+                assert!(!is_sound(&disk), "{case}");
+                for read_only in [true, false, false] {
+                    let store = open_as(&disk, read_only);
+                    assert_right_or_named(&committed(&store), &right, &case);
+                    // Neither may turn the loss into a gap that looks right.
+                    let _ = store.compact_now("t");
+                    let _ = Events::open(&store, "t").and_then(|events| {
+                        events.append("late", 0, [Event::new("made", "")])?;
+                        events.erase(["late"])
+                    });
+                    if store.checkpoint("/copy").is_ok() {
+                        let copy = Store::options().disk(&disk).open_read_only("/copy").unwrap();
+                        assert_right_or_named(&committed(&copy), &right, &format!("copy of {case}"));
+                    }
+                    store.close().unwrap();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_compaction_does_not_hide_a_lost_segment() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store
+        .create_topic("t", TopicConfig::default().segment_bytes(300).cleanup_policy(Cleanup::COMPACT))
+        .unwrap();
+    for key in (0..16).map(|n| n.to_string()) {
+        committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
+    }
+    let right = scan(&committed(&store)).0;
+    store.close().unwrap();
+    let disk = with(&disk, &files(&disk, ".log")[1..2], None);
+    for _ in 0..2 {
+        let store = open(&disk);
+        assert!(store.compact_now("t").unwrap_err().is_corrupt());
+        assert_right_or_named(&committed(&store), &right, "after a compaction");
+        store.close().unwrap();
+    }
+}
+
+#[test]
+fn a_topic_stays_encrypted_and_append_only_without_either_file_of_the_catalog() {
+    let [catalog, copy] = ["/s/logstead-topics", "/s/logstead-settings"].map(PathBuf::from);
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("ledger", TopicConfig::keep_all()).unwrap();
+    assert!(disk.read_file(&copy).is_err(), "no topic needs it");
+    let mut older = vec![disk.read_file(&catalog).unwrap()];
+    store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
+    committed(&store).append([Record::to("t").value("secret")], None, Acks::All).unwrap();
+    older.push(disk.read_file(&catalog).unwrap());
+    store.alter_topic("ledger", TopicConfig::keep_all().append_only()).unwrap();
+    let settings = |store: &Store| store.topics().iter().map(|topic| topic.config()).collect::<Vec<_>>();
+    let (right, killed) = (settings(&store), disk.kill());
+    let good = disk.read_file(&catalog).unwrap();
+
+    let damages = [None, Some(&good[..good.len() / 2]), Some(&older[0][..]), Some(&older[1][..])];
+    for (path, bytes) in [&catalog, &copy].into_iter().flat_map(|path| damages.map(|bytes| (path, bytes))) {
+        let disk = with(&killed, std::slice::from_ref(path), bytes);
+        assert!(*path == copy || !is_sound(&disk));
+        for read_only in [true, false] {
+            let store = open_as(&disk, read_only);
+            assert!(*path == copy || store.recovery_report().unreadable_files == [catalog.clone()]);
+            assert_eq!(settings(&store), right);
+            assert_eq!(scan(&committed(&store)).0, [(0, "secret".to_owned())]);
+        }
+        assert_eq!(disk.read_file(path).unwrap(), good);
+    }
+
+    ["t", "ledger"].iter().for_each(|name| store.delete_topic(name).unwrap());
+    assert!(disk.read_file(&copy).is_err(), "no topic needs it any more");
+}
+
+#[test]
+fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
+    let (disk, config) = (SimDisk::new(1), TopicConfig::keep_all().encrypted());
+    let store = open(&disk);
+    store.create_topic("t", config.clone()).unwrap();
+    committed(&store).append([Record::to("t").value("secret")], None, Acks::All).unwrap();
+    store.close().unwrap();
+    let store = open(&with(&disk, &["/s/logstead-topics", "/s/logstead-settings"].map(PathBuf::from), None));
+    let partition = committed(&store);
+    store.alter_topic("t", config).unwrap();
+    assert_eq!(scan(&partition).0, [(0, "secret".to_owned())]);
+    assert!(store.alter_topic("t", TopicConfig::keep_all()).is_err());
+}
+
+#[test]
+fn no_crash_makes_the_two_files_of_the_catalog_look_damaged() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    store.create_topic("ledger", TopicConfig::default().append_only()).unwrap();
+    disk.record_states(true);
+    store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
+    store.alter_topic("t", TopicConfig::keep_all().encrypted().append_only().partitions(2)).unwrap();
+    store.delete_topic("t").unwrap();
+    for state in sample(disk.crash_points(), 4).iter().flat_map(|point| point.states(2, 1)) {
+        let store = open(&state);
+        assert!(store.recovery_report().unreadable_files.is_empty(), "{}", store.recovery_report());
+        assert_eq!(
+            state.read_file("/s/logstead-settings").unwrap(),
+            state.read_file("/s/logstead-topics").unwrap()
+        );
+    }
+}
+
+#[test]
+fn a_partition_that_cannot_be_used_does_not_look_empty() {
+    for is_deleted in [false, true] {
+        let store = Store::in_memory().unwrap();
+        let events = Events::open(&store, "t").unwrap();
+        events.append("order", 0, [Event::new("placed", "")]).unwrap();
+        let partition = committed(&store);
+        let offsets = || {
+            [partition.try_log_start_offset(), partition.try_high_watermark(), partition.try_log_end_offset()]
+        };
+        assert_eq!(offsets().map(Result::unwrap), [0, 1, 1]);
+        if is_deleted { store.delete_topic("t") } else { store.close() }.unwrap();
+        assert!(offsets().iter().all(Result::is_err));
+        assert!(events.read(&Query::all(), ..).is_err() && partition.last(1).is_err());
+    }
+}
+
+#[test]
+fn a_writer_stores_what_it_has_accepted_or_its_flush_fails() {
+    const LIMIT: usize = 4_000;
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all().max_message_bytes(LIMIT)).unwrap();
+    let partition = topic.partition(0).unwrap();
+    // These bytes become more by compression.
+    let value = |n, len| common::value(1, n, len);
+    for codec in common::codecs() {
+        let mut writer = partition.writer(ProducerConfig::default().compression(codec)).unwrap();
+        // Two records that fit into one batch only before it is compressed.
+        for len in sample(LIMIT / 2 - 120..LIMIT / 2 - 40, 4) {
+            let before = partition.high_watermark();
+            (0..2).for_each(|n| writer.send(Record::to("t").value(&value(n, len))).unwrap());
+            assert_eq!(writer.flush().unwrap(), before + 2, "{codec:?} {len}");
+        }
+    }
+
+    let mut writer = partition.writer(ProducerConfig::default()).unwrap();
+    writer.send(Record::to("t").value(&value(0, 2_000))).unwrap();
+    store.alter_topic("t", topic.config().max_message_bytes(1_000)).unwrap();
+    // So many that the first batch is discarded during one of these calls.
+    (0..1_000).for_each(|n| writer.send(Record::to("t").value(&value(n, 200))).unwrap());
+    assert!(matches!(writer.flush().unwrap_err().kind(), ErrorKind::RecordTooLarge { .. }));
+}
