@@ -346,7 +346,10 @@ impl Search {
                 Some(found) => found,
                 None => {
                     let first = batch.offsets.start.max(self.log.log_start());
-                    let records = self.log.read_place((first, place.1), level)?;
+                    let records = match self.log.read_place((first, place.1), level) {
+                        Err(_) if self.log.encryption.is_some() => None,
+                        records => records?,
+                    };
                     let records = records.filter(|records| {
                         records
                             .batches()
@@ -357,7 +360,11 @@ impl Search {
                     batch.found.insert(found)
                 }
             };
-            return Ok(found.as_ref().and_then(|found| found.get(offset)));
+            let record = found.as_ref().and_then(|found| found.get(offset));
+            // A read ends at a record that cannot be decrypted, so those after it are read one by one.
+            if record.is_some() || self.log.encryption.is_none() {
+                return Ok(record);
+            }
         }
         let Some(records) = self.log.read_place(place, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);

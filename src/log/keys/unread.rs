@@ -1,5 +1,5 @@
-//! The offsets that an index lacks, because their records were damaged when it was built. Any key may be there, so
-//! each search reads these offsets itself, and returns their errors in their place.
+//! The offsets that an index lacks, because their records were damaged or could not be decrypted when it was built.
+//! Any key may be there, so each search reads these offsets itself, and returns their errors in their place.
 //!
 //! In a file such a range is an entry with a reserved hash. Its position is the number of offsets.
 
@@ -69,7 +69,7 @@ impl Plan {
 pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
     match error.kind() {
         ErrorKind::Corrupt { resume_at, .. } => Some(*resume_at).filter(|next| *next > at),
-        ErrorKind::Forged { offset, .. } => Some(offset + 1),
+        ErrorKind::Forged { offset, .. } | ErrorKind::KeyNotFound { offset, .. } => Some(offset + 1),
         _ => None,
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
-use logstead::events::{Event, Events, Expected, Query};
+use logstead::events::{Append, Event, Events, Expected, Query};
 use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
 use logstead::{Acks, Cleanup, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
 
@@ -191,5 +191,48 @@ fn rows_of_windows_and_joins_have_no_subjects_of_their_own_and_are_forgotten_wit
             let is_bobs = row.key().unwrap().windows(3).any(|name| name == b"bob");
             assert_eq!(row.is_erased(), !is_bobs, "{topic}");
         }
+    }
+}
+
+#[test]
+fn a_customer_whose_key_is_lost_blocks_no_other_stream_and_can_be_forgotten_or_erased() {
+    let disk = SimDisk::new(1);
+    let keys_store = vault(&disk, "/vault");
+    let keys = SubjectKeys::open(&keys_store).unwrap();
+    let (store, events) = shop(&disk, &keys);
+    let tagged = |kind: &str| [Event::new(kind, "").tag("sale")];
+    events.append("ada", 0, tagged("came")).unwrap();
+    events.append("bob", 0, tagged("came")).unwrap();
+    keys_store.checkpoint("/older").unwrap();
+    // One batch has events of both, and that of the customer whose key is lost comes first.
+    let paid = [tagged("paid"), tagged("left")].concat();
+    events.commit(Append::new().to("eve", 0, tagged("hidden")).to("bob", 1, paid)).unwrap();
+    events.append("eve", 1, tagged("hidden")).unwrap();
+    store.close().unwrap();
+
+    let sales = Query::matching([], ["sale"]);
+    for way in ["forget", "erase", "the key is found"] {
+        let disk = disk.kill();
+        let keys = SubjectKeys::open(&vault(&disk, "/older")).unwrap();
+        let (store, mut events) = shop(&disk, &keys);
+        assert_eq!(kinds(&events, &Query::stream("bob")).unwrap(), ["came", "paid", "left"]);
+        assert_eq!(events.read_stream("bob", ..).unwrap().rev().map(Result::unwrap).count(), 3);
+        events.append("bob", 3, [Event::new("returned", "")]).unwrap();
+        for query in [Query::stream("eve"), sales.clone(), Query::all()] {
+            let error = kinds(&events, &query).unwrap_err();
+            assert!(matches!(error.kind(), ErrorKind::KeyNotFound { offset: 2, .. }), "{error}");
+        }
+        match way {
+            "forget" => assert!(!keys.forget("eve").unwrap()),
+            "erase" => events.erase(["eve"]).unwrap(),
+            _ => {
+                store.close().unwrap();
+                events = shop(&disk, &SubjectKeys::open(&vault(&disk, "/vault")).unwrap()).1;
+            }
+        }
+        let of_eve = if way == "the key is found" { 2 } else { 0 };
+        assert_eq!(kinds(&events, &sales).unwrap().len(), 4 + of_eve, "{way}");
+        assert_eq!(kinds(&events, &Query::all()).unwrap().len(), 5 + of_eve, "{way}");
+        events.append("eve", of_eve as u64, [Event::new("came", "")]).unwrap();
     }
 }
