@@ -197,10 +197,20 @@ impl Moment {
 
     /// Returns the transactions that were aborted in one of the segments.
     pub(crate) fn aborted(&self, segment: &Segment) -> Result<Vec<AbortedTxn>> {
-        // Whoever reads the copy compares them with its batches.
         let mut aborted = segment.aborted()?;
         aborted.retain(|txn| txn.last_offset < self.end);
         Ok(aborted)
+    }
+
+    /// Makes [`Moment::aborted`] agree with the batches of a segment, if the log still has it.
+    pub(crate) fn correct_aborted(&self, segment: &Segment) -> Result<()> {
+        let base = segment.base();
+        match self.log.segments.of(base) {
+            Some(now) if std::ptr::eq(now.segment.as_ref(), segment) => {
+                self.log.producers.ends_in(base..base + 1).map(drop)
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the content of `logstead-committed` for a log that ends here, unless a broker has made the log. A copy

@@ -30,13 +30,14 @@ pub(crate) struct Checked {
     pub(crate) index: IndexBytes,
     /// Describes the first damage.
     pub(crate) damage: Option<String>,
+    pub(crate) has_markers: bool,
 }
 
 impl Segment {
     /// Checks that these bytes are whole batches in their places, and that they end at the offset `end`.
     pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<Checked> {
         let (mut index, mut damage) = (IndexDraft::new(self.base, self.config), None);
-        let mut next = self.base;
+        let (mut next, mut has_markers) = (self.base, false);
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
             if bytes.start > 0 && self.is_contiguous() {
@@ -50,6 +51,7 @@ impl Segment {
                     Found::Batch { position, header } => {
                         index.note(position, &header);
                         next = header.next_offset();
+                        has_markers |= header.is_control();
                     }
                     Found::Damage { position, why } => {
                         let path = self.path();
@@ -68,7 +70,7 @@ impl Segment {
                 self.path().display()
             ));
         }
-        Ok(Checked { index: index.end(), damage })
+        Ok(Checked { index: index.end(), damage, has_markers })
     }
 
     /// Returns true if the first `len` bytes of a copy of this segment contain a batch that is not whole.

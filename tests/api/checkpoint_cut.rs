@@ -253,6 +253,44 @@ fn a_refresh_takes_no_damage_from_any_file_of_the_store() {
 }
 
 #[test]
+fn a_refresh_keeps_compacted_segments_and_aborted_transactions_that_the_store_has_lost() {
+    let disk = SimDisk::in_memory();
+    disk.set_hard_links(false);
+    let store = options(&disk).open(DATA).unwrap();
+    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).segment_bytes(1_000);
+    store.create_topic("t", config).unwrap();
+    let producer = store.producer().unwrap();
+    for round in 0..5 {
+        append(&store, "t", &round.to_string(), &"x".repeat(600));
+        let aborted = producer.begin().unwrap();
+        aborted.send(Record::to("t").key("0").value("aborted")).unwrap().wait().unwrap();
+        drop(aborted);
+        if round == 2 {
+            store.compact_now("t").unwrap();
+        }
+        if round == 3 {
+            store.checkpoint(COPY).unwrap();
+        }
+    }
+    drop(producer);
+    store.close().unwrap();
+    let grown = Grown { disk, sent: Vec::new(), logs: Vec::new() };
+    let is_tried = |file: &PathBuf| {
+        file.starts_with("/s/data/t-0")
+            && file.extension().is_some_and(|end| end == "log" || end == "txnindex")
+    };
+    for file in grown.disk.files().into_iter().filter(is_tried) {
+        let disk = grown.with(&file, |_| None);
+        let refreshed = options(&disk).open(DATA).unwrap().checkpoint(COPY);
+        assert_eq!(refreshed.is_ok(), file.extension().unwrap() == "txnindex", "{file:?}: {refreshed:?}");
+        assert_sound(&disk, &format!("{file:?}"));
+        let copy = first(&options(&disk).open_read_only(COPY).unwrap(), "t");
+        let records = copy.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20);
+        assert!(records.unwrap().iter().all(|record| record.value().unwrap().len() == 600), "{file:?}");
+    }
+}
+
+#[test]
 fn a_first_checkpoint_of_a_damaged_partition_names_it_and_has_its_other_records() {
     let grown = Grown::new();
     let disk = grown.with(&grown.logs[1], |bytes| flipped(bytes, 500));

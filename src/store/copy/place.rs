@@ -147,9 +147,9 @@ impl<'s> Placing<'s> {
                 place.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
             }
         }
-        for Piece { segment, .. } in &pieces {
-            place.small_file(&name::txn_index(segment.base()), place.aborted(segment)?)?;
-            place.digest(segment)?;
+        for piece in &pieces {
+            place.small_file(&name::txn_index(piece.segment.base()), place.aborted(piece)?)?;
+            place.digest(piece.segment)?;
         }
         if moment.end > 0 {
             place.small_file(&name::snapshot(moment.end), Some(moment.snapshot.clone()))?;
@@ -273,7 +273,7 @@ impl Place<'_, '_> {
     fn exchange(&mut self, piece: &mut Piece<'_>) -> Result<()> {
         let (segment, storage) = (piece.segment, self.placing.storage);
         self.write_log(piece)?;
-        let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(segment)?);
+        let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(piece)?);
         let others = [
             (name::offset_index(base), Some(index.offsets.as_slice())),
             (name::time_index(base), Some(index.times.as_slice())),
@@ -293,9 +293,22 @@ impl Place<'_, '_> {
     }
 
     /// Returns the content of a segment's index of aborted transactions, or `None` if there are none.
-    fn aborted(&self, segment: &Segment) -> Result<Option<Vec<u8>>> {
-        let aborted = self.moment.aborted(segment)?;
-        Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
+    /// That file has no checksum, so before the copy's changes, the source's is compared with its batches.
+    fn aborted(&self, piece: &Piece<'_>) -> Result<Option<Vec<u8>>> {
+        let encoded = || -> Result<_> {
+            let aborted = self.moment.aborted(piece.segment)?;
+            Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
+        };
+        let (listed, name) = (encoded()?, name::txn_index(piece.segment.base()));
+        let is_there = match &listed {
+            Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
+            None => !self.there.contains_key(&name),
+        };
+        if is_there && !piece.has_markers {
+            return Ok(listed);
+        }
+        self.moment.correct_aborted(piece.segment)?;
+        encoded()
     }
 
     /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and where

@@ -42,6 +42,8 @@ pub(super) struct Piece<'m> {
     pub(super) copied: Option<u64>,
     pub(super) step: Step,
     pub(super) index: Option<IndexBytes>,
+    /// Whether the bytes that the copy lacks contain markers of transactions.
+    pub(super) has_markers: bool,
 }
 
 pub(super) struct Plan<'m> {
@@ -82,6 +84,7 @@ impl Sides<'_> {
                 // A link replaces all bytes of the copy.
                 let from = piece.copied.filter(|_| !piece.can_link).unwrap_or(0);
                 let checked = segment.check(from..piece.len, end)?;
+                piece.has_markers = checked.has_markers;
                 match checked.damage {
                     Some(why) if !logs.is_empty() && !self.is_damaged(segment)? => return Err(refuse(why)),
                     damage => plan.damage = plan.damage.or(damage),
@@ -146,7 +149,7 @@ impl Sides<'_> {
         };
         let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
         let can_link = !is_last && here.is_some_and(|here| here.len == len);
-        Ok(Piece { segment, len, end, can_link, copied, step, index: None })
+        Ok(Piece { segment, len, end, can_link, copied, step, index: None, has_markers: false })
     }
 
     fn has_digest_of(&self, segment: &Segment) -> Result<bool> {
