@@ -37,6 +37,14 @@ pub(super) fn is_neutral(name: &str) -> bool {
     name.starts_with('.') || name.ends_with(".tmp") || SYSTEM_NAMES.contains(&name)
 }
 
+/// Returns `true` for a directory of the user that is no reason to refuse a new store in `root`. A directory that is a
+/// store is one, because then the path is most likely a mistake.
+pub(super) fn may_be_beside_new_store(storage: &dyn Storage, root: &Path, entry: &Entry) -> bool {
+    let is_store = |files: &[Entry]| files.iter().any(|file| file.name == meta::FILE_NAME);
+    entry.kind == EntryKind::Directory
+        && storage.list(&root.join(&entry.name)).is_ok_and(|files| is_of_user(&files) && !is_store(&files))
+}
+
 /// Returns `true` for the files that a store or a broker writes to the directory of a partition.
 pub(super) fn is_of_partition(file: &Entry) -> bool {
     let name = file.name.as_str();

@@ -58,7 +58,10 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
         (None, entries)
     } else {
         match list_root(storage, root) {
-            Ok(entries) => check_ours(&entries, storage, root)?,
+            Ok(mut entries) => {
+                entries.retain(|entry| !dirs::may_be_beside_new_store(storage, root, entry));
+                check_ours(&entries, storage, root)?;
+            }
             Err(error) if error.is_not_found() => storage.create_dir(root)?,
             Err(error) => return Err(error),
         }

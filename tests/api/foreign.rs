@@ -101,10 +101,20 @@ fn what_the_system_leaves_in_a_directory_does_not_count() {
     );
     assert!(left.iter().all(|name| data.join(name).exists() && backup.join(name).exists()));
     assert!(in_partition.iter().all(|name| data.join(name).exists()));
+}
 
-    plant(&home.path().join("documents/logs-2024/server.log"));
-    let refused = Store::open(home.path().join("documents")).unwrap_err();
-    assert!(matches!(refused.kind(), ErrorKind::NotAStore { .. }), "{refused}");
+#[test]
+fn a_new_store_is_made_beside_directories_but_not_beside_files_or_stores() {
+    let home = tempfile::tempdir().unwrap();
+    let (data, documents) = (home.path().join("data"), home.path().join("documents"));
+    plant(&data.join("logs-2024/server.log"));
+    assert!(Store::open_read_only(&data).is_err());
+    assert_eq!(topics(&with_orders(&data)), ["orders/1"]);
+    plant(&documents.join("letter"));
+    for dir in [&documents, home.path()] {
+        let refused = Store::open(dir).unwrap_err();
+        assert!(matches!(refused.kind(), ErrorKind::NotAStore { .. }), "{refused}");
+    }
 }
 
 #[test]
