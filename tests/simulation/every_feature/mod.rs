@@ -2,6 +2,7 @@
 //! snapshots and erasure, a stream application, groups, named producers, and encryption with a key for each customer.
 
 mod damage;
+mod kill;
 mod program;
 mod questions;
 mod upgrade;

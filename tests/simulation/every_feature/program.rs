@@ -9,8 +9,8 @@ use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Aggregate, Aggregates, Event, Events, Expected, Query, Recorded, Rows, View};
 use logstead::stream::{AppConfig, Builder, Running, Tumbling};
 use logstead::{
-    Acks, Cleanup, Durability, Maintenance, ManualClock, Producer, ProducerConfig, Record, Result, SimDisk,
-    Store, StoreOptions, TopicConfig, Transaction,
+    Acks, Cleanup, CrashPoint, Durability, Maintenance, ManualClock, Producer, ProducerConfig, Record,
+    Result, SimDisk, Store, StoreOptions, TopicConfig, Transaction,
 };
 
 pub(super) const NOW_MS: i64 = 1_700_000_000_000;
@@ -143,8 +143,8 @@ pub(super) struct Left {
     pub(super) earlier: Vec<Files>,
 }
 
-/// Runs the program three times.
-pub(super) fn run() -> Result<Left> {
+/// Runs the program twice. Also returns the files after each run.
+fn earlier_runs() -> Result<(SimDisk, Vec<Files>)> {
     let disk = SimDisk::new(7);
     let mut earlier = Vec::new();
     for run in 0..2 {
@@ -153,6 +153,22 @@ pub(super) fn run() -> Result<Left> {
         home.close()?;
         earlier.push(files_of(&disk, "/home"));
     }
+    Ok((disk, earlier))
+}
+
+/// Returns the disk before each of its operations in the third run.
+pub(super) fn moments() -> Result<Vec<CrashPoint>> {
+    let (disk, _) = earlier_runs()?;
+    disk.record_states(true);
+    let home = Home::open(&disk, false)?;
+    work(&home, 2)?;
+    home.close()?;
+    Ok(disk.crash_points())
+}
+
+/// Runs the program three times.
+pub(super) fn run() -> Result<Left> {
+    let (disk, earlier) = earlier_runs()?;
     let home = Home::open(&disk, false)?;
     work(&home, 2)?;
     // The application has not read these.
