@@ -232,7 +232,9 @@ fn a_lost_segment_is_noticed_between_compacted_ones_and_after_an_erasure() {
         let config = TopicConfig::default().segment_bytes(600);
         if erases {
             let events = Events::open_with(&store, "t", config).unwrap();
-            (0..22).for_each(|n| drop(events.append(n.to_string(), 0, [Event::new("made", "")]).unwrap()));
+            for n in 0..22 {
+                events.append(n.to_string(), 0, [Event::new("made", "")]).unwrap();
+            }
             events.erase(["14"]).unwrap();
         } else {
             store.create_topic("t", config.cleanup_policy(Cleanup::COMPACT)).unwrap();

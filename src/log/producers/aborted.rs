@@ -230,7 +230,7 @@ impl Producers {
             segment.set_aborted(&aborted)?;
             self.store_aborted(chosen);
         }
-        let findings = (!walked.doubts.is_empty()).then(|| Findings { open: None, doubts: walked.doubts });
+        let findings = (!walked.doubts.is_empty()).then_some(Findings { open: None, doubts: walked.doubts });
         segment.note_compared(from, findings);
         Ok(())
     }
