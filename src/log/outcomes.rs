@@ -248,7 +248,7 @@ impl Log {
         }
     }
 
-    /// Returns the high watermark, and the first offsets and the producers of the transactions whose outcome is not shown.
+    /// Returns the high watermark, and the first offset and producer of each transaction whose outcome is not shown.
     pub(super) fn undecided(&self) -> Result<(Offset, Vec<(Offset, i64)>)> {
         let looked = self.context.outcomes.look(|| self.look())?;
         self.with_decisions(looked.as_ref(), |is_decided| self.producers.unstable(is_decided))
@@ -260,7 +260,7 @@ impl Log {
         Ok(first.map_or(end, |first| first.min(end)))
     }
 
-    /// Returns the high watermark and the result of `ask`, which learns whether a transaction without a marker is decided.
+    /// Returns the high watermark and the result of `ask`, which learns whether an open transaction is decided.
     fn with_decisions<T>(
         &self,
         looked: Option<&Looked>,

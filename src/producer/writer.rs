@@ -100,8 +100,8 @@ impl Writer {
     /// and the next call tries again. The errors are [`ErrorKind::Full`], [`ErrorKind::Poisoned`],
     /// [`ErrorKind::Closed`] and others of an append.
     ///
-    /// A record that exceeds the topic's `max.message.bytes` even in a batch of its own is accepted and discarded, as by a
-    /// producer. The next [`Writer::flush`] returns [`ErrorKind::RecordTooLarge`] then, after it has stored the others.
+    /// A record that exceeds the topic's `max.message.bytes` even in a batch of its own is accepted and discarded, as
+    /// by a producer. The next [`Writer::flush`] stores the others and returns [`ErrorKind::RecordTooLarge`].
     #[inline]
     pub fn send(&mut self, record: Record<'_>) -> Result<()> {
         let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());

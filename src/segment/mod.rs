@@ -265,8 +265,8 @@ impl Segment {
         Some(self.lost_from.load(Ordering::Acquire)).filter(|from| *from >= 0)
     }
 
-    /// Returns the base for [`Digested::write_without_gaps`] if this segment is in the compacted part of a log: its own if
-    /// it has no gaps, or that of a lost segment after it.
+    /// Returns the base for [`Digested::write_without_gaps`] if this segment is in the compacted part of a log: its
+    /// own if it has no gaps, or that of a lost segment after it.
     pub(crate) fn base_to_note(&self) -> Option<Offset> {
         if self.config.contiguous {
             Some(self.base)

@@ -235,7 +235,7 @@ impl Producers {
         Ok(())
     }
 
-    /// Writes the entries of a closed segment, which is not synced again later. If this fails, they are still in memory.
+    /// Writes the entries of a closed segment, which is not synced again later. If this fails, they stay in memory.
     fn store_aborted(&self, Chosen { segment, .. }: &Chosen) {
         if !self.context.read_only && segment.is_sealed() && self.segments.hold(std::slice::from_ref(segment))
         {

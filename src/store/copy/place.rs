@@ -311,8 +311,8 @@ impl Place<'_, '_> {
         encoded()
     }
 
-    /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and where
-    /// it lacks a segment.
+    /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and
+    /// where it lacks a segment.
     fn digest(&mut self, segment: &Segment) -> Result<()> {
         if let Some(base) = segment.base_to_note().filter(|base| *base < self.moment.cleaned.sparse_below) {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
