@@ -253,8 +253,17 @@ impl Root<'_> {
     /// Returns `true` if the partition still belongs to the store.
     fn is_still_there(&self, name: &TopicName, partition: u32, was: Option<&CatalogEntry>) -> Result<bool> {
         let Some(was) = was else {
-            let entries = list_root(self.storage, self.root)?;
-            return Ok(entries.iter().filter_map(parse_dir).any(|dir| dir == (name.clone(), partition)));
+            let is_listed = || -> Result<bool> {
+                let entries = list_root(self.storage, self.root)?;
+                Ok(entries.iter().filter_map(parse_dir).any(|dir| dir == (name.clone(), partition)))
+            };
+            // The directory can be that of a topic that was created after the catalog was read.
+            let is_new = || {
+                let is_ours = |entry: &CatalogEntry| entry.state != TopicState::Foreign;
+                Catalog::read(self.storage, self.root)
+                    .is_ok_and(|now| now.topics.get(name).is_some_and(is_ours))
+            };
+            return Ok(is_listed()? && !is_new() && is_listed()?);
         };
         let catalog = Catalog::read(self.storage, self.root)?;
         let now = catalog.topics.get(name).filter(|now| now.state == TopicState::Ready && now.id == was.id);
