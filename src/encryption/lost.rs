@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use super::{Found, Key, KeyId, Keyring, KeyringError};
 
-/// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue after
-/// them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
+/// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue
+/// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
 /// store, so the records can be read again if a key is found.
 ///
 /// ```

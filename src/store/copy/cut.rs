@@ -1,8 +1,8 @@
 //! The cut: the topics and logs of a store as they were at one instant.
 //!
 //! A writable store notes all logs while it holds their ends, so its cut is what a kill of the process would leave.
-//! Everything that survives a kill therefore survives a restore, without rules of its own. A read-only store cannot stop
-//! its writer: see [`beside`].
+//! Everything that survives a kill therefore survives a restore, without rules of its own. A read-only store cannot
+//! stop its writer: see [`beside`].
 //!
 //! Invariants:
 //! - Appends wait only while the logs are noted. No file is read or synced then.
