@@ -4,8 +4,6 @@
 
 shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
-# Nothing is built twice here, so preparing for that would only take time.
-export CARGO_INCREMENTAL=0
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
@@ -22,7 +20,7 @@ use_seed() {
   export LOGSTEAD_SEED=$1 PROPTEST_RNG_SEED=$1 SHUTTLE_RANDOM_SEED=$1
 }
 
-# step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command. Two steps can
+# step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command. Steps can
 # run at the same time, so the output is printed when the step has ended.
 step() {
   local name=$1 began=$SECONDS log status word TIMEFORMAT='%0U + %0S'
@@ -30,7 +28,7 @@ step() {
   log=$(mktemp "$work/step.XXXXXX")
   echo "==== $name: started"
   set +e
-  { time (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; } 2>"$log.cpu"
+  { time { (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; }; } 2>"$log.cpu"
   status=$?
   set -e
   case $status in
@@ -169,18 +167,17 @@ with_cfg() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/cfg/$1 cargo "$2" --config profile.dev.package.logstead.debug=false "${@:3}"
 }
 
-# optimized COMMAND ARGUMENT…: runs cargo with all features. Only this crate is optimized, so most dependencies are
-# not built again. Debug assertions stay on.
-optimized() {
-  cargo "$1" --all-features --config profile.dev.package.logstead.opt-level=1 \
-    --config profile.dev.package.logstead.debug=false "${@:2}"
+# built COMMAND ARGUMENT…: runs cargo for the programs that are tested. .ci/run reuses what `cargo test` has built, and
+# .ci/soak replaces this function by one that optimizes.
+built() {
+  cargo "$@"
 }
 
-# test_program NAME: prints the path of an optimized test program. The unit tests have the name `lib`.
+# test_program NAME: prints the path of an built test program. The unit tests have the name `lib`.
 test_program() {
   local which=--test=$1
   [ "$1" != lib ] || which=--lib
-  optimized test "$which" --no-run --message-format json-render-diagnostics |
+  built test "$which" --no-run --message-format json-render-diagnostics |
     sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
 }
 
@@ -193,7 +190,7 @@ same_as_kafka_streams() {
   zstd -dc "$shared/data/streams/random-400.jsonl.zst" >"$work/streams.jsonl"
   "$oracle" streams-random --seed "$LOGSTEAD_SEED" --count "$1" "$work/more.jsonl"
   cat "$work/more.jsonl" >>"$work/streams.jsonl"
-  optimized run --example topology -- "${@:2}" "$work/streams.jsonl" >"$work/answers" || {
+  built run --example topology -- "${@:2}" "$work/streams.jsonl" >"$work/answers" || {
     grep '"same":false' "$work/answers" | head -n 5 | cut -c1-1000
     fail "some results differ from those of Kafka Streams"
   }

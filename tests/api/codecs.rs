@@ -7,7 +7,7 @@ use std::time::Duration;
 use logstead::*;
 use proptest::prelude::*;
 
-use crate::common::codecs;
+use crate::common::{cases, codecs};
 
 /// A value that compresses well, like JSON, or not at all.
 fn value(len: usize, noise: bool, seed: u32) -> Vec<u8> {
@@ -91,19 +91,16 @@ fn accepted_is_read(codec: Compression, level: Option<i32>, values: &[Vec<u8>]) 
 }
 
 #[test]
-#[ignore = "takes long without optimization; .ci/run runs it"]
 fn large_values_can_be_read_with_every_codec() {
     for codec in codecs() {
-        accepted_is_read(codec, None, &[value(17 << 20, false, 1)]);
+        accepted_is_read(codec, None, &[value(cases(300 << 10, 17 << 20), false, 1)]);
     }
-    // This is larger than the 8 MiB window of the lower levels.
-    if Compression::Zstd.is_built() {
-        accepted_is_read(Compression::Zstd, Some(20), &[value(9 << 20, false, 2)]);
-    }
+    // In the full run this is larger than the 8 MiB window of the lower levels.
+    accepted_is_read(Compression::Zstd, Some(20), &[value(cases(100 << 10, 9 << 20), false, 2)]);
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(crate::common::cases(6, 24)))]
+    #![proptest_config(ProptestConfig::with_cases(cases(6, 24)))]
 
     #[test]
     fn accepted_records_can_be_read_with_every_codec_and_level(

@@ -228,7 +228,7 @@ fn compaction_keeps_the_same_records_as_kafkas_cleaner() {
 const MANY: usize = 212;
 
 #[test]
-#[ignore = "takes up to a minute; .ci/run runs it"]
+#[ignore = "takes up to a minute; .ci/soak runs it"]
 fn compaction_keeps_the_same_records_as_kafkas_cleaner_in_two_hundred_directories() {
     let Some(oracle) = Oracle::find() else { return };
     let home = tempfile::tempdir().unwrap();

@@ -15,10 +15,10 @@ use crate::support::oracle::{Oracle, Seen, compare, problems, unpacked, workplac
 
 #[test]
 #[ignore = "takes up to a minute; .ci/run runs it"]
-fn a_hundred_random_directories_are_dumped_as_kafka_dumps_them() {
+fn random_directories_are_dumped_as_kafka_dumps_them() {
     let Some(oracle) = Oracle::find() else { return };
     let home = workplace();
-    let (_, cases) = oracle.random(100, common::seed() & 0xff_ffff, home.path());
+    let (_, cases) = oracle.random(common::cases(25, 100), common::seed() & 0xff_ffff, home.path());
     let files: Vec<PathBuf> = cases.iter().flat_map(|case| segments(&case.join("log"))).collect();
     compare_dumps(&oracle, &files);
 }

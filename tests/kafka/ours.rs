@@ -21,12 +21,14 @@ const CHECKSUM_POSITION: usize = 17;
 
 #[test]
 fn kafka_accepts_a_few_random_directories_and_reads_the_same() {
-    let Some(oracle) = Oracle::find() else { return };
-    judge(&[oracle], KINDS.len() as u64);
+    let oracles = Oracle::all();
+    if !oracles.is_empty() {
+        judge(&oracles, KINDS.len() as u64);
+    }
 }
 
 #[test]
-#[ignore = "takes up to a minute; .ci/run runs it"]
+#[ignore = "takes up to a minute; .ci/soak runs it"]
 fn kafka_accepts_two_hundred_random_directories_and_reads_the_same() {
     let oracles = Oracle::all();
     if !oracles.is_empty() {

@@ -16,7 +16,7 @@ fn kafka_retains_what_we_retain_in_a_few_stores() {
 }
 
 #[test]
-#[ignore = "takes up to a minute; .ci/run runs it"]
+#[ignore = "takes up to a minute; .ci/soak runs it"]
 fn kafka_retains_what_we_retain_in_thirty_stores() {
     retain_and_compare(100..130);
 }

@@ -21,7 +21,7 @@ fn we_read_a_few_random_directories_as_kafka_does() {
 }
 
 #[test]
-#[ignore = "takes up to a minute; .ci/run runs it"]
+#[ignore = "takes up to a minute; .ci/soak runs it"]
 fn we_read_two_hundred_random_directories_as_kafka_does() {
     for oracle in Oracle::all() {
         // The newest version gets most directories, because the files of the older one contain nothing else.
