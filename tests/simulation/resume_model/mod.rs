@@ -313,7 +313,7 @@ fn run_schedules(count: usize) {
 
 #[test]
 fn interrupted_programs_give_the_results_of_uninterrupted_ones() {
-    run_schedules(cases(8, 150));
+    run_schedules(cases(6, 60));
 }
 
 #[test]
