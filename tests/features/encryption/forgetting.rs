@@ -48,7 +48,7 @@ fn a_stream_that_is_forgotten_while_it_grows_has_no_gap_in_its_versions() {
     let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
     let (_store, events) = shop(&disk, &keys);
     std::thread::scope(|scope| {
-        let forgetting = scope.spawn(|| (0..20).for_each(|_| drop(keys.forget("ada").unwrap())));
+        let forgetting = scope.spawn(|| (0..20).for_each(|_| _ = keys.forget("ada").unwrap()));
         while !forgetting.is_finished() {
             events.append("ada", Expected::Any, [Event::new("came", "")]).unwrap();
             let versions: Vec<u64> =
@@ -169,7 +169,7 @@ fn rows_of_windows_and_joins_have_no_subjects_of_their_own_and_are_forgotten_wit
         .for_each(|_, _| ());
     by_customer.windowed_by(Sliding::of_ms(100)).count();
     by_customer.by_session(Session::of_ms(100)).count();
-    visits.left_join(&calls, JoinWithin::of_ms(100), |_, _| ());
+    visits.left_join(&calls, JoinWithin::of_ms(100), |_, _| ()).for_each(|_, _| ());
     let (last, other) = (visits.to_table(), calls.to_table());
     last.join_foreign(&other, String::clone, |_, _| String::new()).to_stream().for_each(|_, _| ());
     let running = app.start(&store).unwrap();
