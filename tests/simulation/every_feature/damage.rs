@@ -229,7 +229,7 @@ fn after_any_damage_every_answer_is_right_or_an_error() {
         let file = sound.files(state).keys().filter(is_it).nth(nth).unwrap().clone();
         Case { state, file, damage, read_only: n % 3 == 2 }
     });
-    let (mut random, count) = (Random(seed()), if soak() { 5_000 } else { cases(0, 40) });
+    let (mut random, count) = (Random(seed()), if soak() { 5_000 } else { cases(0, 100) });
     let mut all = sample(fixed, 4);
     all.extend((0..count).map(|_| sound.random_case(&mut random)));
     sound.check_all(&all);
