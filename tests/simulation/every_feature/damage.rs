@@ -63,7 +63,12 @@ impl Case {
         // No file says where this `PageCache` topic has ended.
         let is_at_unknown_end =
             self.state == State::Killed && question.starts_with("clicks") && self.file.ends_with("13.log");
-        is_log_of("clicks") && (is_of_producer || is_at_unknown_end)
+        // The later records look as if the writer had not committed them yet.
+        let is_earlier_end = self.state == State::Killed
+            && self.read_only
+            && matches!(self.damage, Damage::Older(_))
+            && self.file.ends_with("logstead-committed");
+        is_earlier_end || is_log_of("clicks") && (is_of_producer || is_at_unknown_end)
     }
 
     /// Returns true if the table allows errors for this damage.
