@@ -45,7 +45,8 @@ impl Run {
     }
 
     fn options(&self, disk: &SimDisk) -> logstead::StoreOptions {
-        manual(&self.clock).disk(disk)
+        // With an interval, closing a segment does not start retention, so the start moves only where the test says.
+        manual(&self.clock).disk(disk).retention_check_interval_ms(300_000)
     }
 
     fn config(&self) -> TopicConfig {
