@@ -4,6 +4,8 @@
 
 shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
+# Nothing is built twice here, so preparing for that would only take time.
+export CARGO_INCREMENTAL=0
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
@@ -164,7 +166,7 @@ schedules() {
 
 # with_cfg CFG ARGUMENT…: runs cargo with a cfg that changes the dev-dependencies: see Cargo.toml.
 with_cfg() {
-  RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/cfg/$1 cargo "$2" --config profile.dev.package.logstead.debug=false "${@:3}"
+  RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/cfg/$1 cargo "${@:2}"
 }
 
 # built COMMAND ARGUMENT…: runs cargo for the programs that are tested. .ci/run reuses what `cargo test` has built, and
@@ -175,9 +177,10 @@ built() {
 
 # test_program NAME: prints the path of an built test program. The unit tests have the name `lib`.
 test_program() {
-  local which=--test=$1
-  [ "$1" != lib ] || which=--lib
-  built test "$which" --no-run --message-format json-render-diagnostics |
+  # Optimizing the unit tests would take longer than it saves.
+  local command=(built test --test "$1")
+  [ "$1" != lib ] || command=(cargo test --lib)
+  "${command[@]}" --no-run --message-format json-render-diagnostics |
     sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
 }
 
