@@ -61,7 +61,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         // The keys that wait are read from the state with the first change.
         let place = self.app.memory::<Option<Keys>>();
         let node = TableNode::new();
-        let out = Arc::clone(&node.out);
+        let table = Arc::clone(&node);
         self.node.out.add(Box::new(move |task, key, change, time| {
             if task.memory(&place).is_none() {
                 *task.memory(&place) = Some(read(task, rows)?);
@@ -93,7 +93,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 if let Some((row, time)) = rows.get(task, &key)? {
                     rows.put(task, &key, &None, time)?;
                     if row.first.is_some() || until.deletions {
-                        out.send(task, &key, Change { new: &row.first, old: &row.second }, time)?;
+                        table.put(task, &key, &row.first, time)?;
+                        table.out.send(task, &key, Change { new: &row.first, old: &row.second }, time)?;
                     }
                 }
             }

@@ -240,3 +240,16 @@ fn a_bad_record_stops_the_application_is_skipped_or_goes_to_the_dead_letters() {
     let why: Vec<String> = why.map(|why| String::from_utf8(why).unwrap()).collect();
     assert!(why.len() == 2 && why[0].contains("3 bytes") && why[1].contains("a zero"), "{why:?}");
 }
+
+#[test]
+fn a_named_table_after_suppress_has_the_rows_that_were_emitted() {
+    let app = Builder::new("final");
+    let counts = app.stream::<String, ()>("clicks").group_by_key().windowed_by(Tumbling::of_ms(10)).count();
+    counts.suppress_until_window_closes().named("closed");
+    let mut driver = logstead::stream::TestDriver::new(app).unwrap();
+    for time in [1, 2, 25] {
+        driver.push("clicks", "ann".to_owned(), (), time).unwrap();
+    }
+    let rows = driver.table::<Windowed<String>, u64>("closed").unwrap().rows().unwrap();
+    assert_eq!(Vec::from_iter(rows.iter().map(|row| (row.key.start, row.value))), [(0, 2)]);
+}
