@@ -29,7 +29,8 @@ use crate::{ErrorKind, Result, Store, Topic};
 ///
 /// # Errors
 /// Returns [`ErrorKind::AppRuns`] if the application runs. It is no error if it has never run. After any other error,
-/// and after a crash, call this again.
+/// and after a crash, call this again. It does not end an [`ErrorKind::OffsetsDamaged`]: commit the first offsets of
+/// the inputs with [`Group::commit_offsets`](crate::Group::commit_offsets) afterwards.
 pub fn reset(store: &Store, name: &str) -> Result<()> {
     let _name = Name::take(store, name)?;
     // Without offsets, a start refuses all rows that are left.
