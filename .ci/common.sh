@@ -30,7 +30,7 @@ step() {
   log=$(mktemp "$work/step.XXXXXX")
   echo "==== $name: started"
   set +e
-  { time { (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; }; } 2>"$log.cpu"
+  (time { (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; }) 2>"$log.cpu"
   status=$?
   set -e
   case $status in

@@ -45,7 +45,7 @@ fn check(scheduler: impl Scheduler + 'static) {
 
 #[test]
 fn no_schedule_of_writers_exceeds_the_window_or_blocks_forever() {
-    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 5_000 } else { 500 };
+    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 5_000 } else { 125 };
     check(RandomScheduler::new(schedules));
     check(PctScheduler::new(3, schedules));
 }

@@ -21,6 +21,7 @@ pub(crate) enum Changes {
     /// change.
     In(Vec<(i32, bool)>),
     /// Any directory may have changed, because the system has dropped reports.
+    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux reports changes"))]
     Anywhere,
 }
 

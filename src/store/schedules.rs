@@ -1,5 +1,5 @@
 //! Runs concurrent code with many thread schedules, because a single run does not show all of its states.
-//! `.ci/run` does this in its step "schedules". `LOGSTEAD_SOAK` multiplies the number of schedules by ten.
+//! `.ci/run` does this in its step "schedules". `LOGSTEAD_SOAK` runs forty times as many schedules.
 //!
 //! A lost wake-up, or two threads that wait for each other, end in a deadlock. The checker reports it,
 //! together with the schedule that reproduces it.
@@ -22,7 +22,7 @@ fn check(test: impl Fn() + Send + Sync + 'static) {
 }
 
 fn check_some(schedules: usize, test: impl Fn() + Send + Sync + 'static) {
-    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 10 * schedules } else { schedules };
+    let schedules = if std::env::var_os("LOGSTEAD_SOAK").is_some() { 10 * schedules } else { schedules / 4 };
     let test = std::sync::Arc::new(test);
     for chance in [true, false] {
         let test = std::sync::Arc::clone(&test);

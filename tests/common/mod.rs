@@ -107,8 +107,9 @@ pub(crate) fn codecs() -> Vec<Compression> {
     all.into_iter().filter(|codec| codec.is_built()).collect()
 }
 
-/// The size of all files.
+/// The size of all files at one moment.
 pub(crate) fn used(disk: &logstead::SimDisk) -> u64 {
+    let disk = disk.kill();
     disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
 }
 

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use logstead::{ManualClock, Store, TopicConfig};
 use serde_json::{Value, json};
 
+use crate::common::{copy_dir, seed};
 use crate::support::oracle::Oracle;
 
 const CHECKPOINTS: [&str; 4] = [
@@ -18,17 +19,6 @@ const CHECKPOINTS: [&str; 4] = [
     "replication-offset-checkpoint",
     "cleaner-offset-checkpoint",
 ];
-
-fn copy(from: &Path, to: &Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let to = to.join(entry.file_name());
-        match entry.file_type().unwrap().is_dir() {
-            true => copy(&entry.path(), &to),
-            false => drop(std::fs::copy(entry.path(), to).unwrap()),
-        }
-    }
-}
 
 fn subdirs(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
@@ -51,16 +41,16 @@ fn merge(dirs: &[PathBuf], to: &Path) -> Value {
         }
         for partition in subdirs(dir) {
             let name = partition.file_name().unwrap().to_str().unwrap();
-            copy(&partition, &to.join(format!("d{i}.{name}")));
+            copy_dir(&partition, &to.join(format!("d{i}.{name}")));
         }
         for name in CHECKPOINTS {
             let text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-            let lines = text.lines().skip(2).map(|line| format!("d{i}.{line}"));
+            let lines = text.lines().skip(2).map(|line| format!("d{i}.{line}\n"));
             checkpoints.entry(name).or_default().extend(lines);
         }
     }
     for (name, lines) in checkpoints {
-        let text = format!("0\n{}\n{}\n", lines.len(), lines.join("\n"));
+        let text = format!("0\n{}\n{}", lines.len(), lines.concat());
         std::fs::write(to.join(name), text).unwrap();
     }
     let settings = json!({ "now": now, "producer_id_expiration_ms": 86_400_000, "topics": topics });
@@ -140,7 +130,7 @@ fn leave_out_ends_of_passes(their: &mut Vec<Value>, our: &[Value]) {
 fn compare(oracle: &Oracle, dirs: &[PathBuf], home: &Path) {
     let (source, ours, theirs) = (home.join("source"), home.join("ours"), home.join("theirs"));
     let settings = merge(dirs, &source);
-    copy(&source, &ours);
+    copy_dir(&source, &ours);
     std::fs::copy(source.with_extension("oracle.json"), ours.with_extension("oracle.json")).unwrap();
     oracle.ask(["compact", "--config", "cleanup.policy=compact"], &[source.clone(), theirs.clone()]);
     compact(&ours, &settings);
@@ -206,9 +196,7 @@ fn compare(oracle: &Oracle, dirs: &[PathBuf], home: &Path) {
 }
 
 fn random(oracle: &Oracle, count: usize, home: &Path) -> Vec<PathBuf> {
-    let seed = std::env::var("LOGSTEAD_SEED").map_or(77, |seed| seed.parse().unwrap());
-    println!("replay with LOGSTEAD_SEED={seed}");
-    let (_, cases) = oracle.random(count, seed, home);
+    let (_, cases) = oracle.random(count, seed() & 0xff_ffff, home);
     // If a time index is full, Kafka's cleaner fails with "Attempt to append to a full time index".
     let full = |dir: &PathBuf| dir.to_str().unwrap().ends_with("-index-full");
     let dirs = cases.into_iter().filter(|dir| !full(dir)).map(|dir| dir.join("log"));
@@ -224,7 +212,7 @@ fn compaction_keeps_the_same_records_as_kafkas_cleaner() {
     compare(&oracle, &random(&oracle, 20, home.path()), home.path());
 }
 
-/// Of these 212 directories, 201 can be compared.
+/// Of these directories, about 200 can be compared.
 const MANY: usize = 212;
 
 #[test]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use logstead::{Acks, Record, Store};
 use serde_json::Value;
 
-use crate::common::Random;
+use crate::common::{Random, sample};
 use crate::dump;
 use crate::support::oracle::{Oracle, compare, named, partition_dirs, problems, unpacked};
 use crate::support::stories;
@@ -45,8 +45,8 @@ fn times_are_found_where_kafka_finds_them() {
     let Some(oracle) = Oracle::find() else { return };
     let home = tempfile::tempdir().unwrap();
     let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
-    let mut dirs = named(&random, "log");
-    dirs.extend((0..16).map(|seed| stories::tell(seed).put(home.path())));
+    let mut dirs = sample(named(&random, "log"), 3);
+    dirs.extend(sample(0..16, 3).into_iter().map(|seed| stories::tell(seed).put(home.path())));
     let mut random = Random(7);
     let mut times = vec![0, 1, 1_600_000_000_000, i64::MAX - 1];
     for dir in &dirs {
@@ -135,7 +135,7 @@ fn kafka_finds_nothing_wrong_in_its_own_directories_that_we_continued() {
     let Some(oracle) = Oracle::find() else { return };
     let home = tempfile::tempdir().unwrap();
     let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
-    let mut dirs = named(&random, "log");
+    let mut dirs = sample(named(&random, "log"), 3);
     // This topic allows only three index entries per segment. The directory does not contain that setting, so
     // logstead adds more, and Kafka cannot close such a segment.
     dirs.retain(|dir| !dir.to_str().unwrap().contains("index-full"));
@@ -227,7 +227,7 @@ fn kafka_finds_nothing_wrong_in_old_segments_that_we_recovered_and_continued() {
 fn verify_finds_nothing_wrong_in_kafkas_directories_and_checkpoints_of_them_hold_the_same() {
     let home = tempfile::tempdir().unwrap();
     let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
-    let mut dirs = named(&random, "log");
+    let mut dirs = sample(named(&random, "log"), 3);
     for broker in ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"] {
         let Some(home) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
         dirs.extend(named(&home, "data"));

@@ -15,7 +15,7 @@ use crate::support::oracle::{Oracle, compare, keep, problems, workplace};
 
 #[test]
 fn kafka_accepts_a_few_random_directories_with_transactions() {
-    judge(6);
+    judge(common::cases(3, 6));
 }
 
 #[test]

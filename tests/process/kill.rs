@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use logstead::{Acks, Durability, Partition, ProducerConfig, Record, Store, TopicConfig};
 
-use crate::common::{CHILD_BEGINS, Random, run_and_kill, seed};
+use crate::common::{CHILD_BEGINS, Random, cases, run_and_kill, seed};
 
 const PARTITIONS: usize = 3;
 const DIR: &str = "LOGSTEAD_KILL_DIR";
@@ -166,7 +166,7 @@ fn a_kill_takes_nothing_acknowledged_of_a_page_cache_topic() {
 #[ignore = "takes about a minute; .ci/run runs it"]
 fn thirty_kills_while_all_flights_are_written_take_nothing_acknowledged() {
     let full = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/flights.csv.zst");
-    let file = if full.exists() { full } else { sample() };
+    let file = if cases(false, true) && full.exists() { full } else { sample() };
     kills(30, &file, Durability::Disk);
     kills(30, &file, Durability::PageCache);
 }

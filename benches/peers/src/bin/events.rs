@@ -78,11 +78,10 @@ impl Store for Logstead {
     }
 
     fn read(&self, stream: &str) -> u64 {
-        self.0
-            .read_stream(stream, ..)
-            .unwrap()
-            .map(|event| std::hint::black_box(event.unwrap().data().len()))
-            .count() as u64
+        self.0.read_stream(stream, ..).unwrap().fold(0, |count, event| {
+            std::hint::black_box(event.unwrap().data().len());
+            count + 1
+        })
     }
 }
 
@@ -122,7 +121,10 @@ impl Store for Uma {
 
     fn read(&self, stream: &str) -> u64 {
         let events = self.db.read(Some(uma_query(stream)), None, false, None).unwrap();
-        events.map(|event| std::hint::black_box(event.unwrap().event.data.len())).count() as u64
+        events.fold(0, |count, event| {
+            std::hint::black_box(event.unwrap().event.data.len());
+            count + 1
+        })
     }
 }
 
