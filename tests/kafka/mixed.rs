@@ -227,7 +227,7 @@ fn kafka_finds_nothing_wrong_in_old_segments_that_we_recovered_and_continued() {
 fn verify_finds_nothing_wrong_in_kafkas_directories_and_checkpoints_of_them_hold_the_same() {
     let home = tempfile::tempdir().unwrap();
     let Some(random) = unpacked("random-40.tar.zst", home.path()) else { return };
-    let mut dirs = sample(named(&random, "log"), 3);
+    let mut dirs = named(&random, "log");
     for broker in ["broker-3.9-clean", "broker-3.9-kill9", "broker-4.x-clean", "broker-4.x-kill9"] {
         let Some(home) = unpacked(&format!("{broker}.tar.zst"), home.path()) else { return };
         dirs.extend(named(&home, "data"));
