@@ -138,7 +138,7 @@ pub(crate) struct Log {
     /// Only in a read-only store. Others may have ten thousand logs, so it is boxed.
     follow: Option<Box<follow::Follow>>,
     pub(crate) producers: Producers,
-    pub(super) compaction: compact::State,
+    pub(crate) compaction: compact::State,
     pub(crate) bells: Arc<Bells>,
     source: Arc<records::Source>,
     /// Up to this offset no crash can have replaced records before the log was opened.

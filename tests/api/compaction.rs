@@ -735,3 +735,17 @@ fn compacted_segments_are_readable_without_their_checksum_files() {
         assert_eq!(read(&without, read_only), expected, "without both, read-only {read_only}");
     }
 }
+
+#[test]
+fn compact_now_reports_its_records_although_the_new_segment_wakes_the_cleaner() {
+    for _ in 0..common::cases(50, 2_000) {
+        let store = Store::in_memory().unwrap();
+        let topic = store.create_topic("t", TopicConfig::default().cleanup_policy(Cleanup::COMPACT)).unwrap();
+        let records = ["a", "b", "c"].map(|value| Record::to(&topic).key("k").value(value));
+        topic.partition(0).unwrap().append(records, None, Acks::All).unwrap();
+        let reports = store.compact_now("t").unwrap();
+        let counts: Vec<_> =
+            reports.iter().map(|report| (report.records_before, report.records_after)).collect();
+        assert_eq!(counts, [(3, 1)]);
+    }
+}

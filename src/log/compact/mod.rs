@@ -37,7 +37,7 @@ use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::storage::Open;
-use crate::sync::{Arc, AtomicI64, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicI64, AtomicUsize, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset};
 use filter::{Filter, Outcome, Refused, Rules, Unpacked};
 use map::OffsetMap;
@@ -56,7 +56,7 @@ pub(crate) struct CompactOptions<'o> {
     /// The largest size of the map of keys.
     pub(crate) map_bytes: usize,
     pub(crate) bytes_per_second: Option<u64>,
-    /// Whether to wait if another pass is running.
+    /// Whether to wait if another pass is running. A pass that does not wait also gives way to a [`Reservation`].
     pub(crate) wait: bool,
     /// Called between batches. If it returns `true`, the pass ends without leaving anything incomplete.
     pub(crate) stop: &'o (dyn Fn() -> bool + Sync),
@@ -98,6 +98,8 @@ pub struct CompactionReport {
 #[derive(Debug)]
 pub(crate) struct State {
     pub(super) running: Mutex<()>,
+    /// The number of [`Reservation`]s.
+    reservations: AtomicUsize,
     /// `None` if the log was never compacted, which is the usual case.
     cleaned: Mutex<Option<Box<Cleaned>>>,
     /// Where the last pass ended, or -1 if there was none.
@@ -112,6 +114,7 @@ impl State {
     pub(crate) fn new(cleaned: Cleaned, cleaned_to: Option<Offset>) -> State {
         let state = State {
             running: Mutex::ranked(Rank::Compaction, ()),
+            reservations: AtomicUsize::new(0),
             cleaned: Mutex::default(),
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
             first_horizon: AtomicI64::new(i64::MAX),
@@ -119,6 +122,12 @@ impl State {
         };
         state.set_cleaned(cleaned);
         state
+    }
+
+    /// Keeps background passes away from the segments that are closed from now on.
+    pub(crate) fn reserve(&self) -> Reservation<'_> {
+        self.reservations.fetch_add(1, Ordering::SeqCst);
+        Reservation(self)
     }
 
     /// Waits for a running pass. No other one starts if the log is closed.
@@ -132,6 +141,16 @@ impl State {
 
     pub(crate) fn set_cleaned(&self, cleaned: Cleaned) {
         *self.cleaned.lock() = (cleaned != Cleaned::default()).then(|| Box::new(cleaned));
+    }
+}
+
+/// Held by a caller that closes the active segment in order to compact it. Closing a segment wakes the cleaner, which
+/// would otherwise do the work, and the caller would have nothing to report.
+pub(crate) struct Reservation<'c>(&'c State);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.0.reservations.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -318,6 +337,10 @@ impl Log {
         self.check_writable()?;
         let (config, now_ms) = (self.config(), self.trusted_now_ms());
         let mut closed = self.closed(&config, true)?;
+        // Checked after the segments were listed, so that none of them was closed under a reservation.
+        if !options.wait && self.compaction.reservations.load(Ordering::SeqCst) > 0 {
+            return Ok(None);
+        }
         closed.keep_synced();
         let what = plan::cleanable(&self.view(&closed)?, &config, now_ms);
         if what.reset {

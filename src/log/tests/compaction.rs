@@ -976,3 +976,20 @@ fn a_running_pass_is_waited_for_if_the_options_say_so() {
         });
     });
 }
+
+#[test]
+fn a_background_pass_leaves_a_reserved_log_to_the_caller() {
+    each(|bench| {
+        let (log, _) = bench.open(&compacted());
+        let pass = |wait| log.compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
+        puts(&log, &["0", "1", "0"]);
+        let reserved = log.compaction.reserve();
+        log.roll_active().unwrap();
+        assert_eq!(pass(false), None);
+        assert_eq!(pass(true).unwrap().records_before, 3);
+        drop(reserved);
+        puts(&log, &["0"]);
+        log.roll_active().unwrap();
+        assert!(pass(false).is_some());
+    });
+}

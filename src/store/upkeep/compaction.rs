@@ -133,6 +133,7 @@ impl Store {
         for partition in 0..topic.partitions() {
             let log = topic.log(i32::try_from(partition).unwrap_or(i32::MAX));
             let compacted = log.and_then(|log| {
+                let _reserved = log.compaction.reserve();
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
@@ -197,6 +198,7 @@ impl Shared {
             if new_bytes <= if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS } {
                 return Ok(false);
             }
+            let _reserved = log.compaction.reserve();
             log.roll_active()?;
             let report = self.compact(&log, true, &|| false)?;
             Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
