@@ -267,7 +267,7 @@ impl Store {
         context.upkeep.begin(context.clock.as_ref());
         span!("open", dir = %context.root.display(), read_only);
         let opened_at = context.clock.monotonic();
-        let mut opened = open::open(&context)?;
+        let mut opened = open::open(&context, options.lock_timeout)?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&context, &topics);
         if opened.may_have_transactions {

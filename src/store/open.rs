@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use super::copy::marker::{self, Marker};
 use super::dirs::{self, Found, parse_dir, partition_dirs};
@@ -43,7 +44,7 @@ pub(super) struct Opened {
     pub(super) may_have_transactions: bool,
 }
 
-pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
+pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Opened> {
     let storage = context.storage.as_ref();
     let root = &context.root;
     let (lock, entries) = if context.read_only {
@@ -65,7 +66,7 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
             Err(error) if error.is_not_found() => storage.create_dir(root)?,
             Err(error) => return Err(error),
         }
-        let lock = storage.lock(&root.join(LOCK))?;
+        let lock = lock_within(storage, &root.join(LOCK), lock_timeout)?;
         (Some(lock), list_root(storage, root)?)
     };
     let mut report = RecoveryReport::default();
@@ -122,6 +123,21 @@ pub(super) fn open(context: &Arc<Context>) -> Result<Opened> {
         recover_all(context, &mut opened)?;
     }
     Ok(opened)
+}
+
+/// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
+fn lock_within(storage: &dyn Storage, path: &Path, timeout: Duration) -> Result<Box<dyn LockGuard>> {
+    const PAUSE: Duration = Duration::from_millis(10);
+    let began = Instant::now();
+    loop {
+        let left = timeout.saturating_sub(began.elapsed());
+        match storage.lock(path) {
+            Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && !left.is_zero() => {
+                std::thread::sleep(left.min(PAUSE));
+            }
+            locked => return locked,
+        }
+    }
 }
 
 pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>> {

@@ -36,6 +36,7 @@ pub struct StoreOptions {
     max_open_files: Option<usize>,
     max_unpacked_bytes: usize,
     file_mode: Option<u32>,
+    pub(super) lock_timeout: Duration,
     pub(super) producer_id_expiration_ms: u64,
     pub(super) shows: ReadOnly,
     pub(super) compactor: CompactorOptions,
@@ -60,6 +61,7 @@ impl Default for StoreOptions {
             max_open_files: None,
             max_unpacked_bytes: 0,
             file_mode: None,
+            lock_timeout: Duration::ZERO,
             producer_id_expiration_ms: 86_400_000,
             shows: ReadOnly::Committed,
             compactor: CompactorOptions::default(),
@@ -94,6 +96,17 @@ impl StoreOptions {
     #[must_use]
     pub fn maintenance(mut self, maintenance: Maintenance) -> Self {
         self.maintenance = maintenance;
+        self
+    }
+
+    /// How long [`StoreOptions::open`] waits while another store or a broker has the directory open. After that it
+    /// returns [`ErrorKind::Locked`]. Default: it does not wait.
+    ///
+    /// Set this if a new process can start before the old one has closed the store. Nothing is written while it
+    /// waits. If several processes wait, any of them can be next.
+    #[must_use]
+    pub fn lock_timeout(mut self, timeout: Duration) -> Self {
+        self.lock_timeout = timeout;
         self
     }
 

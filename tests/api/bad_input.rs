@@ -409,6 +409,23 @@ fn a_second_store_of_this_process_is_refused() {
     still_works(&Store::open(dir).unwrap());
 }
 
+#[test]
+fn a_store_with_a_lock_timeout_is_refused_after_it_or_follows_the_other_store() {
+    let bench = Bench::new();
+    let (dir, before) = (bench.dir(), tree(&bench.dir()));
+    let waiting = |timeout| Store::options().lock_timeout(timeout).open(&dir);
+    refused(waiting(std::time::Duration::from_millis(30)), is!(ErrorKind::Locked { .. }), &[".lock"]);
+    assert_eq!(tree(&dir), before);
+    std::thread::scope(|scope| {
+        let next = scope.spawn(|| waiting(std::time::Duration::MAX).unwrap());
+        bench.still_works();
+        let _home = bench.closed();
+        let store = next.join().unwrap();
+        assert!(store.recovery_report().clean);
+        still_works(&store);
+    });
+}
+
 const OTHER_PROCESS: &str = "LOGSTEAD_TEST_OTHER_PROCESS";
 
 #[test]

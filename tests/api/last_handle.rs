@@ -4,9 +4,9 @@
 
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use logstead::{Acks, Consumer, Durability, ErrorKind, ProducerConfig, Record, SimDisk, Store, TopicConfig};
+use logstead::{Acks, Consumer, Durability, ProducerConfig, Record, SimDisk, Store, TopicConfig};
 
 /// Long enough for the slowest machine. Only a hang takes this long.
 const HANG: Duration = Duration::from_secs(60);
@@ -14,16 +14,7 @@ const HANG: Duration = Duration::from_secs(60);
 /// Opens the store again as soon as it is closed, whichever thread does that. Returns whether it was closed
 /// cleanly.
 fn is_closed_in_order(disk: &SimDisk) -> bool {
-    let start = Instant::now();
-    loop {
-        match Store::options().disk(disk).open("/s") {
-            Ok(store) => return store.recovery_report().clean,
-            Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && start.elapsed() < HANG => {
-                std::thread::yield_now();
-            }
-            Err(error) => panic!("{error}"),
-        }
-    }
+    Store::options().disk(disk).lock_timeout(HANG).open("/s").unwrap().recovery_report().clean
 }
 
 #[test]
