@@ -36,7 +36,7 @@ impl Shared {
         if is_same && name.map_or_else(|| self.has_same_dirs(&now), |name| self.is_up_to_date(&now, name)) {
             return Ok(());
         }
-        let found = match open::open(&self.context) {
+        let found = match open::reread(&self.context) {
             Err(_) if is_unfinished(&self.context) => return Ok(()),
             found => found?,
         };

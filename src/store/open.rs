@@ -44,6 +44,11 @@ pub(super) struct Opened {
     pub(super) may_have_transactions: bool,
 }
 
+/// Finds the topics of a read-only store again.
+pub(super) fn reread(context: &Arc<Context>) -> Result<Opened> {
+    open(context, Duration::ZERO)
+}
+
 pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Opened> {
     let storage = context.storage.as_ref();
     let root = &context.root;

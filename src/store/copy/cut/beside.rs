@@ -74,7 +74,7 @@ impl Shared {
         }
         let between = self.ends_between_decisions()?;
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
-        let offsets = open::open(&self.context)?.topics.sorted().into_iter().find(is_offsets);
+        let offsets = open::reread(&self.context)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets {
             // These are copied last, so all their files stay open.
@@ -82,7 +82,7 @@ impl Shared {
             taken.extend(partitions(topic).map(|partition| (key(topic, partition), moment(partition))));
         }
         // Listed after the offsets were read, so that every partition that these name is listed.
-        let found = open::open(&self.context)?;
+        let found = open::reread(&self.context)?;
         let mut topics = found.topics.sorted();
         if topics.iter().any(is_offsets) != offsets.is_some() {
             return Ok(None);
