@@ -114,6 +114,7 @@ mod time;
 mod topic;
 mod txn;
 mod types;
+mod workers;
 
 pub use config::{
     AssignmentStrategy, AutoOffsetReset, Cleanup, ConsumerConfig, IsolationLevel, Partitioner,
@@ -131,12 +132,7 @@ pub use log::{
     RecordsIter, RecoveryEvent, SharedRecord, VerifyReport,
 };
 pub use metrics::{SyncTimes, Traffic};
-pub use pool::{
-    Breaker, HandlerError, InHand, OnError, OrderBy, PartitionProgress, PoolConfig, PoolProgress, Stopper,
-    WorkerPool,
-};
-#[cfg(feature = "stream")]
-pub(crate) use pool::{DeadLetters, Failed};
+pub use pool::{Breaker, InHand, OrderBy, PartitionProgress, PoolConfig, PoolProgress, Stopper, WorkerPool};
 pub use producer::{Delivery, Producer, Receipt, Writer};
 pub use record::{ControlType, Header, HeaderIter, Headers, header};
 #[cfg(feature = "testing")]
@@ -149,6 +145,7 @@ pub use store::{
 pub use time::{Clock, ManualClock, SystemClock};
 pub use topic::{BatchReceipt, Partition, Record, Scan, To, Topic};
 pub use types::{Acks, Compression, Durability, Offset, ReadOnly, TimestampType, TopicPartition};
+pub use workers::{HandlerError, OnError};
 
 /// Guides to topics that concern several types.
 pub mod guide {

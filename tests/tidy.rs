@@ -27,8 +27,9 @@ const LAYERS: &[(u8, &[&str])] = &[
     (5, &["group", "txn"]),
     (6, &["producer", "consumer"]),
     (7, &["store"]),
-    (8, &["pool", "events", "encryption", "stream", "inspect", "fuzzing"]),
-    (9, &["bin"]),
+    (8, &["workers"]),
+    (9, &["pool", "events", "encryption", "stream", "inspect", "fuzzing"]),
+    (10, &["bin"]),
 ];
 const COLUMNS_MAX: usize = 120;
 

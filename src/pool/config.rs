@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::workers::OnError;
 use crate::{ErrorKind, Result};
 
 /// Which records of a pool are handled one after another.
@@ -14,31 +15,6 @@ pub enum OrderBy {
     /// The records of each key in a partition are handled one after another. Records without a key wait for
     /// no other record. Any number of threads can share a partition.
     Key,
-}
-
-/// What a pool does with a record that still fails after all retries.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum OnError {
-    /// The pool stops with [`ErrorKind::HandlerFailed`]. The record is not committed, so the next pool of the
-    /// group gets it again.
-    #[default]
-    Stop,
-    /// The record is skipped and counts as done.
-    Skip,
-    /// The record is sent to this topic, which must exist, and counts as done when it is committed there. It
-    /// keeps its key, value, headers and timestamp. Additional headers, named as in Kafka Connect, describe
-    /// the failure (see [`WorkerPool`]).
-    ///
-    /// [`WorkerPool`]: crate::WorkerPool
-    DeadLetter(String),
-}
-
-impl OnError {
-    /// Returns [`OnError::DeadLetter`] with this topic.
-    pub fn dead_letter(topic: &str) -> Self {
-        OnError::DeadLetter(topic.to_owned())
-    }
 }
 
 /// The settings of a [`WorkerPool`](crate::WorkerPool).

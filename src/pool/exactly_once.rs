@@ -7,10 +7,8 @@
 //!   offset back that a transaction has just committed.
 //! - After a commit whose outcome is not known the pool stops. A retry could do the work twice.
 
-use std::sync::Arc;
-
-use super::handler::HandlerError;
 use crate::sync::Mutex;
+use crate::workers::HandlerError;
 use crate::{
     Error, ErrorKind, Group, GroupMetadata, Producer, ProducerConfig, RecordRef, Result, Transaction,
 };
@@ -20,9 +18,6 @@ pub(super) struct ExactlyOnce {
     producer: Producer,
     member: Mutex<Option<GroupMetadata>>,
 }
-
-/// The type of a transactional handler.
-pub(super) type Handler = dyn Fn(RecordRef<'_>, &Transaction) -> Result<(), HandlerError> + Send + Sync;
 
 impl ExactlyOnce {
     pub(super) fn new(group: &Group) -> Result<Self> {
@@ -49,11 +44,6 @@ impl ExactlyOnce {
         txn.commit_offsets_of(&member, [(record.topic(), record.partition(), record.offset() + 1)])?;
         Ok(txn.commit()?)
     }
-}
-
-/// Returns a handler that runs another one in a transaction.
-pub(super) fn in_transactions(pool: Arc<ExactlyOnce>, handler: Arc<Handler>) -> Arc<super::worker::Handler> {
-    Arc::new(move |record| pool.process(record, |txn| handler(record, txn)))
 }
 
 /// What the pool does after an attempt has failed because of its transaction.

@@ -11,9 +11,7 @@
 
 mod breaker;
 mod config;
-mod dead_letter;
 mod exactly_once;
-mod handler;
 mod progress;
 mod reader;
 mod schedule;
@@ -28,17 +26,14 @@ use std::sync::Arc;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
+use crate::workers::{DeadLetters, HandlerError, OnError};
 use crate::{
     Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, RecordRef, Result, Transaction,
 };
 
 pub use breaker::Breaker;
-pub use config::{OnError, OrderBy, PoolConfig};
-pub(crate) use dead_letter::DeadLetters;
-#[cfg(feature = "stream")]
-pub(crate) use dead_letter::Failed;
+pub use config::{OrderBy, PoolConfig};
 use exactly_once::ExactlyOnce;
-pub use handler::HandlerError;
 pub use progress::{InHand, PartitionProgress, PoolProgress};
 use reader::Reader;
 use shared::Shared;
@@ -183,7 +178,9 @@ impl Group {
             return Err(ErrorKind::InvalidConfig { name, value, why }.into());
         }
         let once = Arc::new(ExactlyOnce::new(self)?);
-        let handler = exactly_once::in_transactions(Arc::clone(&once), Arc::new(handler));
+        let transactions = Arc::clone(&once);
+        let handler: Arc<Handler> =
+            Arc::new(move |record| transactions.process(record, |txn| handler(record, txn)));
         WorkerPool::start(self, consumer, config, handler, type_name::<H>(), Some(once))
     }
 }

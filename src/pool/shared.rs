@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 
 use super::breaker::BreakerState;
 use super::config::PoolConfig;
-use super::dead_letter::DeadLetters;
 use super::exactly_once::ExactlyOnce;
 use super::progress::{InHand, PartitionProgress, PoolProgress};
 use super::schedule::{Schedule, Task};
 use crate::sync::{Condvar, Mutex, MutexGuard};
+use crate::workers::DeadLetters;
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Result, TopicPartition, Waker};
 
 /// The longest sleep before the store's clock is read again. The clock may be one that is moved by hand.

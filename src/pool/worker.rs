@@ -7,12 +7,10 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::config::OnError;
-use super::dead_letter::Failed;
 use super::exactly_once::{self, Verdict};
-use super::handler::HandlerError;
 use super::schedule::Task;
 use super::shared::{Failure, Next, Outcome, Shared};
+use crate::workers::{Failed, HandlerError, OnError};
 use crate::{Error, ErrorKind, RecordRef, Result};
 
 /// The type of a pool's handler.
@@ -80,7 +78,15 @@ fn give_up(
         },
         // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
-            match dead.send_with(record, &Failed { error, worker }, shared.exactly_once.as_deref()) {
+            let failure = Failed { error, worker };
+            let sent = match &shared.exactly_once {
+                // The dead letter and the offset of the record are committed together.
+                Some(once) => dead.send_by(record, &failure, &|letter| {
+                    once.process(record, |txn| txn.send(letter).map(drop))
+                }),
+                None => dead.send(record, &failure, None),
+            };
+            match sent {
                 Ok(()) => Next::DeadLettered,
                 Err(error) => Next::Stop(error),
             }

@@ -16,7 +16,8 @@ use super::unit::{Failure, Order, Routes, Unit};
 use crate::stream::fault::Fault;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
-use crate::{Error, ErrorKind, Failed, HandlerError, Record, Result, header};
+use crate::workers::Failed;
+use crate::{Error, ErrorKind, HandlerError, Record, Result, header};
 
 /// How long records are processed before the application looks at its timers and whether it has to commit.
 const SLICE: Duration = Duration::from_millis(50);

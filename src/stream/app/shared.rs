@@ -12,7 +12,8 @@ use super::config::AppConfig;
 use super::plan::{end_of, numbers};
 use crate::stream::graph::{StateId, TopicId, Topology};
 use crate::stream::state::SharedState;
-use crate::{Clock, DeadLetters, Error, ErrorKind, Offset, Result, Store, Waker};
+use crate::workers::DeadLetters;
+use crate::{Clock, Error, ErrorKind, Offset, Result, Store, Waker};
 
 /// How long a thread that waits for the application sleeps before it looks again.
 const LOOK: Duration = Duration::from_millis(10);

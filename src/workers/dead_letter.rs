@@ -6,17 +6,17 @@
 
 use std::fmt::Write;
 
-use super::exactly_once::ExactlyOnce;
-use super::handler::HandlerError;
+use super::handler_error::HandlerError;
 use crate::{
-    ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, header,
+    ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, Transaction,
+    header,
 };
 
 /// The maximum length of messages, so that a record that barely fits its own topic is likely to fit here too.
 const MESSAGE_CHARS_MAX: usize = 1_024;
 const CAUSES_MAX: usize = 16;
 
-/// The dead-letter topic of a pool and the producer that writes to it.
+/// The dead-letter topic of a pool or a stream application, and the producer that writes to it.
 pub(crate) struct DeadLetters {
     store: Store,
     producer: Producer,
@@ -65,39 +65,31 @@ impl DeadLetters {
         Err(ErrorKind::InvalidConfig { name: "on_error", value: self.topic().to_owned(), why }.into())
     }
 
-    pub(super) fn topic(&self) -> &str {
+    pub(crate) fn topic(&self) -> &str {
         self.topic.name()
     }
 
     /// Sends the record in the transaction, or waits until it is committed. If the topic rejects the record, this
     /// leaves out what does not fit and names it in a header. The pool must not stop at a record that can never fit.
-    #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,
         record: RecordRef<'_>,
         failed: &Failed<'_>,
-        transaction: Option<&crate::Transaction>,
+        transaction: Option<&Transaction>,
     ) -> Result<()> {
         match transaction {
             Some(transaction) => self.send_by(record, failed, &|dead| transaction.send(dead).map(drop)),
-            None => self.send_with(record, failed, None),
+            None => self.send_by(record, failed, &|dead| self.producer.send(dead)?.wait().map(drop)),
         }
     }
 
-    /// Like [`DeadLetters::send`]. With `once`, the record and its offset are committed together.
-    pub(super) fn send_with(
+    /// Like [`DeadLetters::send`], but `send` writes the record. It is called again if the topic rejects the record.
+    pub(crate) fn send_by(
         &self,
         record: RecordRef<'_>,
         failed: &Failed<'_>,
-        once: Option<&ExactlyOnce>,
+        send: &SendRecord<'_>,
     ) -> Result<()> {
-        self.send_by(record, failed, &|dead| match once {
-            Some(once) => once.process(record, |txn| txn.send(dead).map(drop)),
-            None => self.producer.send(dead)?.wait().map(drop),
-        })
-    }
-
-    fn send_by(&self, record: RecordRef<'_>, failed: &Failed<'_>, send: &SendRecord<'_>) -> Result<()> {
         // A pattern can match an encrypted topic that was created after the start.
         if let Ok(source) = self.store.topic(record.topic()) {
             self.check_secrecy(&source)?;

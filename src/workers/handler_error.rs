@@ -40,29 +40,29 @@ impl HandlerError {
         self.permanent
     }
 
-    pub(super) fn panicked(payload: &(dyn Any + Send)) -> Self {
+    pub(crate) fn panicked(payload: &(dyn Any + Send)) -> Self {
         let text = payload.downcast_ref::<&str>().copied();
         let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let error = text.unwrap_or("a panic without a message").into();
         HandlerError { error, kind: PANIC, permanent: false }
     }
 
-    pub(super) fn is_panic(&self) -> bool {
+    pub(crate) fn is_panic(&self) -> bool {
         self.kind == PANIC
     }
 
     /// Returns the error that this one was made from, if it has this type.
-    pub(super) fn cause<E: Error + 'static>(&self) -> Option<&E> {
+    pub(crate) fn cause<E: Error + 'static>(&self) -> Option<&E> {
         self.error.downcast_ref()
     }
 
     /// The name of the type that this error was made from.
-    pub(super) fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         self.kind
     }
 
     /// The errors that caused this one, the most direct cause first.
-    pub(super) fn causes(&self) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    pub(crate) fn causes(&self) -> impl Iterator<Item = &(dyn Error + 'static)> {
         std::iter::successors(self.error.source(), |&error| error.source())
     }
 }

@@ -1,0 +1,10 @@
+//! The parts that worker pools and stream applications have in common: their threads, the errors of the user's
+//! functions, and dead letters.
+
+mod dead_letter;
+mod handler_error;
+mod on_error;
+
+pub(crate) use dead_letter::{DeadLetters, Failed};
+pub use handler_error::HandlerError;
+pub use on_error::OnError;

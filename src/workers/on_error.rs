@@ -1,0 +1,26 @@
+//! The policy for records that cannot be processed.
+
+/// What a pool does with a record that still fails after all retries.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum OnError {
+    /// The pool stops with [`ErrorKind::HandlerFailed`](crate::ErrorKind::HandlerFailed). The record is not
+    /// committed, so the next pool of the group gets it again.
+    #[default]
+    Stop,
+    /// The record is skipped and counts as done.
+    Skip,
+    /// The record is sent to this topic, which must exist, and counts as done when it is committed there. It
+    /// keeps its key, value, headers and timestamp. Additional headers, named as in Kafka Connect, describe
+    /// the failure (see [`WorkerPool`]).
+    ///
+    /// [`WorkerPool`]: crate::WorkerPool
+    DeadLetter(String),
+}
+
+impl OnError {
+    /// Returns [`OnError::DeadLetter`] with this topic.
+    pub fn dead_letter(topic: &str) -> Self {
+        OnError::DeadLetter(topic.to_owned())
+    }
+}
