@@ -3,24 +3,19 @@
 //! Each configuration is a value with builder methods. `from_properties` creates it from property names
 //! instead, and rejects unknown names, so that a typo does not silently leave the default.
 
-mod append_only;
 mod cleanup;
 mod consumer;
 mod duration;
-mod encrypted;
 mod group;
-mod index;
 mod producer;
-mod retention;
 mod topic;
 
 pub use cleanup::Cleanup;
 pub use consumer::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 pub use group::AssignmentStrategy;
-pub(crate) use index::IndexedBy;
 pub use producer::{Partitioner, ProducerConfig};
-pub(crate) use retention::Hold;
 pub use topic::TopicConfig;
+pub(crate) use topic::{Hold, IndexedBy};
 
 use std::str::FromStr;
 

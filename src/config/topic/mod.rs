@@ -1,15 +1,22 @@
 //! The settings of a topic. The store's catalog saves them under Kafka's property names.
 
+mod append_only;
+mod encrypted;
+mod index;
+mod retention;
+
 use std::collections::BTreeSet;
 
-use super::index::IndexedBy;
-use super::retention::Retention;
 use super::{Cleanup, check, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_HEADER_BYTES, PARTITIONS_MAX, SEGMENT_BYTES_MAX, UNSYNCED_BYTES_MAX,
 };
 use crate::types::{Compression, Durability, TimestampType};
+
+pub(crate) use index::IndexedBy;
+pub(crate) use retention::Hold;
+use retention::Retention;
 
 /// The settings of a [`Topic`](crate::Topic).
 ///
@@ -144,12 +151,12 @@ impl TopicConfig {
     }
 
     /// Remembers that the program set this setting.
-    pub(super) fn name(mut self, setting: &'static str) -> Self {
+    fn name(mut self, setting: &'static str) -> Self {
         self.named.0.insert(setting);
         self
     }
 
-    pub(super) fn is_named(&self, setting: &str) -> bool {
+    fn is_named(&self, setting: &str) -> bool {
         self.named.0.contains(setting)
     }
 

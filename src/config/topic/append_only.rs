@@ -1,6 +1,7 @@
 //! `logstead.append.only`: a topic from which nothing is deleted.
 
-use super::{TopicConfig, check};
+use super::TopicConfig;
+use crate::config::check;
 use crate::error::Result;
 
 const APPEND_ONLY: &str = "logstead.append.only";

@@ -1,6 +1,7 @@
 //! The settings of retention: how long a topic keeps its records.
 
-use super::{TopicConfig, check, invalid, parse};
+use super::TopicConfig;
+use crate::config::{check, invalid, parse};
 use crate::error::Result;
 use crate::types::TopicName;
 

@@ -1,6 +1,7 @@
 //! `logstead.encrypted`: a topic whose values and headers are encrypted.
 
-use super::{TopicConfig, check};
+use super::TopicConfig;
+use crate::config::check;
 use crate::error::Result;
 
 const ENCRYPTED: &str = "logstead.encrypted";

@@ -1,6 +1,7 @@
 //! The settings of a topic's index: by what its records can be found.
 
-use super::{TopicConfig, check, parse_bool};
+use super::TopicConfig;
+use crate::config::{check, parse, parse_bool};
 use crate::error::Result;
 
 /// The keys and headers by which records are indexed.
@@ -101,8 +102,7 @@ impl IndexedBy {
                 self.headers.dedup();
             }
             EARLIER_PARTITIONS => {
-                let numbers: Result<Vec<u32>> =
-                    parts().map(|part| super::parse(EARLIER_PARTITIONS, part)).collect();
+                let numbers: Result<Vec<u32>> = parts().map(|part| parse(EARLIER_PARTITIONS, part)).collect();
                 self.earlier_partitions = numbers?;
             }
             _ => return Ok(false),
