@@ -3,7 +3,8 @@
 use std::fmt::{self, Write};
 
 use super::builder::Builder;
-use super::graph::{Graph, StepId, StepKind};
+use super::graph::{Graph, StepKind};
+use super::ids::StepId;
 
 /// A topology for people to read: see [`Builder::describe`].
 ///

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 use super::builder::Builder;
 use super::fault::{Done, Fault};
-use super::graph::{TimerClock, TopicId, Topology};
+use super::graph::{TimerClock, Topology};
+use super::ids::TopicId;
 use super::messages::Message;
 use super::serde::{Data, Stored, publish};
 use super::state::{MemoryStore, SharedState, State};
@@ -79,8 +80,8 @@ impl TestDriver {
             })
             .collect();
         let shared = states.iter().cloned().map(Some).collect();
-        let mut task = Task::new(&topology, shared);
-        task.start_timers(&topology, 0);
+        let mut task = Task::new(topology.memories, shared);
+        topology.start_timers(&mut task, 0);
         Ok(TestDriver { topology, states, task, sent: VecDeque::new(), results: Vec::new(), now: 0 })
     }
 
@@ -113,13 +114,13 @@ impl TestDriver {
     /// Returns [`ErrorKind::StreamFailed`] if a function panics.
     pub fn advance_ms(&mut self, ms: u64) -> Result<()> {
         self.now = self.now.saturating_add_unsigned(ms);
-        let done = self.task.fire(&self.topology, TimerClock::Wall, self.now);
+        let done = self.topology.fire(&mut self.task, TimerClock::Wall, self.now);
         self.finish(done)
     }
 
     fn process(&mut self, message: &Message<'_>) -> Done {
-        self.task.process(&self.topology, message)?;
-        self.task.fire(&self.topology, TimerClock::Stream, message.time)
+        self.topology.process(&mut self.task, message)?;
+        self.topology.fire(&mut self.task, TimerClock::Stream, message.time)
     }
 
     /// Processes the records that the task has sent to topics that it reads itself.

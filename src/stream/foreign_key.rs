@@ -10,13 +10,13 @@ use std::sync::{Arc, OnceLock};
 use siphasher::sip::SipHasher13;
 
 use super::fault::{Done, stored};
-use super::graph::{StepKind, TopicId};
+use super::graph::StepKind;
+use super::ids::TopicId;
 use super::pair::Pair;
-use super::serde::{Data, Stored};
-use super::state::{Layout, Rows};
+use super::serde::{Data, Stored, copied};
+use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::Task;
-use super::time_windows::copied;
 use crate::HandlerError;
 
 /// What a left row wants from the key that it named before or names now.

@@ -3,21 +3,10 @@
 use std::sync::Arc;
 
 use super::fault::Done;
+use super::ids::{StateId, StepId, TopicId};
 use super::serde::Stored;
 use super::state::Layout;
 use super::task::Task;
-
-/// The index of a step in [`Graph::steps`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct StepId(pub(super) usize);
-
-/// The index of a topic in [`Graph::topics`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct TopicId(pub(super) usize);
-
-/// The index of a state in [`Graph::states`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct StateId(pub(super) usize);
 
 pub(super) struct Step {
     pub(super) name: String,

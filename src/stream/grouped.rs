@@ -3,13 +3,11 @@
 use std::sync::Arc;
 
 use super::fault::{Done, stored};
-use super::graph::{StepKind, TopicId};
-use super::serde::{Data, Serde, Stored, copy};
-use super::session::Sessions;
+use super::graph::StepKind;
+use super::ids::TopicId;
+use super::serde::{Data, Stored, copy};
 use super::steps::Stream;
 use super::table::{Table, TableNode, rows_getter};
-use super::time_windows::Windows;
-use super::windows::{Session, TimeWindows};
 
 /// Records grouped by key, for an aggregation over all of them or over windows.
 #[must_use = "a group does nothing until it is aggregated"]
@@ -17,6 +15,23 @@ pub struct Grouped<'b, K, V> {
     pub(super) stream: Stream<'b, K, V>,
     /// The internal topic that the records came through.
     pub(super) fed_by: Option<TopicId>,
+}
+
+impl<'b, K: Data, V: Data> Stream<'b, K, V> {
+    /// Groups the records by their keys, for an aggregation. Records without a key are left out.
+    pub fn group_by_key(&self) -> Grouped<'b, K, V> {
+        let (stream, fed_by) = self.by_key(false);
+        Grouped { stream, fed_by }
+    }
+
+    /// Groups the records by another key, for an aggregation. The records are repartitioned, so
+    /// that each group is in one partition. Records for which `select` returns `None` are left out.
+    pub fn group_by<K2: Data>(
+        &self,
+        select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
+    ) -> Grouped<'b, K2, V> {
+        self.select_key(select).group_by_key()
+    }
 }
 
 /// Adds a record to the result of its group, if there is one.
@@ -124,22 +139,6 @@ impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
         let table = Table::aggregated(app, step, node, rows_getter(rows));
         table.fed_by(self.fed_by);
         table
-    }
-
-    /// Aggregates the records in tumbling, hopping or sliding windows.
-    pub fn windowed_by(&self, windows: impl Into<TimeWindows>) -> Windows<'b, K, V>
-    where
-        K::Inner: Serde,
-    {
-        Windows::new(self, windows.into())
-    }
-
-    /// Aggregates the records in sessions: periods in which a key has no pause longer than a gap.
-    pub fn by_session(&self, session: Session) -> Sessions<'b, K, V>
-    where
-        K::Inner: Serde,
-    {
-        Sessions::new(self, session)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use super::graph::TopicId;
+use super::ids::TopicId;
 
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {

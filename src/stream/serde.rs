@@ -3,6 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::fault::{Done, stored};
 use crate::HandlerError;
 
 /// A key or value that can be written to a topic and read back.
@@ -254,6 +255,11 @@ pub(super) fn copy<T: Stored>(value: &T) -> Result<T, HandlerError> {
     let mut bytes = Vec::new();
     value.store(&mut bytes);
     T::load(&bytes)
+}
+
+/// Copies a key or a result.
+pub(super) fn copied<T: Stored>(value: &T) -> Done<T> {
+    stored(copy(value))
 }
 
 #[cfg(test)]

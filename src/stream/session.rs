@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::clock::TIME_MAX;
 use super::fault::Done;
-use super::graph::{StateId, StepKind};
+use super::graph::StepKind;
 use super::grouped::{Fold, Grouped, Reduce, data};
-use super::serde::{Data, Serde, Stored};
+use super::ids::StateId;
+use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Layout, Span, Spans, SpansOf};
 use super::table::{Table, TableNode};
 use super::task::Task;
-use super::time_windows::copied;
 use super::windows::{Session, Windowed};
 
 /// Grouped records that are aggregated in sessions: see [`Grouped::by_session`].
@@ -24,6 +24,16 @@ pub struct Sessions<'b, K, V> {
     on_close: bool,
 }
 
+impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
+    /// Aggregates the records in sessions: periods in which a key has no pause longer than a gap.
+    pub fn by_session(&self, session: Session) -> Sessions<'b, K, V>
+    where
+        K::Inner: Serde,
+    {
+        Sessions::new(self, session)
+    }
+}
+
 /// Joins the results of two sessions. The first one is missing at the beginning.
 type Merge<R> = Box<dyn Fn(Option<R>, R) -> Done<Option<R>> + Send + Sync>;
 
@@ -31,7 +41,7 @@ impl<'b, K: Data, V: Data> Sessions<'b, K, V>
 where
     K::Inner: Serde,
 {
-    pub(super) fn new(grouped: &Grouped<'b, K, V>, session: Session) -> Self {
+    fn new(grouped: &Grouped<'b, K, V>, session: Session) -> Self {
         let retention = session.gap + session.grace;
         Sessions { grouped: grouped.clone(), session, retention, on_close: false }
     }

@@ -8,60 +8,28 @@ use std::sync::Arc;
 
 use super::clock::UNKNOWN;
 use super::fault::Done;
-use super::graph::{StateId, StepId};
-use super::grouped::Fold;
-use super::serde::{Data, Serde, Stored};
+use super::ids::StateId;
+use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans};
-use super::table::{Table, TableNode};
 use super::task::Task;
-use super::time_windows::{ByStart, Results, Windows, copied};
-use super::windows::Windowed;
+use super::window_results::{ByStart, Results};
 
-pub(super) fn aggregate<'b, K: Data, V: Data, R: Stored>(
-    windows: &Windows<'b, K, V>,
-    step: StepId,
-    state: StateId,
-    retention: i64,
-    fold: Fold<K, V, R>,
-) -> Table<'b, Windowed<K::Inner>, R>
+pub(super) struct Sliding<K: Data, V, R>
 where
     K::Inner: Serde,
 {
-    let rows = Arc::new(Spans::<K::Inner, R>::new(state, retention));
-    let (size, grace) = (windows.windows.size, windows.windows.grace);
-    let node = TableNode::new();
-    let results = Results { node: Arc::clone(&node), fold, size, on_close: windows.on_close };
-    let sliding = Sliding { rows: Arc::clone(&rows), state, results, size, grace };
-    windows.grouped.stream.out.add(Box::new(move |task, key, value, time| {
-        let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
-        sliding.add(task, &Added { key, value, time })
-    }));
-    let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
-    windows.table(step, state, node, getter, grace)
-}
-
-impl<K: Stored, R: Stored> ByStart<K, R> for Spans<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
-        self.put(task, key, Span(start, 0), result.as_ref(), time)
-    }
-}
-
-struct Sliding<K: Data, V, R>
-where
-    K::Inner: Serde,
-{
-    rows: Arc<Spans<K::Inner, R>>,
-    state: StateId,
-    results: Results<K, V, R>,
+    pub(super) rows: Arc<Spans<K::Inner, R>>,
+    pub(super) state: StateId,
+    pub(super) results: Results<K, V, R>,
     /// The greatest difference between the times of two records in one window.
-    size: i64,
-    grace: i64,
+    pub(super) size: i64,
+    pub(super) grace: i64,
 }
 
-struct Added<'a, K, V> {
-    key: &'a K,
-    value: &'a V,
-    time: i64,
+pub(super) struct Added<'a, K, V> {
+    pub(super) key: &'a K,
+    pub(super) value: &'a V,
+    pub(super) time: i64,
 }
 
 /// A window that exists: its result, and the greatest timestamp in it.
@@ -71,7 +39,7 @@ impl<K: Data, V: Data, R: Stored> Sliding<K, V, R>
 where
     K::Inner: Serde,
 {
-    fn add(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
+    pub(super) fn add(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
         let closed = task.clock(self.state).advance(added.time, self.grace)?;
         if added.time + self.size < closed {
             task.count_late();

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::{Edge, OnRecord, Records};
-use super::fault::Done;
-use super::graph::{StepId, StepKind, TopicId};
-use super::grouped::Grouped;
+use super::fault::{Done, Fault};
+use super::graph::StepKind;
+use super::ids::{StepId, TopicId};
 use super::serde::{Data, Stored};
-use super::table::{Table, TableNode};
 use super::task::Task;
+use crate::HandlerError;
 
 /// A stream of records with keys and values of these types.
 ///
@@ -23,6 +23,36 @@ pub struct Stream<'b, K, V> {
     /// Whether the key may have changed since the records were read, so that a record can be in another
     /// partition than its key belongs to.
     pub(super) rekeyed: bool,
+}
+
+impl Builder {
+    /// Reads a topic as a stream of records.
+    ///
+    /// `K` and `V` are the types of the keys and values. If some records have no key or no value, use an
+    /// `Option`. Use `()` for what does not matter.
+    pub fn stream<K: Data, V: Data>(&self, topic: &str) -> Stream<'_, K, V> {
+        let topic = self.graph().topic(topic);
+        self.read_topic(topic, K::Inner::receive, V::Inner::receive)
+    }
+
+    /// Adds a source for this topic, whose records are decoded by these functions.
+    pub(super) fn read_topic<K: Data, V: Data>(
+        &self,
+        topic: TopicId,
+        key: fn(&[u8]) -> Result<K::Inner, HandlerError>,
+        value: fn(&[u8]) -> Result<V::Inner, HandlerError>,
+    ) -> Stream<'_, K, V> {
+        let out: Arc<Records<K, V>> = Edge::new();
+        let next = Arc::clone(&out);
+        let step = self.read_raw(topic, move |task, raw_key, raw_value, time| {
+            let key = raw_key.map(key).transpose().and_then(K::from_inner);
+            let key = key.map_err(|error| Fault::record("the key cannot be decoded", &error))?;
+            let value = raw_value.map(value).transpose().and_then(V::from_inner);
+            let value = value.map_err(|error| Fault::record("the value cannot be decoded", &error))?;
+            next.send(task, &key, &value, time)
+        });
+        Stream::new(self, step, out, false)
+    }
 }
 
 impl<K, V> Clone for Stream<'_, K, V> {
@@ -264,29 +294,5 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         }
         let (stream, topic) = self.repartitioned(keep_all);
         (stream, Some(topic))
-    }
-
-    /// Groups the records by their keys, for an aggregation. Records without a key are left out.
-    pub fn group_by_key(&self) -> Grouped<'b, K, V> {
-        let (stream, fed_by) = self.by_key(false);
-        Grouped { stream, fed_by }
-    }
-
-    /// Groups the records by another key, for an aggregation. The records are repartitioned, so
-    /// that each group is in one partition. Records for which `select` returns `None` are left out.
-    pub fn group_by<K2: Data>(
-        &self,
-        select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
-    ) -> Grouped<'b, K2, V> {
-        self.select_key(select).group_by_key()
-    }
-
-    /// Makes a table, in which each record replaces the row of its key. A record without a value deletes the
-    /// row. Records without a key are ignored.
-    pub fn to_table(&self) -> Table<'b, K::Inner, V::Inner> {
-        let (stream, fed_by) = self.by_key(false);
-        let table = TableNode::source(&stream, "KSTREAM-TOTABLE", true);
-        table.fed_by(fed_by);
-        table
     }
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use super::edge::{Edge, Records};
 use super::fault::{Done, stored};
-use super::graph::{StateId, StepKind};
-use super::serde::{Data, Stored};
-use super::state::{Layout, Rows, Span, Spans, SpansOf};
+use super::graph::StepKind;
+use super::ids::StateId;
+use super::serde::{Data, Stored, copied};
+use super::state::{Layout, Rows, Span, Spans, SpansOf, StateLookup};
 use super::steps::Stream;
 use super::task::Task;
-use super::time_windows::copied;
 use super::windows::JoinWithin;
 use crate::HandlerError;
 

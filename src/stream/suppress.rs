@@ -7,13 +7,13 @@ use std::sync::Arc;
 use super::builder::Builder;
 use super::edge::Change;
 use super::fault::Done;
-use super::graph::{StepId, StepKind};
+use super::graph::StepKind;
+use super::ids::StepId;
 use super::pair::Pair;
-use super::serde::{Serde, Stored};
-use super::state::{Layout, Rows};
+use super::serde::{Serde, Stored, copied};
+use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::Task;
-use super::time_windows::copied;
 use super::windows::Windowed;
 
 /// The bytes of each key in the state, by the time that decides when it leaves, and by its bytes in a topic.

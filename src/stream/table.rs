@@ -4,11 +4,12 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use super::builder::{Builder, none};
+use super::builder::Builder;
 use super::edge::{Change, Changes, Edge, OnChange};
 use super::fault::{Done, stored};
-use super::graph::{StateId, StepId, StepKind, TopicId};
-use super::serde::{Data, Stored};
+use super::graph::StepKind;
+use super::ids::{StateId, StepId, TopicId};
+use super::serde::{Data, Serde, Stored};
 use super::state::{Layout, Rows};
 use super::steps::Stream;
 use super::task::Task;
@@ -23,6 +24,26 @@ pub struct Table<'b, K, V> {
     pub(super) wiring: Rc<Wiring<K, V>>,
     /// How much later than its end a window closes, if the table has windows.
     pub(super) closes_after: Option<i64>,
+}
+
+impl Builder {
+    /// Reads a topic as a table, in which each record replaces the row of its key. A record without a value
+    /// deletes the row. Records without a key are ignored.
+    pub fn table<K: Serde, V: Serde>(&self, topic: &str) -> Table<'_, K, V> {
+        let records = self.stream::<Option<K>, Option<V>>(topic);
+        TableNode::source(&records, "KTABLE-SOURCE", false)
+    }
+}
+
+impl<'b, K: Data, V: Data> Stream<'b, K, V> {
+    /// Makes a table, in which each record replaces the row of its key. A record without a value deletes the
+    /// row. Records without a key are ignored.
+    pub fn to_table(&self) -> Table<'b, K::Inner, V::Inner> {
+        let (stream, fed_by) = self.by_key(false);
+        let table = TableNode::source(&stream, "KSTREAM-TOTABLE", true);
+        table.fed_by(fed_by);
+        table
+    }
 }
 
 impl<K, V> Clone for Table<'_, K, V> {
@@ -129,6 +150,11 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         }
         Table::replaced_by_records(records.app, step, node)
     }
+}
+
+/// A row that does not exist.
+fn none<V>() -> &'static Option<V> {
+    &None
 }
 
 /// Passes the rows of a state to later steps.

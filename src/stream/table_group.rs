@@ -5,13 +5,13 @@ use std::sync::Arc;
 use super::builder::Builder;
 use super::edge::{Change, Changes, Edge};
 use super::fault::{Done, Fault};
-use super::graph::{StepId, StepKind, TopicId};
+use super::graph::StepKind;
 use super::grouped::data;
+use super::ids::{StepId, TopicId};
 use super::pair::{self, Pair};
-use super::serde::{Data, Stored};
+use super::serde::{Data, Stored, copied};
 use super::table::{Table, TableNode, rows_getter};
 use super::task::Task;
-use super::time_windows::copied;
 
 /// The rows of a table, grouped by another key: see [`Table::group_by`].
 ///

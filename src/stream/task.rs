@@ -2,14 +2,13 @@
 
 use std::any::Any;
 use std::marker::PhantomData;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::clock::Clock;
-use super::fault::{Done, Fault};
-use super::graph::{StateId, TimerClock, TopicId, Topology};
-use super::messages::{Message, Messages};
+use super::fault::Done;
+use super::ids::{StateId, TopicId};
+use super::messages::Messages;
 use super::serde::{Data, publish};
-use super::state::{SharedState, State};
+use super::state::{SharedState, State, StateLookup};
 
 pub(super) struct Task {
     memories: Vec<Option<Box<dyn Any + Send>>>,
@@ -34,9 +33,10 @@ impl<T> Memory<T> {
 }
 
 impl Task {
-    pub(super) fn new(topology: &Topology, states: Vec<Option<SharedState>>) -> Self {
+    /// `memories` is the number of steps that remember something.
+    pub(super) fn new(memories: usize, states: Vec<Option<SharedState>>) -> Self {
         Task {
-            memories: (0..topology.memories).map(|_| None).collect(),
+            memories: (0..memories).map(|_| None).collect(),
             clocks: vec![Clock::default(); states.len()],
             states,
             sent: Messages::default(),
@@ -60,13 +60,17 @@ impl Task {
         memory.downcast_mut().expect("each place has one type")
     }
 
-    pub(super) fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, State> {
-        let state = self.states[state.0].as_ref();
-        state.expect("a task has the states of its steps").lock()
-    }
-
     pub(super) fn clock(&mut self, state: StateId) -> &mut Clock {
         &mut self.clocks[state.0]
+    }
+
+    pub(super) fn has_state(&self, state: StateId) -> bool {
+        self.states[state.0].is_some()
+    }
+
+    /// When the timer of a state fires next.
+    pub(super) fn timer_due(&self, state: StateId) -> Option<i64> {
+        self.clocks[state.0].due
     }
 
     pub(super) fn count_late(&mut self) {
@@ -90,68 +94,11 @@ impl Task {
         self.sent.write(to, key, value, time);
         Ok(())
     }
+}
 
-    /// Processes a record of a topic. A panic in a function of the user becomes an error.
-    pub(super) fn process(&mut self, topology: &Topology, message: &Message<'_>) -> Done {
-        let Message { topic, key, value, time, erased, .. } = *message;
-        if time < 0 {
-            return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
-        }
-        self.guard(|task| {
-            for source in topology.sources.iter().filter(|source| source.topic == topic) {
-                match (source.read)(task, key, value, time) {
-                    // A table deletes the row, and a stream that needs a value leaves out the record.
-                    Err(fault) if erased && matches!(*fault, Fault::Record(_)) => {}
-                    done => done?,
-                }
-            }
-            Ok(())
-        })
-    }
-
-    fn guard(&mut self, work: impl FnOnce(&mut Self) -> Done) -> Done {
-        // The record is given up after a panic, so nobody sees a step that has done half of its work, except
-        // through the state, where each change is whole.
-        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
-    }
-
-    /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
-    pub(super) fn start_timers(&mut self, topology: &Topology, now: i64) {
-        for timer in topology.timers.iter().filter(|timer| self.states[timer.state.0].is_some()) {
-            self.clocks[timer.state.0].due.get_or_insert(match timer.clock {
-                TimerClock::Stream => 0,
-                TimerClock::Wall => now.saturating_add(timer.every),
-            });
-        }
-    }
-
-    /// When the next timer that follows the wall clock is due.
-    pub(super) fn next_due(&self, topology: &Topology) -> Option<i64> {
-        let timers = topology.timers.iter().filter(|timer| timer.clock == TimerClock::Wall);
-        timers.filter_map(|timer| self.clocks[timer.state.0].due).min()
-    }
-
-    /// Fires the timers of a clock that are due, each once, however many intervals have passed. `time` is that of the
-    /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
-    pub(super) fn fire(&mut self, topology: &Topology, by: TimerClock, time: i64) -> Done {
-        let mut done = Ok(());
-        for timer in topology.timers.iter().filter(|timer| timer.clock == by) {
-            let clock = &mut self.clocks[timer.state.0];
-            let Some(due) = clock.due else { continue };
-            let mut now = time;
-            if by == TimerClock::Stream {
-                now = now.max(clock.now);
-                clock.now = now;
-            }
-            if now < due {
-                // The wall clock may have been set back, or the program may have a shorter interval now.
-                clock.due = Some(due.min(now.saturating_add(timer.every)));
-                continue;
-            }
-            let passed = now.saturating_sub(due) % timer.every;
-            clock.due = Some((now - passed).saturating_add(timer.every));
-            done = done.and(self.guard(|task| (timer.fire)(task, now)));
-        }
-        done
+impl StateLookup for Task {
+    fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, State> {
+        let state = self.states[state.0].as_ref();
+        state.expect("a task has the states of its steps").lock()
     }
 }

@@ -1,16 +1,18 @@
-//! Aggregations in tumbling and hopping windows.
+//! Aggregations in tumbling, hopping and sliding windows. The algorithm for the last ones is in `sliding`.
 
 use std::sync::Arc;
 
 use super::clock::{TIME_MAX, UNKNOWN};
-use super::fault::{Done, stored};
-use super::graph::{StateId, StepId, StepKind};
+use super::fault::Done;
+use super::graph::StepKind;
 use super::grouped::{Fold, Grouped};
-use super::serde::{Data, Serde, Stored, copy};
-use super::sliding;
-use super::state::{Layout, SpansOf, WindowRows};
+use super::ids::{StateId, StepId};
+use super::serde::{Data, Serde, Stored};
+use super::sliding::{Added, Sliding};
+use super::state::{Layout, Span, Spans, SpansOf, WindowRows};
 use super::table::{Table, TableNode};
 use super::task::Task;
+use super::window_results::Results;
 use super::windows::{TimeWindows, Windowed};
 
 /// Grouped records that are aggregated in windows: see [`Grouped::windowed_by`].
@@ -19,17 +21,27 @@ use super::windows::{TimeWindows, Windowed};
 /// arrives that is later than its end by more than the grace period.
 #[must_use = "windows do nothing until their records are aggregated"]
 pub struct Windows<'b, K, V> {
-    pub(super) grouped: Grouped<'b, K, V>,
-    pub(super) windows: TimeWindows,
-    pub(super) retention: i64,
-    pub(super) on_close: bool,
+    grouped: Grouped<'b, K, V>,
+    windows: TimeWindows,
+    retention: i64,
+    on_close: bool,
+}
+
+impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
+    /// Aggregates the records in tumbling, hopping or sliding windows.
+    pub fn windowed_by(&self, windows: impl Into<TimeWindows>) -> Windows<'b, K, V>
+    where
+        K::Inner: Serde,
+    {
+        Windows::new(self, windows.into())
+    }
 }
 
 impl<'b, K: Data, V: Data> Windows<'b, K, V>
 where
     K::Inner: Serde,
 {
-    pub(super) fn new(grouped: &Grouped<'b, K, V>, windows: TimeWindows) -> Self {
+    fn new(grouped: &Grouped<'b, K, V>, windows: TimeWindows) -> Self {
         let TimeWindows { size, advance, grace } = windows;
         let mut graph = grouped.stream.app.graph();
         if size == 0 {
@@ -107,7 +119,7 @@ where
         };
         match self.windows.advance {
             Some(advance) => self.regular(step, state, retention, advance, fold),
-            None => sliding::aggregate(self, step, state, retention, fold),
+            None => self.sliding(step, state, retention, fold),
         }
     }
 
@@ -150,7 +162,28 @@ where
         self.table(step, state, node, getter, grace)
     }
 
-    pub(super) fn table<R: Stored>(
+    fn sliding<R: Stored>(
+        &self,
+        step: StepId,
+        state: StateId,
+        retention: i64,
+        fold: Fold<K, V, R>,
+    ) -> Table<'b, Windowed<K::Inner>, R> {
+        let rows = Arc::new(Spans::<K::Inner, R>::new(state, retention));
+        let (size, grace) = (self.windows.size, self.windows.grace);
+        let node = TableNode::new();
+        let results = Results { node: Arc::clone(&node), fold, size, on_close: self.on_close };
+        let sliding = Sliding { rows: Arc::clone(&rows), state, results, size, grace };
+        self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
+            let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
+            sliding.add(task, &Added { key, value, time })
+        }));
+        let getter =
+            move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
+        self.table(step, state, node, getter, grace)
+    }
+
+    fn table<R: Stored>(
         &self,
         step: StepId,
         state: StateId,
@@ -162,84 +195,5 @@ where
         let table = Table::aggregated(self.grouped.stream.app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
         Table { closes_after: Some(closes_after), ..table }
-    }
-}
-
-/// Copies a key or a result.
-pub(super) fn copied<T: Stored>(value: &T) -> Done<T> {
-    stored(copy(value))
-}
-
-/// Rows that are found by the start of their window.
-pub(super) trait ByStart<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done;
-}
-
-impl<K: Stored, R: Stored> ByStart<K, R> for WindowRows<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
-        self.put(task, key, start, result, time)
-    }
-}
-
-/// Computes and emits the results of windows.
-pub(super) struct Results<K: Data, V, R>
-where
-    K::Inner: Serde,
-{
-    pub(super) node: Arc<TableNode<Windowed<K::Inner>, R>>,
-    pub(super) fold: Fold<K, V, R>,
-    pub(super) size: i64,
-    pub(super) on_close: bool,
-}
-
-impl<K: Data, V: Data, R: Stored> Results<K, V, R>
-where
-    K::Inner: Serde,
-{
-    /// Adds a record to the result of a window.
-    #[allow(clippy::too_many_arguments, reason = "they are the record and its window")]
-    pub(super) fn update(
-        &self,
-        task: &mut Task,
-        rows: &impl ByStart<K::Inner, R>,
-        key: &K::Inner,
-        start: i64,
-        value: &V,
-        before: Option<(R, i64)>,
-        time: i64,
-    ) -> Done {
-        let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
-        let old = match &before {
-            _ if self.on_close || !self.node.sends_old() => None,
-            Some((result, _)) => Some(copied(result)?),
-            None => (self.fold.first)(),
-        };
-        let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
-        rows.put_window(task, key, start, &new, time)?;
-        match self.on_close || self.node.out.is_end() {
-            true => Ok(()),
-            false => self.emit(task, key, start, &new, &old, time),
-        }
-    }
-
-    pub(super) fn emit(
-        &self,
-        task: &mut Task,
-        key: &K::Inner,
-        start: i64,
-        new: &Option<R>,
-        old: &Option<R>,
-        time: i64,
-    ) -> Done {
-        let window = Windowed::new(copied(key)?, start, start + self.size);
-        self.node.send(task, &window, new, old, time)
-    }
-
-    pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> Done {
-        for (start, key, result, time) in rows {
-            let window = Windowed::new(key, start, start + self.size);
-            self.node.send(task, &window, &Some(result), &None, time)?;
-        }
-        Ok(())
     }
 }

@@ -3,7 +3,8 @@
 use std::marker::PhantomData;
 
 use super::fault::{Done, stored};
-use super::graph::{StateId, Topology};
+use super::graph::Topology;
+use super::ids::StateId;
 use super::serde::Stored;
 use super::state::{Layout, SharedState};
 use crate::{ErrorKind, Result};

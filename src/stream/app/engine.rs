@@ -101,7 +101,7 @@ impl<'a> Engine<'a> {
     /// When the next timer that follows the wall clock is due.
     pub(super) fn next_due(&self) -> Option<i64> {
         let tasks = self.units.iter().flat_map(|unit| &unit.tasks);
-        tasks.filter_map(|placed| placed.task.next_due(&self.routes.plan.topology)).min()
+        tasks.filter_map(|placed| self.routes.plan.topology.next_due(&placed.task)).min()
     }
 
     /// Fires the timers that follow the wall clock, if they are due.

@@ -13,7 +13,7 @@ use super::plan::{Plan, end_of, numbers};
 use super::resume::{Offsets, Resume};
 use super::shared::Shared;
 use crate::stream::clock::TIME_MAX;
-use crate::stream::graph::TopicId;
+use crate::stream::ids::TopicId;
 use crate::stream::messages::{Message, Messages};
 use crate::{
     Assignor, Consumer, ConsumerConfig, ErrorKind, GroupSpec, Offset, PartitionIndex, RecordRef, Records,

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::stream::graph::{Graph, StateId, StepId, TopicId, Topology};
+use crate::stream::graph::{Graph, Topology};
+use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{ErrorKind, Partition, Result, Store, TimestampType, Topic};
 
 /// The steps that run together, and what they use. There is a task for each partition.

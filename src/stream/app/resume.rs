@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Plan, changelog_name, end_of, find_topic, is_used, numbers};
 use super::progress::{self, Derived, Described, Description, Mark, Progress, mark_key};
-use crate::stream::graph::{StateId, StepId, TopicId};
+use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{Error, ErrorKind, Offset, Result, Store, Topic, TopicConfig};
 
 /// The committed offsets of the application, by topic and partition.

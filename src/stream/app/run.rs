@@ -19,7 +19,8 @@ use super::shared::{Dropped, Shared};
 use super::states::States;
 use super::unit::Routes;
 use crate::stream::fault::Done;
-use crate::stream::graph::{StateId, TimerClock, TopicId};
+use crate::stream::graph::TimerClock;
+use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::{MemoryStore, SharedState, State};
 use crate::stream::task::Task;
 use crate::{Consumer, Error, ErrorKind, Result};
@@ -109,7 +110,7 @@ fn run_once(shared: &Shared, prepared: Prepared, committed: &mut Committed) -> D
         let held = |id: StateId| &states.held[id.0][partition.unsigned_abs() as usize];
         let mut task = new_task(&plan, part, |id| Arc::clone(&held(id).state));
         plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = held(*id).clock);
-        task.start_timers(&plan.topology, now);
+        plan.topology.start_timers(&mut task, now);
         task
     });
     let tables = states.held.iter().map(|held| held.iter().map(|held| Arc::clone(&held.state)).collect());
@@ -140,7 +141,7 @@ fn run_once(shared: &Shared, prepared: Prepared, committed: &mut Committed) -> D
 fn new_task(plan: &Plan, part: usize, mut state: impl FnMut(StateId) -> SharedState) -> Task {
     let ids = (0..plan.topology.states.len()).map(StateId);
     Task::new(
-        &plan.topology,
+        plan.topology.memories,
         ids.map(|id| plan.parts[part].states.contains(&id).then(|| state(id))).collect(),
     )
 }

@@ -10,7 +10,8 @@ use parking_lot::{Condvar, Mutex};
 
 use super::config::AppConfig;
 use super::plan::{end_of, numbers};
-use crate::stream::graph::{StateId, TopicId, Topology};
+use crate::stream::graph::Topology;
+use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
 use crate::workers::DeadLetters;
 use crate::{Clock, Error, ErrorKind, Offset, Result, Store, Waker};

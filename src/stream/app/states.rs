@@ -12,7 +12,7 @@ use super::shared::Shared;
 use crate::cipher::SUBJECT;
 use crate::stream::clock::Clock;
 use crate::stream::fault::{Done, Fault};
-use crate::stream::graph::StateId;
+use crate::stream::ids::StateId;
 use crate::stream::state::{SharedState, State};
 use crate::{Offset, Partition, Record, Topic, header};
 

@@ -7,7 +7,8 @@
 
 use super::plan::{Plan, numbers};
 use crate::stream::fault::Fault;
-use crate::stream::graph::{StepKind, TimerClock, TopicId};
+use crate::stream::graph::{StepKind, TimerClock};
+use crate::stream::ids::TopicId;
 use crate::stream::messages::Messages;
 use crate::stream::task::Task;
 use crate::topic::partitioner::partition_of;
@@ -185,10 +186,10 @@ impl Unit {
 
             let (_, place) = routes.reader(message.topic, message.partition);
             let (task, topology) = (&mut self.tasks[place].task, &routes.plan.topology);
-            let done = task.process(topology, &message).map_err(|fault| (message.is_of_timer, fault));
+            let done = topology.process(task, &message).map_err(|fault| (message.is_of_timer, fault));
             let of_record = if message.is_of_timer { 0 } else { task.sent.len() };
             let fire =
-                |()| task.fire(topology, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
+                |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
             if let Err((is_of_timer, fault)) = done.and_then(fire) {
                 self.failures.push(Failure { input: Order::input(message.order), is_of_timer, fault });
             }
@@ -204,7 +205,7 @@ impl Unit {
     pub(super) fn fire(&mut self, routes: &Routes<'_>, now: i64) {
         for place in 0..self.tasks.len() {
             let Placed { task, number, .. } = &mut self.tasks[place];
-            if let Err(fault) = task.fire(&routes.plan.topology, TimerClock::Wall, now) {
+            if let Err(fault) = routes.plan.topology.fire(task, TimerClock::Wall, now) {
                 self.failures.push(Failure { input: 0, is_of_timer: true, fault });
             }
             self.order.clear();

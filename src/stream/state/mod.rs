@@ -13,10 +13,11 @@ mod windows;
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::clock::UNKNOWN;
 use super::fault::{Done, Fault};
+use super::ids::StateId;
 use super::serde::Stored;
 use crate::{HandlerError, Offset};
 use changes::Changes;
@@ -94,6 +95,12 @@ pub(super) struct State {
 /// A state that other threads can read while its task runs. It is locked for single rows only, never while a
 /// function of the user runs.
 pub(super) type SharedState = Arc<Mutex<State>>;
+
+/// The owner of states, which is a task.
+pub(super) trait StateLookup {
+    /// Locks a state.
+    fn state(&self, state: StateId) -> MutexGuard<'_, State>;
+}
 
 impl State {
     pub(super) fn new(name: &str, store: Box<dyn StateStore>, logged: bool) -> Self {

@@ -2,11 +2,10 @@
 
 use std::marker::PhantomData;
 
-use super::State;
+use super::{State, StateLookup};
 use crate::stream::fault::Done;
-use crate::stream::graph::StateId;
+use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
-use crate::stream::task::Task;
 
 pub(in crate::stream) struct Rows<K, V> {
     state: StateId,
@@ -30,26 +29,32 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         self.state
     }
 
-    pub(in crate::stream) fn get(&self, task: &Task, key: &K) -> Done<Option<(V, i64)>> {
+    pub(in crate::stream) fn get(&self, task: &impl StateLookup, key: &K) -> Done<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         state.set_key(|out| key.store(out));
         state.get()
     }
 
     /// The value of a row, or `None`.
-    pub(in crate::stream) fn value(&self, task: &Task, key: &K) -> Done<Option<V>> {
+    pub(in crate::stream) fn value(&self, task: &impl StateLookup, key: &K) -> Done<Option<V>> {
         Ok(self.get(task, key)?.map(|(value, _)| value))
     }
 
     /// Writes a row, or removes it if `value` is `None`.
-    pub(in crate::stream) fn put(&self, task: &Task, key: &K, value: &Option<V>, time: i64) -> Done {
+    pub(in crate::stream) fn put(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        value: &Option<V>,
+        time: i64,
+    ) -> Done {
         let mut state = task.state(self.state);
         state.set_key(|out| key.store(out));
         state.put(value.as_ref(), time)
     }
 
     /// Removes all rows whose keys differ from this one at most in the last `length` bytes.
-    pub(in crate::stream) fn remove_similar(&self, task: &Task, key: &K, length: usize) -> Done {
+    pub(in crate::stream) fn remove_similar(&self, task: &impl StateLookup, key: &K, length: usize) -> Done {
         let state = &mut *task.state(self.state);
         state.set_key(|out| key.store(out));
         let whole = state.key.len();

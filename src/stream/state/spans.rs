@@ -6,11 +6,10 @@
 
 use std::marker::PhantomData;
 
-use super::State;
+use super::{State, StateLookup};
 use crate::stream::fault::Done;
-use crate::stream::graph::StateId;
+use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
-use crate::stream::task::Task;
 
 /// The times of a row. Rows expire by the first one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,7 +39,12 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         self
     }
 
-    pub(in crate::stream) fn get(&self, task: &Task, key: &K, span: Span) -> Done<Option<(V, i64)>> {
+    pub(in crate::stream) fn get(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        span: Span,
+    ) -> Done<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         if span.0 <= state.expired(self.retention) {
             return Ok(None);
@@ -51,7 +55,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
 
     pub(in crate::stream) fn put(
         &self,
-        task: &Task,
+        task: &impl StateLookup,
         key: &K,
         span: Span,
         value: Option<&V>,
@@ -72,7 +76,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     }
 
     /// Adds a row after all others with the same key and time, and returns its number.
-    pub(in crate::stream) fn add(&self, task: &Task, key: &K, time: i64, value: &V) -> Done<i64> {
+    pub(in crate::stream) fn add(&self, task: &impl StateLookup, key: &K, time: i64, value: &V) -> Done<i64> {
         let number = {
             let state = &mut *task.state(self.state);
             state.sequence += 1;
@@ -85,7 +89,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     /// Returns the rows of a key whose first time is one of these, in ascending order.
     pub(in crate::stream) fn of_key(
         &self,
-        task: &Task,
+        task: &impl StateLookup,
         key: &K,
         first: i64,
         last: i64,
@@ -118,7 +122,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     /// [`Spans::in_segments`], this includes rows that have expired but were not removed yet.
     pub(in crate::stream) fn between(
         &self,
-        task: &Task,
+        task: &impl StateLookup,
         first: i64,
         last: i64,
     ) -> Done<Vec<(Span, K, V, i64)>> {

@@ -4,11 +4,10 @@
 
 use std::marker::PhantomData;
 
-use super::State;
+use super::{State, StateLookup};
 use crate::stream::fault::Done;
-use crate::stream::graph::StateId;
+use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
-use crate::stream::task::Task;
 
 pub(in crate::stream) struct WindowRows<K, V> {
     state: StateId,
@@ -24,7 +23,12 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         WindowRows { state, retention, types: PhantomData }
     }
 
-    pub(in crate::stream) fn get(&self, task: &Task, key: &K, start: i64) -> Done<Option<(V, i64)>> {
+    pub(in crate::stream) fn get(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        start: i64,
+    ) -> Done<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         if start <= state.expired(self.retention) {
             return Ok(None);
@@ -35,7 +39,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
 
     pub(in crate::stream) fn put(
         &self,
-        task: &Task,
+        task: &impl StateLookup,
         key: &K,
         start: i64,
         value: &Option<V>,
@@ -55,7 +59,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
     /// value and the timestamp.
     pub(in crate::stream) fn between(
         &self,
-        task: &Task,
+        task: &impl StateLookup,
         first: i64,
         last: i64,
     ) -> Done<Vec<(i64, K, V, i64)>> {

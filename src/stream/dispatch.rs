@@ -1,0 +1,77 @@
+//! Passes records to the sources of a topology, and fires its timers, in one task.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use super::fault::{Done, Fault};
+use super::graph::{Graph, TimerClock};
+use super::messages::Message;
+use super::task::Task;
+
+impl Graph {
+    /// Processes a record of a topic. A panic in a function of the user becomes an error.
+    pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> Done {
+        let Message { topic, key, value, time, erased, .. } = *message;
+        if time < 0 {
+            return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
+        }
+        guard(task, |task| {
+            for source in self.sources.iter().filter(|source| source.topic == topic) {
+                match (source.read)(task, key, value, time) {
+                    // A table deletes the row, and a stream that needs a value leaves out the record.
+                    Err(fault) if erased && matches!(*fault, Fault::Record(_)) => {}
+                    done => done?,
+                }
+            }
+            Ok(())
+        })
+    }
+
+    /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
+    pub(super) fn start_timers(&self, task: &mut Task, now: i64) {
+        for timer in &self.timers {
+            if !task.has_state(timer.state) {
+                continue;
+            }
+            task.clock(timer.state).due.get_or_insert(match timer.clock {
+                TimerClock::Stream => 0,
+                TimerClock::Wall => now.saturating_add(timer.every),
+            });
+        }
+    }
+
+    /// When the next timer that follows the wall clock is due.
+    pub(super) fn next_due(&self, task: &Task) -> Option<i64> {
+        let timers = self.timers.iter().filter(|timer| timer.clock == TimerClock::Wall);
+        timers.filter_map(|timer| task.timer_due(timer.state)).min()
+    }
+
+    /// Fires the timers of a clock that are due, each once, however many intervals have passed. `time` is that of the
+    /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
+    pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> Done {
+        let mut done = Ok(());
+        for timer in self.timers.iter().filter(|timer| timer.clock == by) {
+            let clock = task.clock(timer.state);
+            let Some(due) = clock.due else { continue };
+            let mut now = time;
+            if by == TimerClock::Stream {
+                now = now.max(clock.now);
+                clock.now = now;
+            }
+            if now < due {
+                // The wall clock may have been set back, or the program may have a shorter interval now.
+                clock.due = Some(due.min(now.saturating_add(timer.every)));
+                continue;
+            }
+            let passed = now.saturating_sub(due) % timer.every;
+            clock.due = Some((now - passed).saturating_add(timer.every));
+            done = done.and(guard(task, |task| (timer.fire)(task, now)));
+        }
+        done
+    }
+}
+
+fn guard(task: &mut Task, work: impl FnOnce(&mut Task) -> Done) -> Done {
+    // The record is given up after a panic, so nobody sees a step that has done half of its work, except
+    // through the state, where each change is whole.
+    catch_unwind(AssertUnwindSafe(|| work(task))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
+}

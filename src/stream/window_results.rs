@@ -1,0 +1,91 @@
+//! Computes and emits the results of tumbling, hopping and sliding windows.
+
+use std::sync::Arc;
+
+use super::fault::Done;
+use super::grouped::Fold;
+use super::serde::{Data, Serde, Stored, copied};
+use super::state::{Span, Spans, WindowRows};
+use super::table::TableNode;
+use super::task::Task;
+use super::windows::Windowed;
+
+/// Rows that are found by the start of their window.
+pub(super) trait ByStart<K, R> {
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done;
+}
+
+impl<K: Stored, R: Stored> ByStart<K, R> for WindowRows<K, R> {
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
+        self.put(task, key, start, result, time)
+    }
+}
+
+impl<K: Stored, R: Stored> ByStart<K, R> for Spans<K, R> {
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
+        self.put(task, key, Span(start, 0), result.as_ref(), time)
+    }
+}
+
+/// Computes and emits the results of windows.
+pub(super) struct Results<K: Data, V, R>
+where
+    K::Inner: Serde,
+{
+    pub(super) node: Arc<TableNode<Windowed<K::Inner>, R>>,
+    pub(super) fold: Fold<K, V, R>,
+    pub(super) size: i64,
+    pub(super) on_close: bool,
+}
+
+impl<K: Data, V: Data, R: Stored> Results<K, V, R>
+where
+    K::Inner: Serde,
+{
+    /// Adds a record to the result of a window.
+    #[allow(clippy::too_many_arguments, reason = "they are the record and its window")]
+    pub(super) fn update(
+        &self,
+        task: &mut Task,
+        rows: &impl ByStart<K::Inner, R>,
+        key: &K::Inner,
+        start: i64,
+        value: &V,
+        before: Option<(R, i64)>,
+        time: i64,
+    ) -> Done {
+        let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
+        let old = match &before {
+            _ if self.on_close || !self.node.sends_old() => None,
+            Some((result, _)) => Some(copied(result)?),
+            None => (self.fold.first)(),
+        };
+        let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
+        rows.put_window(task, key, start, &new, time)?;
+        match self.on_close || self.node.out.is_end() {
+            true => Ok(()),
+            false => self.emit(task, key, start, &new, &old, time),
+        }
+    }
+
+    pub(super) fn emit(
+        &self,
+        task: &mut Task,
+        key: &K::Inner,
+        start: i64,
+        new: &Option<R>,
+        old: &Option<R>,
+        time: i64,
+    ) -> Done {
+        let window = Windowed::new(copied(key)?, start, start + self.size);
+        self.node.send(task, &window, new, old, time)
+    }
+
+    pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> Done {
+        for (start, key, result, time) in rows {
+            let window = Windowed::new(key, start, start + self.size);
+            self.node.send(task, &window, &Some(result), &None, time)?;
+        }
+        Ok(())
+    }
+}
