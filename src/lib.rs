@@ -132,7 +132,10 @@ pub use log::{
     RecordsIter, RecoveryEvent, SharedRecord, VerifyReport,
 };
 pub use metrics::{SyncTimes, Traffic};
-pub use pool::{Breaker, InHand, OrderBy, PartitionProgress, PoolConfig, PoolProgress, Stopper, WorkerPool};
+pub use pool::{
+    BreakerState, BreakerState as Breaker, InFlight, InFlight as InHand, OrderBy, PartitionProgress,
+    PoolConfig, PoolProgress, StopHandle, StopHandle as Stopper, WorkerPool,
+};
 pub use producer::{Delivery, Producer, Receipt, Writer};
 pub use record::{ControlType, Header, HeaderIter, Headers, header};
 #[cfg(feature = "testing")]
@@ -217,7 +220,7 @@ const _: () = {
     shared::<Error>();
     shared::<Records>();
     shared::<WorkerPool>();
-    shared::<Stopper>();
+    shared::<StopHandle>();
     shared::<SharedRecord>();
     shared::<Group>();
     shared::<ResetPlan>();

@@ -67,27 +67,27 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// The keys are in memory: about 200 bytes for each subject.
 #[derive(Clone)]
 pub struct SubjectKeys {
-    shared: Arc<Shared>,
+    inner: Arc<SubjectKeysInner>,
 }
 
-struct Shared {
+struct SubjectKeysInner {
     partition: Partition,
     subject_of: Box<SubjectOf>,
     /// Held while a key is made or deleted, so that a subject never has two.
     changing: Mutex<()>,
-    known: RwLock<Known>,
+    known: RwLock<KeyCache>,
 }
 
 /// The keys that were read from the topic.
 #[derive(Default)]
-struct Known {
+struct KeyCache {
     /// One past the last record that was read.
     next: Offset,
     /// When the topic was last read to its end.
     read_at: Option<Instant>,
     /// The key of each subject, and the offset of its record.
     subjects: HashMap<Vec<u8>, (Key, Offset)>,
-    ids: HashMap<KeyId, Fate>,
+    ids: HashMap<KeyId, KeyStatus>,
     /// The subjects that were forgotten while they had no key here. Their records with unknown keys count as erased.
     without_key: HashSet<Fingerprint>,
     /// The records with keys that were deleted or moved, and are still in the topic.
@@ -95,20 +95,20 @@ struct Known {
 }
 
 #[derive(Clone)]
-enum Fate {
+enum KeyStatus {
     Kept(Key),
     /// With the subject that had the key, if that is known.
     Deleted(Option<Fingerprint>),
 }
 
-impl Known {
+impl KeyCache {
     fn take(&mut self, record: &RecordRef<'_>) {
         self.next = record.offset() + 1;
         let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
             (b's', Some(Ok(secret))) => {
                 let key = Key::from_bytes(secret);
-                self.ids.insert(key.id(), Fate::Kept(key.clone()));
+                self.ids.insert(key.id(), KeyStatus::Kept(key.clone()));
                 self.forget(name);
                 self.subjects.insert(name.to_owned(), (key, record.offset()));
             }
@@ -117,7 +117,7 @@ impl Known {
                 if let Ok(id) = name.try_into() {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
-                    self.ids.insert(KeyId::from_bytes(id), Fate::Deleted(subject));
+                    self.ids.insert(KeyId::from_bytes(id), KeyStatus::Deleted(subject));
                 }
             }
             (b'u', _) => {
@@ -170,22 +170,22 @@ impl SubjectKeys {
     ) -> Result<SubjectKeys> {
         let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).encrypted();
         let topic = store.open_topic(TOPIC, config)?;
-        let shared = Shared {
+        let inner = SubjectKeysInner {
             partition: topic.partition(0)?,
             subject_of: Box::new(subject_of),
             changing: Mutex::ranked(Rank::SubjectKeys, ()),
-            known: RwLock::new(Known::default()),
+            known: RwLock::new(KeyCache::default()),
         };
-        shared.catch_up()?;
+        inner.catch_up()?;
         // A store without the main key could not keep the first key that is made.
-        shared.partition.log()?.check_keyring()?;
+        inner.partition.log()?.check_keyring()?;
         // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
         // left to the next call.
-        if !shared.is_read_only() && topic.config().segment_bytes > SEGMENT_BYTES {
+        if !inner.is_read_only() && topic.config().segment_bytes > SEGMENT_BYTES {
             let _ = store.alter_topic(TOPIC, topic.config().segment_bytes(SEGMENT_BYTES));
         }
-        let _ = shared.erase_left();
-        Ok(SubjectKeys { shared: Arc::new(shared) })
+        let _ = inner.erase_left();
+        Ok(SubjectKeys { inner: Arc::new(inner) })
     }
 
     /// Deletes the key of a subject. After that, the subject's records are unreadable in the store, in its backups and
@@ -206,22 +206,22 @@ impl SubjectKeys {
     /// Returns the errors of an append. If another error comes after the deletion was stored, the next call of this or
     /// of [`SubjectKeys::open`] completes it.
     pub fn forget(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
-        let (shared, subject) = (&*self.shared, subject.as_ref());
-        let _changing = shared.changing.lock();
-        shared.catch_up()?;
-        let id = shared.known.read().subjects.get(subject).map(|(key, _)| key.id());
-        let (topic, print) = (shared.partition.topic(), fingerprint(subject));
+        let (inner, subject) = (&*self.inner, subject.as_ref());
+        let _changing = inner.changing.lock();
+        inner.catch_up()?;
+        let id = inner.known.read().subjects.get(subject).map(|(key, _)| key.id());
+        let (topic, print) = (inner.partition.topic(), fingerprint(subject));
         if let Some(id) = id {
             let (deleted, forgotten) = (named(b's', subject), named(b'f', &id.to_bytes()));
             let value = [FORGOTTEN, &print].concat();
             let records = [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
-            shared.partition.append(records, None, Acks::All)?;
-        } else if !shared.is_read_only() && !shared.known.read().without_key.contains(&print) {
+            inner.partition.append(records, None, Acks::All)?;
+        } else if !inner.is_read_only() && !inner.known.read().without_key.contains(&print) {
             let name = named(b'u', &random::<8>()?);
-            shared.partition.append([Record::to(topic).key(&name).value(&print)], None, Acks::All)?;
+            inner.partition.append([Record::to(topic).key(&name).value(&print)], None, Acks::All)?;
         }
-        shared.catch_up()?;
-        shared.erase_left()?;
+        inner.catch_up()?;
+        inner.erase_left()?;
         Ok(id.is_some())
     }
 
@@ -230,12 +230,12 @@ impl SubjectKeys {
     /// # Errors
     /// Returns the errors of reading.
     pub fn contains(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
-        self.shared.catch_up()?;
-        Ok(self.shared.known.read().subjects.contains_key(subject.as_ref()))
+        self.inner.catch_up()?;
+        Ok(self.inner.known.read().subjects.contains_key(subject.as_ref()))
     }
 }
 
-impl Shared {
+impl SubjectKeysInner {
     /// Reads what was appended since the last call.
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
@@ -321,9 +321,9 @@ impl Shared {
     }
 
     /// Reads what others have appended, if that was not done lately.
-    fn look(&self) -> Result<(), KeyringError> {
+    fn refresh_if_stale(&self) -> Result<(), KeyringError> {
         let is_old = self.known.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
-        if is_old { apart(|| self.catch_up()) } else { Ok(()) }
+        if is_old { on_own_thread(|| self.catch_up()) } else { Ok(()) }
     }
 
     fn key_of(&self, subject: &[u8]) -> Option<Key> {
@@ -350,7 +350,7 @@ impl Shared {
 /// Uses the store of the keys in a thread of its own. The calling thread can hold locks of its store, after which it
 /// may not take those of another one. It can also run a delivery hook, which may not wait. An error becomes a text,
 /// because its kind would say something about the store of the records.
-fn apart<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T, KeyringError> {
+fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T, KeyringError> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
         let done = thread.join().map_err(|_| "a thread that uses the keys has panicked")?;
@@ -360,39 +360,39 @@ fn apart<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T, KeyringE
 
 impl Keyring for SubjectKeys {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
-        let shared = &*self.shared;
-        let subject = (shared.subject_of)(topic, record_key);
-        shared.look()?;
-        match shared.key_of(&subject) {
+        let inner = &*self.inner;
+        let subject = (inner.subject_of)(topic, record_key);
+        inner.refresh_if_stale()?;
+        match inner.key_of(&subject) {
             Some(key) => Ok(key),
-            None => apart(|| shared.make_key(&subject)),
+            None => on_own_thread(|| inner.make_key(&subject)),
         }
     }
 
     fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
-        self.shared.look()?;
-        let known = || self.shared.known.read().ids.get(&id).cloned();
+        self.inner.refresh_if_stale()?;
+        let known = || self.inner.known.read().ids.get(&id).cloned();
         let found = match known() {
             Some(found) => Some(found),
             None => {
                 // Another process may have made the key.
-                apart(|| self.shared.catch_up())?;
+                on_own_thread(|| self.inner.catch_up())?;
                 known()
             }
         };
         Ok(match found {
-            Some(Fate::Kept(key)) => Found::Key(key),
-            Some(Fate::Deleted(_)) => Found::Erased,
+            Some(KeyStatus::Kept(key)) => Found::Key(key),
+            Some(KeyStatus::Deleted(_)) => Found::Erased,
             None => Found::Unknown,
         })
     }
 
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
-        let print = fingerprint(&(self.shared.subject_of)(topic, record_key));
-        let known = self.shared.known.read();
+        let print = fingerprint(&(self.inner.subject_of)(topic, record_key));
+        let known = self.inner.known.read();
         Ok(match known.ids.get(&id) {
-            Some(Fate::Kept(_)) => false,
-            Some(Fate::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
+            Some(KeyStatus::Kept(_)) => false,
+            Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
             None => known.without_key.contains(&print),
         })
     }
@@ -404,6 +404,6 @@ fn named(kind: u8, name: &[u8]) -> Vec<u8> {
 
 impl fmt::Debug for SubjectKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SubjectKeys").field("subjects", &self.shared.known.read().subjects.len()).finish()
+        f.debug_struct("SubjectKeys").field("subjects", &self.inner.known.read().subjects.len()).finish()
     }
 }

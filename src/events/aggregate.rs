@@ -6,8 +6,8 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
 
-use super::snapshot::{Saved, Snapshots};
-use super::{Event, Events, Query, Recorded};
+use super::snapshot::{Snapshot, Snapshots};
+use super::{Event, Events, Query, RecordedEvent};
 use crate::sync::{Arc, Mutex};
 use crate::{Error, ErrorKind, Offset, Result};
 
@@ -18,7 +18,7 @@ const STATES: usize = 1 << 10;
 ///
 /// ```
 /// use std::error::Error;
-/// use logstead::events::{Aggregate, Event, Recorded, given};
+/// use logstead::events::{Aggregate, Event, RecordedEvent, given};
 ///
 /// #[derive(Clone, Default)]
 /// struct Account { balance: u64 }
@@ -49,7 +49,7 @@ const STATES: usize = 1 << 10;
 ///         }
 ///     }
 ///
-///     fn decode(event: &Recorded) -> Result<Change, Box<dyn Error + Send + Sync>> {
+///     fn decode(event: &RecordedEvent) -> Result<Change, Box<dyn Error + Send + Sync>> {
 ///         let amount = std::str::from_utf8(event.data())?.parse()?;
 ///         match event.kind() {
 ///             "deposited" => Ok(Change::Deposited(amount)),
@@ -79,7 +79,7 @@ pub trait Aggregate: Clone + Default {
     /// # Errors
     /// Return an error if no version of the program has written such an event. Then the stream cannot be loaded,
     /// and the caller gets [`ErrorKind::UnknownEvent`].
-    fn decode(event: &Recorded) -> Result<Self::Event, Box<dyn StdError + Send + Sync>>;
+    fn decode(event: &RecordedEvent) -> Result<Self::Event, Box<dyn StdError + Send + Sync>>;
 
     /// Returns the state as a snapshot, or `None` if there are no snapshots. See [`Aggregates::snapshots`].
     fn save(&self) -> Option<Vec<u8>> {
@@ -143,7 +143,7 @@ impl<A: fmt::Debug> fmt::Debug for Loaded<A> {
 }
 
 /// A loaded state, and where its events end.
-struct Known<A> {
+struct CachedAggregate<A> {
     state: Loaded<A>,
     /// The position after its last event.
     next: Offset,
@@ -151,16 +151,16 @@ struct Known<A> {
     saved: u64,
 }
 
-impl<A: Default> Default for Known<A> {
+impl<A: Default> Default for CachedAggregate<A> {
     fn default() -> Self {
-        Known { state: Loaded { state: Arc::default(), version: 0 }, next: 0, saved: 0 }
+        CachedAggregate { state: Loaded { state: Arc::default(), version: 0 }, next: 0, saved: 0 }
     }
 }
 
 /// The states that were used last, and those that were used before them.
 struct States<A> {
-    young: HashMap<String, Known<A>>,
-    old: HashMap<String, Known<A>>,
+    young: HashMap<String, CachedAggregate<A>>,
+    old: HashMap<String, CachedAggregate<A>>,
 }
 
 impl Events {
@@ -204,14 +204,14 @@ impl<A: Aggregate> Aggregates<A> {
     ///
     /// ```
     /// # use std::error::Error;
-    /// # use logstead::events::{Aggregate, Event, Events, Recorded};
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
     /// # #[derive(Clone, Default)]
     /// # struct Counter(u64);
     /// # impl Aggregate for Counter {
     /// #     type Event = ();
     /// #     fn apply(&mut self, _: &()) { self.0 += 1; }
     /// #     fn encode(_: &()) -> Event { Event::new("counted", "") }
-    /// #     fn decode(_: &Recorded) -> Result<(), Box<dyn Error + Send + Sync>> { Ok(()) }
+    /// #     fn decode(_: &RecordedEvent) -> Result<(), Box<dyn Error + Send + Sync>> { Ok(()) }
     /// # }
     /// let events = Events::open(&logstead::Store::in_memory()?, "counters")?;
     /// let counters = events.aggregates::<Counter>();
@@ -258,7 +258,7 @@ impl<A: Aggregate> Aggregates<A> {
 
     /// Returns the state after all committed events: the remembered one, the last snapshot, or none, with the
     /// events after it.
-    fn known(&self, stream: &str) -> Result<Known<A>> {
+    fn known(&self, stream: &str) -> Result<CachedAggregate<A>> {
         let remembered = self.states.lock().get(stream);
         let known = match remembered {
             Some(known) => self.follow(stream, known)?,
@@ -269,12 +269,15 @@ impl<A: Aggregate> Aggregates<A> {
             known => known,
         };
         // Without a version to compare, there is always a result.
-        known.map_or_else(|| self.follow(stream, Known::default()).map(Option::unwrap_or_default), Ok)
+        known.map_or_else(
+            || self.follow(stream, CachedAggregate::default()).map(Option::unwrap_or_default),
+            Ok,
+        )
     }
 
     /// Applies the events after a known state. Returns `None` if the last event of that state no longer exists. This
     /// is so if the stream was erased, or if a power cut has removed events of a `PageCache` topic.
-    fn follow(&self, stream: &str, mut known: Known<A>) -> Result<Option<Known<A>>> {
+    fn follow(&self, stream: &str, mut known: CachedAggregate<A>) -> Result<Option<CachedAggregate<A>>> {
         let is_new = known.state.version == 0;
         let from = if is_new { 0 } else { known.next - 1 };
         let mut events = self.events.read(&Query::stream(stream), from..)?;
@@ -293,38 +296,38 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(Some(known))
     }
 
-    fn snapshot(&self, stream: &str) -> Option<Known<A>> {
-        let Saved { version, next, state } = self.snapshots.as_ref()?.last(stream)?;
+    fn snapshot(&self, stream: &str) -> Option<CachedAggregate<A>> {
+        let Snapshot { version, next, state } = self.snapshots.as_ref()?.last(stream)?;
         let state = Loaded { state: Arc::new(A::load(&state)?), version };
-        Some(Known { state, next, saved: version })
+        Some(CachedAggregate { state, next, saved: version })
     }
 
-    fn remember(&self, stream: &str, mut known: Known<A>) {
+    fn remember(&self, stream: &str, mut known: CachedAggregate<A>) {
         if let Some(snapshots) = &self.snapshots
             && known.state.version >= known.saved + snapshots.every()
             && let Some(state) = known.state.save()
         {
-            snapshots.save(stream, &Saved { version: known.state.version, next: known.next, state });
+            snapshots.save(stream, &Snapshot { version: known.state.version, next: known.next, state });
             known.saved = known.state.version;
         }
         self.states.lock().put(stream, known);
     }
 
-    fn unknown_event(&self, event: &Recorded, why: &(dyn StdError + Send + Sync)) -> Error {
+    fn unknown_event(&self, event: &RecordedEvent, why: &(dyn StdError + Send + Sync)) -> Error {
         let (store, kind) = (self.events.name().to_owned(), event.kind().to_owned());
         ErrorKind::UnknownEvent { store, position: event.position(), kind, why: why.to_string() }.into()
     }
 }
 
 impl<A> States<A> {
-    fn get(&self, stream: &str) -> Option<Known<A>> {
+    fn get(&self, stream: &str) -> Option<CachedAggregate<A>> {
         let known = self.young.get(stream).or_else(|| self.old.get(stream))?;
-        Some(Known { state: known.state.clone(), ..*known })
+        Some(CachedAggregate { state: known.state.clone(), ..*known })
     }
 
     /// Remembers a state, unless a newer one is known.
-    fn put(&mut self, stream: &str, known: Known<A>) {
-        let is_old = |other: &Known<A>| other.next > known.next;
+    fn put(&mut self, stream: &str, known: CachedAggregate<A>) {
+        let is_old = |other: &CachedAggregate<A>| other.next > known.next;
         if self.young.get(stream).or_else(|| self.old.get(stream)).is_some_and(is_old) {
             return;
         }

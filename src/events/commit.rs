@@ -16,8 +16,8 @@ use std::ops::Range;
 
 use super::append::{Append, Condition, Expected, Part};
 use super::event::{KIND, TAG, VERSION};
-use super::heads::{Fresh, Head, Heads, LogEnd};
-use super::{Event, Events, Recorded};
+use super::heads::{Head, Heads, LogEnd, RecentEvent};
+use super::{Event, Events, RecordedEvent};
 use crate::cipher::Prepared;
 use crate::log::callback;
 use crate::sync::{Arc, MutexGuard};
@@ -25,7 +25,7 @@ use crate::time::Still;
 use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, header};
 
 /// The locked heads. No code of the user runs until they are unlocked.
-struct Locked<'e> {
+struct HeadsGuard<'e> {
     /// This field is dropped first. The notifications that follow may run code that appends events.
     heads: MutexGuard<'e, Heads>,
     _still: Still,
@@ -34,7 +34,7 @@ struct Locked<'e> {
 
 /// The data that a call has read from the log, because it was not in memory.
 #[derive(Default)]
-struct Found {
+struct Lookups {
     /// The generation of the heads for which this is valid.
     generation: Option<u64>,
     heads: HashMap<Arc<str>, Head>,
@@ -105,10 +105,10 @@ impl Events {
     pub fn commit(&self, mut append: Append) -> Result<Range<Offset>> {
         callback::check_outside("Events::commit")?;
         append.check()?;
-        let (mut keys, mut found) = (self.prepare_keys(&append)?, Found::default());
+        let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
-            if self.shared.partition.log()?.are_outdated(&keys)? {
-                (keys, found) = (self.prepare_keys(&append)?, Found::default());
+            if self.inner.partition.log()?.are_outdated(&keys)? {
+                (keys, found) = (self.prepare_keys(&append)?, Lookups::default());
             }
             let mut locked = self.lock()?;
             // Nobody tells the heads when a key is deleted. The stream then gets another one.
@@ -119,7 +119,7 @@ impl Events {
                     .is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
             };
             if append.parts.iter().any(has_other_key) {
-                locked.heads.distrust();
+                locked.heads.invalidate();
             }
             let heads = &locked.heads;
             if heads.end != Some(self.log_end()?) {
@@ -130,7 +130,7 @@ impl Events {
             }
             if found.generation != Some(heads.generation) {
                 let checked = append.conditions.iter().map(|condition| condition.from).collect();
-                found = Found { generation: Some(heads.generation), checked, heads: HashMap::new() };
+                found = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
             }
             let Some(versions) = self.versions(&append, heads, &found) else {
                 drop(locked);
@@ -139,9 +139,9 @@ impl Events {
             };
             if let Some((conflict, met)) = self.conflict(&append, heads, &found, &versions) {
                 drop(locked);
-                self.shared.partition.wait_committed(met, None)?;
+                self.inner.partition.wait_committed(met, None)?;
                 if self.is_forgotten(&conflict)? {
-                    self.shared.heads.lock().distrust();
+                    self.inner.heads.lock().invalidate();
                     continue;
                 }
                 return Err(conflict);
@@ -152,9 +152,9 @@ impl Events {
                 Err(ErrorKind::OffsetMismatch { .. }) => {}
                 Err(_) => return written,
                 Ok(offsets) => {
-                    let committed = self.shared.partition.wait_committed(offsets.end, None);
+                    let committed = self.inner.partition.wait_committed(offsets.end, None);
                     if committed.is_err() {
-                        self.shared.heads.lock().distrust();
+                        self.inner.heads.lock().invalidate();
                     }
                     return committed.and(written);
                 }
@@ -163,14 +163,14 @@ impl Events {
     }
 
     fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
-        self.shared.partition.log()?.prepare_keys(append.parts.iter().map(|part| part.stream.as_bytes()))
+        self.inner.partition.log()?.prepare_keys(append.parts.iter().map(|part| part.stream.as_bytes()))
     }
 
     /// Waits until everything is committed that others have written, and forgets what is outdated.
     fn catch_up(&self, generation: u64) -> Result<()> {
         let end = self.log_end()?;
-        self.shared.partition.wait_committed(end.offset, None)?;
-        let mut heads = self.shared.heads.lock();
+        self.inner.partition.wait_committed(end.offset, None)?;
+        let mut heads = self.inner.heads.lock();
         // If another thread was faster, there may be events again that are not committed.
         if heads.generation == generation {
             heads.reset(end);
@@ -178,18 +178,18 @@ impl Events {
         Ok(())
     }
 
-    fn lock(&self) -> Result<Locked<'_>> {
-        let (_hold, _still) = (callback::Hold::begin(), self.shared.partition.log()?.hold_clock());
-        Ok(Locked { heads: self.shared.heads.lock(), _still, _hold })
+    fn lock(&self) -> Result<HeadsGuard<'_>> {
+        let (_hold, _still) = (callback::Hold::begin(), self.inner.partition.log()?.hold_clock());
+        Ok(HeadsGuard { heads: self.inner.heads.lock(), _still, _hold })
     }
 
     fn log_end(&self) -> Result<LogEnd> {
-        let log = self.shared.partition.log()?;
+        let log = self.inner.partition.log()?;
         Ok(LogEnd { instance: log.instance(), offset: log.log_end() })
     }
 
     /// Returns the head of each stream, or `None` if something has to be looked up first.
-    fn versions(&self, append: &Append, heads: &Heads, found: &Found) -> Option<Vec<Head>> {
+    fn versions(&self, append: &Append, heads: &Heads, found: &Lookups) -> Option<Vec<Head>> {
         if !found.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
@@ -198,7 +198,7 @@ impl Events {
     }
 
     /// Reads from the log what is not remembered, without a lock.
-    fn look_up(&self, append: &Append, found: &mut Found) -> Result<()> {
+    fn look_up(&self, append: &Append, found: &mut Lookups) -> Result<()> {
         for part in &append.parts {
             if !found.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
@@ -208,7 +208,7 @@ impl Events {
             }
         }
         for (condition, checked) in append.conditions.iter().zip(&mut found.checked) {
-            let committed = self.shared.partition.try_high_watermark()?;
+            let committed = self.inner.partition.try_high_watermark()?;
             if *checked < committed {
                 if let Some(event) = self.read(&condition.query, *checked..committed)?.next_back() {
                     return Err(self.condition_failed(event?.position()));
@@ -224,7 +224,7 @@ impl Events {
         &self,
         append: &Append,
         heads: &Heads,
-        found: &Found,
+        found: &Lookups,
         versions: &[Head],
     ) -> Option<(Error, Offset)> {
         let mut parts = append.parts.iter().zip(versions);
@@ -250,7 +250,7 @@ impl Events {
         }
         match conflict.kind() {
             ErrorKind::ConditionFailed { position, .. } => {
-                let event = self.shared.partition.get(*position)?;
+                let event = self.inner.partition.get(*position)?;
                 Ok(event.is_some_and(|event| event.record().is_erased()))
             }
             _ => Ok(false),
@@ -264,12 +264,12 @@ impl Events {
     /// Writes the events as one batch at the end of the log that the heads know, and takes them in.
     fn write(
         &self,
-        mut locked: Locked<'_>,
+        mut locked: HeadsGuard<'_>,
         append: &mut Append,
         versions: &[Head],
         keys: &Prepared,
     ) -> Result<Range<Offset>> {
-        let (topic, partition) = (&self.shared.topic, &self.shared.partition);
+        let (topic, partition) = (&self.inner.topic, &self.inner.partition);
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         let numbered = append.parts.iter().zip(versions).flat_map(|(part, head)| {
             part.events
@@ -298,21 +298,21 @@ impl Events {
         let new: Vec<_> = new.collect();
         let events = append.parts.iter_mut().flat_map(|part| {
             let stream = &part.stream;
-            part.events.iter_mut().map(|event| Fresh {
+            part.events.iter_mut().map(|event| RecentEvent {
                 position: 0,
                 stream: Arc::clone(stream),
                 kind: std::mem::take(&mut event.kind),
                 tags: std::mem::take(&mut event.tags),
             })
         });
-        let events = events.zip(offsets.clone()).map(|(event, position)| Fresh { position, ..event });
+        let events = events.zip(offsets.clone()).map(|(event, position)| RecentEvent { position, ..event });
         let end = LogEnd { offset: offsets.end, ..end };
         locked.heads.appended(end, committed, new.into_iter(), events);
         Ok(offsets)
     }
 
     /// Returns the last committed event of a stream.
-    pub(super) fn last_of(&self, stream: &str) -> Result<Option<Recorded>> {
+    pub(super) fn last_of(&self, stream: &str) -> Result<Option<RecordedEvent>> {
         self.read(&super::Query::stream(stream), ..)?.next_back().transpose()
     }
 }

@@ -1,4 +1,4 @@
-//! What views and snapshots have in common: they follow from the events, and are stored in topics of their own.
+//! Functions for views and snapshots, which follow from the events and are stored in topics of their own.
 
 use super::Events;
 use crate::{Acks, BatchReceipt, ErrorKind, Offset, Partition, Record, Result};
@@ -7,7 +7,7 @@ impl Events {
     /// Returns a checksum of the last record before a position, or `None` if that record was erased. It shows whether
     /// a power cut has taken the record, and another one is there now.
     pub(super) fn sum_before(&self, position: Offset) -> Result<Option<u32>> {
-        let last = self.shared.partition.get(position - 1)?.filter(|last| !last.record().is_erased());
+        let last = self.inner.partition.get(position - 1)?.filter(|last| !last.record().is_erased());
         Ok(last.map(|last| {
             let last = last.record();
             let sum = crc32c::crc32c(&last.timestamp_ms().to_le_bytes());
@@ -29,7 +29,7 @@ impl Events {
         else {
             return appended;
         };
-        self.shared.store.accept_batches_of(to.topic().name(), *bytes)?;
+        self.inner.store.accept_batches_of(to.topic().name(), *bytes)?;
         to.append(records, expected_end, acks)
     }
 }

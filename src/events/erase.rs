@@ -1,6 +1,6 @@
 //! Erasing streams for good.
 
-use super::{Events, Recorded, snapshot};
+use super::{Events, RecordedEvent, snapshot};
 use crate::{Acks, ErrorKind, Offset, Record, Result};
 
 impl Events {
@@ -32,30 +32,30 @@ impl Events {
     /// errors of [`Events::append`]. Some of the events may be erased then.
     pub fn erase<'s>(&self, streams: impl IntoIterator<Item = &'s str>) -> Result<()> {
         // With a wrong key all events would look lost, and the last step would fail.
-        self.shared.partition.log()?.prepare_keys([])?;
+        self.inner.partition.log()?.prepare_keys([])?;
         let streams: Vec<&str> = streams.into_iter().collect();
         let mut positions: Vec<Offset> = Vec::new();
         for stream in &streams {
             self.find_for_erasure(stream, &mut positions)?;
         }
         positions.sort_unstable();
-        self.shared.partition.log()?.erase("Events::erase", &positions)?;
+        self.inner.partition.log()?.erase("Events::erase", &positions)?;
         snapshot::erase(self, &streams)?;
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
-        self.shared.partition.append([Record::to(&self.shared.topic)], None, Acks::All)?;
+        self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All)?;
         Ok(())
     }
 
     /// Adds the positions of a stream's events, including those that cannot be decrypted.
     fn find_for_erasure(&self, stream: &str, positions: &mut Vec<Offset>) -> Result<()> {
-        let mut keys_only = self.shared.partition.clone();
+        let mut keys_only = self.inner.partition.clone();
         keys_only.without_values = true;
-        let mut records = self.shared.partition.of_key(stream, ..)?;
+        let mut records = self.inner.partition.of_key(stream, ..)?;
         while let Some(record) = records.next() {
             match record {
                 Ok(record) => {
                     let (position, is_erased) = (record.record().offset(), record.record().is_erased());
-                    positions.extend((is_erased || Recorded::new(record).is_some()).then_some(position));
+                    positions.extend((is_erased || RecordedEvent::new(record).is_some()).then_some(position));
                 }
                 Err(error) => {
                     let (&ErrorKind::KeyNotFound { offset, .. } | &ErrorKind::Forged { offset, .. }) =
@@ -66,7 +66,7 @@ impl Events {
                     let found = keys_only.read(offset, 1)?;
                     let found = found.iter().next().filter(|record| record.key() == Some(stream.as_bytes()));
                     positions.extend(found.map(|record| record.offset()));
-                    records = self.shared.partition.of_key(stream, offset + 1..)?;
+                    records = self.inner.partition.of_key(stream, offset + 1..)?;
                 }
             }
         }

@@ -78,20 +78,20 @@ impl Event {
 
 /// An event that was read. It is committed and never changes. Clones share its memory.
 #[derive(Clone, Debug)]
-pub struct Recorded {
+pub struct RecordedEvent {
     record: SharedRecord,
     version: u64,
 }
 
-impl Recorded {
+impl RecordedEvent {
     /// Returns `None` if another program has written the record, and it is no event.
-    pub(super) fn new(record: SharedRecord) -> Option<Recorded> {
+    pub(super) fn new(record: SharedRecord) -> Option<RecordedEvent> {
         let fields = record.record();
         let text = |bytes: Option<&[u8]>| std::str::from_utf8(bytes?).ok().map(str::len);
         let version = std::str::from_utf8(fields.headers().get(VERSION)?).ok()?.parse().ok()?;
         text(fields.key())?;
         text(fields.headers().get(KIND))?;
-        Some(Recorded { record, version })
+        Some(RecordedEvent { record, version })
     }
 
     /// Returns the position among all events of the store, which is the offset in its topic. Positions

@@ -1,4 +1,4 @@
-//! What an event store remembers of its log, so that an append need not read it: the versions of the streams
+//! A cache of the log of an event store, so that an append need not read it: the versions of the streams
 //! that were used lately, and the last events.
 //!
 //! Invariants:
@@ -11,7 +11,7 @@
 
 use std::collections::{HashMap, VecDeque};
 
-use super::query::{Matched, Query};
+use super::query::{EventFields, Query};
 use crate::Offset;
 use crate::sync::Arc;
 
@@ -40,7 +40,7 @@ pub(super) struct Head {
 
 /// An event that was appended lately, without its data.
 #[derive(Debug)]
-pub(super) struct Fresh {
+pub(super) struct RecentEvent {
     pub(super) position: Offset,
     pub(super) stream: Arc<str>,
     pub(super) kind: String,
@@ -55,9 +55,9 @@ pub(super) struct Heads {
     /// The streams that were used last, and those before them.
     young: HashMap<Arc<str>, Head>,
     old: HashMap<Arc<str>, Head>,
-    /// All events from `fresh_from` on.
-    fresh: VecDeque<Fresh>,
-    fresh_from: Offset,
+    /// All events from `recent_from` on.
+    recent: VecDeque<RecentEvent>,
+    recent_from: Offset,
 }
 
 impl Heads {
@@ -67,20 +67,20 @@ impl Heads {
             generation: 0,
             young: HashMap::new(),
             old: HashMap::new(),
-            fresh: VecDeque::new(),
-            fresh_from: 0,
+            recent: VecDeque::new(),
+            recent_from: 0,
         }
     }
 
     /// Forgets everything. The log ends at `end`, and all of it is committed.
     pub(super) fn reset(&mut self, end: LogEnd) {
         let generation = self.generation + 1;
-        *self = Heads { end: Some(end), generation, fresh_from: end.offset, ..Heads::new() };
+        *self = Heads { end: Some(end), generation, recent_from: end.offset, ..Heads::new() };
     }
 
     /// Makes the next append wait for the log and forget everything. Called when it is not known what became
     /// of an append.
-    pub(super) fn distrust(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         self.end = None;
     }
 
@@ -90,13 +90,13 @@ impl Heads {
 
     /// Whether all events from `position` on are remembered.
     pub(super) fn has_events_from(&self, position: Offset) -> bool {
-        self.fresh_from <= position
+        self.recent_from <= position
     }
 
     /// Returns the last event from `position` on that a query means.
     pub(super) fn last_match(&self, query: &Query, position: Offset) -> Option<Offset> {
-        let events = self.fresh.iter().rev().take_while(|event| event.position >= position);
-        events.filter(|event| query.takes(*event)).map(|event| event.position).next()
+        let events = self.recent.iter().rev().take_while(|event| event.position >= position);
+        events.filter(|event| query.matches(*event)).map(|event| event.position).next()
     }
 
     /// Takes in what was appended: the new head of each stream, and the events.
@@ -105,7 +105,7 @@ impl Heads {
         end: LogEnd,
         committed: Offset,
         heads: impl Iterator<Item = (Arc<str>, Head)>,
-        events: impl Iterator<Item = Fresh>,
+        events: impl Iterator<Item = RecentEvent>,
     ) {
         self.end = Some(end);
         self.young.extend(heads);
@@ -118,17 +118,17 @@ impl Heads {
             young.retain(|stream, _| !old.contains_key(stream));
             self.generation += 1;
         }
-        self.fresh.extend(events);
-        while self.fresh.len() > EVENTS
-            && let Some(first) = self.fresh.front().map(|first| first.position).filter(|at| *at < committed)
+        self.recent.extend(events);
+        while self.recent.len() > EVENTS
+            && let Some(first) = self.recent.front().map(|first| first.position).filter(|at| *at < committed)
         {
-            self.fresh_from = first + 1;
-            self.fresh.pop_front();
+            self.recent_from = first + 1;
+            self.recent.pop_front();
         }
     }
 }
 
-impl Matched for Fresh {
+impl EventFields for RecentEvent {
     fn stream(&self) -> &str {
         &self.stream
     }

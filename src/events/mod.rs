@@ -47,12 +47,16 @@ use crate::{Partition, Result, Store, Topic, TopicConfig};
 
 pub use aggregate::{Aggregate, Aggregates, Loaded, given};
 pub use append::{Append, Expected};
-pub use event::{Event, Recorded};
+pub use event::{Event, RecordedEvent};
 use heads::Heads;
 pub use query::Query;
-pub use read::Reading;
+pub use read::EventIter;
 pub use subscription::{Progress, Subscription};
 pub use view::{Rows, View};
+
+// The earlier names.
+#[doc(hidden)]
+pub use {EventIter as Reading, RecordedEvent as Recorded};
 
 /// An event store: a topic with one partition from which nothing is deleted.
 ///
@@ -60,11 +64,11 @@ pub use view::{Rows, View};
 /// streams, so clone a handle instead of opening the event store again. It keeps the store open.
 #[derive(Clone, Debug)]
 pub struct Events {
-    shared: Arc<Shared>,
+    inner: Arc<EventsInner>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct EventsInner {
     store: Store,
     topic: Topic,
     partition: Partition,
@@ -110,18 +114,18 @@ impl Events {
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
         let heads = Mutex::ranked(Rank::EventHeads, Heads::new());
-        let shared = Shared { store: store.clone(), topic, partition, kinds_are_indexed, heads };
-        Ok(Events { shared: Arc::new(shared) })
+        let inner = EventsInner { store: store.clone(), topic, partition, kinds_are_indexed, heads };
+        Ok(Events { inner: Arc::new(inner) })
     }
 
     /// Returns the name of the event store, which is that of its topic.
     pub fn name(&self) -> &str {
-        self.shared.topic.name()
+        self.inner.topic.name()
     }
 
     /// Whether the events are encrypted, and what follows from them must be, too.
     fn is_encrypted(&self) -> bool {
-        self.shared.topic.config().encrypted
+        self.inner.topic.config().encrypted
     }
 
     /// Returns the version of a stream, which is the number of its events. It is 0 if the stream does not exist.

@@ -30,7 +30,7 @@ pub(super) struct Item {
 }
 
 /// The parts of an event that queries examine.
-pub(super) trait Matched {
+pub(super) trait EventFields {
     fn stream(&self) -> &str;
     fn kind(&self) -> &str;
     fn has_tag(&self, tag: &str) -> bool;
@@ -65,20 +65,20 @@ impl Query {
         self
     }
 
-    pub(super) fn takes(&self, event: &impl Matched) -> bool {
-        self.items.iter().any(|item| item.takes(event))
+    pub(super) fn matches(&self, event: &impl EventFields) -> bool {
+        self.items.iter().any(|item| item.matches(event))
     }
 }
 
 impl Item {
-    fn takes(&self, event: &impl Matched) -> bool {
+    fn matches(&self, event: &impl EventFields) -> bool {
         self.stream.as_ref().is_none_or(|stream| stream == event.stream())
             && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind == event.kind()))
             && self.tags.iter().all(|tag| event.has_tag(tag))
     }
 }
 
-impl Matched for super::Recorded {
+impl EventFields for super::RecordedEvent {
     fn stream(&self) -> &str {
         self.stream()
     }

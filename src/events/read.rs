@@ -1,6 +1,6 @@
 //! Reading events in the order of their positions, from either end.
 //!
-//! A query becomes one list of records for each stream, tag or kind that the index knows. [`Reading`] merges
+//! A query becomes one list of records for each stream, tag or kind that the index knows. [`EventIter`] merges
 //! the lists and leaves out what the query does not mean.
 
 use std::collections::VecDeque;
@@ -8,7 +8,7 @@ use std::ops::{Bound, Range, RangeBounds};
 
 use super::event::{KIND, TAG};
 use super::query::Item;
-use super::{Events, Query, Recorded};
+use super::{Events, Query, RecordedEvent};
 use crate::types::offset_range;
 use crate::{OfKey, Offset, Partition, Records, Result, SharedRecord};
 
@@ -41,8 +41,8 @@ impl Events {
     ///
     /// # Errors
     /// Returns the errors of [`Partition::read`]. The iterator ends after an error.
-    pub fn read(&self, query: &Query, positions: impl RangeBounds<Offset>) -> Result<Reading> {
-        let partition = &self.shared.partition;
+    pub fn read(&self, query: &Query, positions: impl RangeBounds<Offset>) -> Result<EventIter> {
+        let partition = &self.inner.partition;
         let Range { start, end } = offset_range(&positions);
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
@@ -51,24 +51,24 @@ impl Events {
             self.lists(item, &positions, &mut lists)?;
         }
         // One list of all events contains the others.
-        if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::All(_))) {
+        if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::FullScan(_))) {
             lists = vec![lists.swap_remove(all)];
         }
-        Ok(Reading { query: query.clone(), lists, failed: false })
+        Ok(EventIter { query: query.clone(), lists, failed: false })
     }
 
     fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
-        let partition = &self.shared.partition;
+        let partition = &self.inner.partition;
         let mut add = |source| lists.push(List { source, front: None, back: None });
         match (&item.stream, item.tags.first()) {
             (Some(stream), _) => add(Source::Indexed(partition.of_key(stream, positions.clone())?)),
             (None, Some(tag)) => add(Source::Indexed(partition.of_header(TAG, tag, positions.clone())?)),
-            (None, None) if self.shared.kinds_are_indexed && !item.kinds.is_empty() => {
+            (None, None) if self.inner.kinds_are_indexed && !item.kinds.is_empty() => {
                 for kind in &item.kinds {
                     add(Source::Indexed(partition.of_header(KIND, kind, positions.clone())?));
                 }
             }
-            (None, None) => add(Source::All(All::new(partition, positions.clone()))),
+            (None, None) => add(Source::FullScan(FullScan::new(partition, positions.clone()))),
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ impl Events {
     ///
     /// # Errors
     /// Returns the errors of [`Events::read`].
-    pub fn read_stream(&self, stream: &str, versions: impl RangeBounds<u64>) -> Result<Reading> {
+    pub fn read_stream(&self, stream: &str, versions: impl RangeBounds<u64>) -> Result<EventIter> {
         let query = Query::stream(stream);
         let first = match versions.start_bound() {
             Bound::Included(first) => *first,
@@ -138,7 +138,7 @@ impl Events {
 
 /// An iterator over events, returned by [`Events::read`] and [`Events::read_stream`].
 #[derive(Debug)]
-pub struct Reading {
+pub struct EventIter {
     query: Query,
     lists: Vec<List>,
     failed: bool,
@@ -148,14 +148,14 @@ pub struct Reading {
 #[derive(Debug)]
 struct List {
     source: Source,
-    front: Option<Recorded>,
-    back: Option<Recorded>,
+    front: Option<RecordedEvent>,
+    back: Option<RecordedEvent>,
 }
 
 #[derive(Debug)]
 enum Source {
     Indexed(OfKey),
-    All(All),
+    FullScan(FullScan),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -169,8 +169,8 @@ impl Source {
         match (self, end) {
             (Source::Indexed(list), End::Front) => list.next(),
             (Source::Indexed(list), End::Back) => list.next_back(),
-            (Source::All(all), End::Front) => all.next().transpose(),
-            (Source::All(all), End::Back) => all.next_back().transpose(),
+            (Source::FullScan(all), End::Front) => all.next().transpose(),
+            (Source::FullScan(all), End::Back) => all.next_back().transpose(),
         }
     }
 }
@@ -185,20 +185,20 @@ impl List {
                 *self.slot(end) = self.slot(other).take();
                 break;
             };
-            *self.slot(end) = Recorded::new(record?);
+            *self.slot(end) = RecordedEvent::new(record?);
         }
-        Ok(self.slot(end).as_ref().map(Recorded::position))
+        Ok(self.slot(end).as_ref().map(RecordedEvent::position))
     }
 
-    fn slot(&mut self, end: End) -> &mut Option<Recorded> {
+    fn slot(&mut self, end: End) -> &mut Option<RecordedEvent> {
         if end == End::Front { &mut self.front } else { &mut self.back }
     }
 }
 
-impl Reading {
+impl EventIter {
     /// Returns the first event of all lists, or the last one. An event that is in several lists is returned
     /// once.
-    fn take(&mut self, end: End) -> Result<Option<Recorded>> {
+    fn take(&mut self, end: End) -> Result<Option<RecordedEvent>> {
         loop {
             let mut next: Option<Offset> = None;
             for list in &mut self.lists {
@@ -213,13 +213,13 @@ impl Reading {
             for slot in self.lists.iter_mut().map(|list| list.slot(end)) {
                 found = slot.take_if(|event| event.position() == next).or(found);
             }
-            if let Some(event) = found.filter(|event| self.query.takes(event)) {
+            if let Some(event) = found.filter(|event| self.query.matches(event)) {
                 return Ok(Some(event));
             }
         }
     }
 
-    fn step(&mut self, end: End) -> Option<Result<Recorded>> {
+    fn step(&mut self, end: End) -> Option<Result<RecordedEvent>> {
         if self.failed {
             return None;
         }
@@ -229,34 +229,34 @@ impl Reading {
     }
 }
 
-impl Iterator for Reading {
-    type Item = Result<Recorded>;
+impl Iterator for EventIter {
+    type Item = Result<RecordedEvent>;
 
-    fn next(&mut self) -> Option<Result<Recorded>> {
+    fn next(&mut self) -> Option<Result<RecordedEvent>> {
         self.step(End::Front)
     }
 }
 
-impl DoubleEndedIterator for Reading {
-    fn next_back(&mut self) -> Option<Result<Recorded>> {
+impl DoubleEndedIterator for EventIter {
+    fn next_back(&mut self) -> Option<Result<RecordedEvent>> {
         self.step(End::Back)
     }
 }
 
 /// All records at some positions, read from both ends without an index.
 #[derive(Debug)]
-struct All {
+struct FullScan {
     partition: Partition,
-    /// What was not read yet.
+    /// The positions that were not read yet.
     unread: Range<Offset>,
     front: VecDeque<SharedRecord>,
     back: VecDeque<SharedRecord>,
 }
 
-impl All {
-    fn new(partition: &Partition, positions: Range<Offset>) -> All {
+impl FullScan {
+    fn new(partition: &Partition, positions: Range<Offset>) -> FullScan {
         let (front, back) = (VecDeque::new(), VecDeque::new());
-        All { partition: partition.clone(), unread: positions, front, back }
+        FullScan { partition: partition.clone(), unread: positions, front, back }
     }
 
     fn next(&mut self) -> Result<Option<SharedRecord>> {

@@ -27,7 +27,7 @@ pub(super) struct Snapshots {
 }
 
 /// The state of an aggregate, and the place of the last event that it includes.
-pub(super) struct Saved {
+pub(super) struct Snapshot {
     pub(super) version: u64,
     /// The position after that event.
     pub(super) next: Offset,
@@ -44,7 +44,7 @@ impl Snapshots {
             true => (format!("{}.snapshots.{name}", events.name()), String::new()),
             false => (format!("{}.snapshots", events.name()), format!("\0{name}")),
         };
-        let topic = events.shared.store.open_topic(&topic, config)?;
+        let topic = events.inner.store.open_topic(&topic, config)?;
         let partition = topic.partition(0)?;
         Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into(), every: every.max(1) })
     }
@@ -59,7 +59,7 @@ impl Snapshots {
 
     /// Returns the last snapshot of a stream. If there is none that can be read, or if its last event was lost, the
     /// events are read instead.
-    pub(super) fn last(&self, stream: &str) -> Option<Saved> {
+    pub(super) fn last(&self, stream: &str) -> Option<Snapshot> {
         let found = self.partition.last_of(&self.key(stream)).ok()??;
         let record = found.record();
         let number =
@@ -71,11 +71,11 @@ impl Snapshots {
         {
             return None;
         }
-        Some(Saved { version, next, state: record.value()?.to_vec() })
+        Some(Snapshot { version, next, state: record.value()?.to_vec() })
     }
 
     /// Stores a snapshot. Errors are ignored, because the events are stored already.
-    pub(super) fn save(&self, stream: &str, saved: &Saved) {
+    pub(super) fn save(&self, stream: &str, saved: &Snapshot) {
         let (key, version, next) = (self.key(stream), saved.version.to_string(), saved.next.to_string());
         let Ok(Some(sum)) = self.events.sum_before(saved.next) else { return };
         let sum = sum.to_string();
@@ -92,7 +92,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         let mut behind = streams.iter().filter_map(|stream| key.strip_prefix(stream.as_bytes()));
         behind.any(|behind| behind.first().is_none_or(|byte| *byte == 0))
     };
-    for topic in events.shared.store.topics() {
+    for topic in events.inner.store.topics() {
         let has_snapshots =
             topic.name().strip_prefix(&all).is_some_and(|name| name.is_empty() || name.starts_with('.'));
         if !has_snapshots || topic.config().cleanup != Cleanup::COMPACT {

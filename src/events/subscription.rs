@@ -11,7 +11,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use super::read::shared;
-use super::{Events, Query, Recorded};
+use super::{Events, Query, RecordedEvent};
 use crate::sync::{Arc, Condvar, Mutex};
 use crate::{AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Offset, Result, Waker};
 
@@ -33,7 +33,7 @@ pub struct Subscription {
     /// Whether a group keeps the position.
     is_named: bool,
     /// Events that were read and not returned yet.
-    ready: VecDeque<Recorded>,
+    ready: VecDeque<RecordedEvent>,
     /// The position after everything that was read. `None` until the group has given the events to this subscription.
     read_to: Option<Offset>,
     /// Everything before this position was handled or left out.
@@ -48,7 +48,7 @@ pub struct Subscription {
 impl Events {
     /// The monotonic time of the store's clock.
     pub(super) fn now(&self) -> Duration {
-        self.shared.topic.inner.context.clock.monotonic()
+        self.inner.topic.inner.context.clock.monotonic()
     }
 
     /// Follows events under a name. The store remembers the position for this name, so a program that starts again
@@ -82,7 +82,7 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Group::consumer`](crate::Group::consumer).
     pub fn subscribe(&self, name: &str, query: Query) -> Result<Subscription> {
-        let mut consumer = self.shared.store.group(name).from_beginning().driven().consumer()?;
+        let mut consumer = self.inner.store.group(name).from_beginning().driven().consumer()?;
         consumer.subscribe([self.name()])?;
         Ok(Subscription::new(self, query, consumer, true))
     }
@@ -116,7 +116,7 @@ impl Events {
         let from = after.into().map_or(0, |after| after.saturating_add(1).max(0));
         // A position that does not exist is an error. The results do not belong to this event store then.
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);
-        let mut consumer = self.shared.store.consumer_with(config)?;
+        let mut consumer = self.inner.store.consumer_with(config)?;
         consumer.assign([(self.name(), 0)])?;
         consumer.seek(self.name(), 0, from)?;
         Ok(Subscription::new(self, query, consumer, false))
@@ -145,9 +145,9 @@ impl Subscription {
     /// # Errors
     /// Returns the errors of [`Consumer::poll`](crate::Consumer::poll) and
     /// [`Consumer::commit_async`](crate::Consumer::commit_async). The next call tries again.
-    pub fn next_within(&mut self, timeout: Duration) -> Result<Option<Recorded>> {
+    pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
         let deadline = Instant::now().checked_add(timeout);
-        self.note_handled();
+        self.mark_handled();
         if self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL {
             self.store_position()?;
         }
@@ -160,9 +160,9 @@ impl Subscription {
                 records => records?,
             };
             self.read_to = self.consumer.position(self.events.name(), 0).ok();
-            let events = shared(&records).filter_map(Recorded::new);
-            self.ready.extend(events.filter(|event| self.query.takes(event)));
-            self.note_handled();
+            let events = shared(&records).filter_map(RecordedEvent::new);
+            self.ready.extend(events.filter(|event| self.query.matches(event)));
+            self.mark_handled();
             wait = deadline.map_or(POLL, |end| end.saturating_duration_since(Instant::now())).min(POLL);
             if records.is_empty() && wait.is_zero() {
                 return Ok(None);
@@ -178,7 +178,7 @@ impl Subscription {
     /// # Errors
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).
     pub fn commit(&mut self) -> Result<()> {
-        self.note_handled();
+        self.mark_handled();
         if let Some(handled) = self.handled.filter(|_| self.is_named) {
             self.consumer.commit_offsets([(self.events.name(), 0, handled)])?;
             self.committed = self.handled;
@@ -197,8 +197,8 @@ impl Subscription {
     }
 
     /// Everything that was returned is handled, and so is what was left out.
-    fn note_handled(&mut self) {
-        self.handled = self.ready.front().map(Recorded::position).or(self.read_to);
+    fn mark_handled(&mut self) {
+        self.handled = self.ready.front().map(RecordedEvent::position).or(self.read_to);
         if let Some(handled) = self.handled {
             self.progress.reach(handled);
         }
@@ -219,10 +219,10 @@ impl Subscription {
 }
 
 impl Iterator for Subscription {
-    type Item = Result<Recorded>;
+    type Item = Result<RecordedEvent>;
 
     /// Waits for the next event. Returns `None` if the [`Waker`] was used or the store is closed.
-    fn next(&mut self) -> Option<Result<Recorded>> {
+    fn next(&mut self) -> Option<Result<RecordedEvent>> {
         match self.next_within(Duration::MAX) {
             Err(error) if matches!(error.kind(), ErrorKind::Closed) => None,
             next => next.transpose(),
@@ -264,16 +264,16 @@ impl fmt::Debug for Subscription {
 /// # Ok::<(), logstead::Error>(())
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<Shared>);
+pub struct Progress(Arc<ProgressInner>);
 
 #[derive(Debug, Default)]
-struct Shared {
-    state: Mutex<State>,
+struct ProgressInner {
+    state: Mutex<ProgressState>,
     moved: Condvar,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct State {
+struct ProgressState {
     /// Everything before this position is handled.
     handled: Offset,
     has_ended: bool,

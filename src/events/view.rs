@@ -16,7 +16,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
-use super::{Events, Query, Recorded};
+use super::{Events, Query, RecordedEvent};
 use crate::log::callback;
 use crate::sync::{Arc, Condvar, Mutex};
 use crate::{
@@ -41,7 +41,7 @@ const POSITIONS: Offset = 10_000;
 /// Values by key. `None` if the value was deleted.
 type Changes = HashMap<String, Option<Vec<u8>>>;
 type Failure = Box<dyn StdError + Send + Sync>;
-type Apply = dyn FnMut(&Recorded, &mut Rows) -> Result<(), Failure> + Send;
+type Apply = dyn FnMut(&RecordedEvent, &mut Rows) -> Result<(), Failure> + Send;
 
 /// Values by key that follow from the events, kept by the store. Created by [`Events::view`].
 ///
@@ -49,25 +49,25 @@ type Apply = dyn FnMut(&Recorded, &mut Rows) -> Result<(), Failure> + Send;
 /// handle is cheap to clone, and can be used from any thread. Clone it instead of opening the view again.
 #[derive(Clone)]
 pub struct View {
-    shared: Arc<Shared>,
+    inner: Arc<ViewInner>,
 }
 
-struct Shared {
+struct ViewInner {
     events: Events,
     query: Query,
     topic: Topic,
     partition: Partition,
-    state: Mutex<State>,
+    state: Mutex<ViewState>,
     moved: Condvar,
 }
 
-struct State {
+struct ViewState {
     /// Everything before this position has taken effect.
     seen: Offset,
     /// The changes before this position that are not in the topic, because there was no space.
     unstored: Option<Arc<Unstored>>,
     /// `None` while a thread applies events.
-    follower: Option<Box<Follower>>,
+    projector: Option<Box<Projector>>,
 }
 
 /// Changes that are only in memory.
@@ -78,18 +78,18 @@ struct Unstored {
 }
 
 /// The function of the user, with the state that it needs to apply events.
-struct Follower {
+struct Projector {
     apply: Box<Apply>,
     /// `None` if it must be read.
-    place: Option<Place>,
+    cursor: Option<Cursor>,
     rows: Rows,
     /// Why the current call has stopped storing changes.
     no_space: Option<Error>,
 }
 
-/// What the next batch continues.
+/// The positions after which the next batch continues.
 #[derive(Clone, Copy)]
-struct Place {
+struct Cursor {
     /// Everything before this position has taken effect, perhaps without any change.
     seen: Offset,
     /// The position that is stored.
@@ -142,10 +142,10 @@ impl Events {
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic) and [`Events::read`].
     pub fn view<F>(&self, name: &str, query: Query, apply: F) -> Result<View>
     where
-        F: FnMut(&Recorded, &mut Rows) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + 'static,
+        F: FnMut(&RecordedEvent, &mut Rows) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + 'static,
     {
-        let store = &self.shared.store;
-        let is_read_only = self.shared.topic.inner.context.read_only;
+        let store = &self.inner.store;
+        let is_read_only = self.inner.topic.inner.context.read_only;
         let mut topic = self.view_topic(name)?;
         if !is_read_only && !Position::read(&topic.partition(0)?)?.is_known(self)? {
             store.delete_topic(topic.name())?;
@@ -153,16 +153,17 @@ impl Events {
         }
         let partition = topic.partition(0)?;
         let rows = Rows::new(&partition);
-        let follower = Some(Box::new(Follower { apply: Box::new(apply), place: None, rows, no_space: None }));
+        let projector =
+            Some(Box::new(Projector { apply: Box::new(apply), cursor: None, rows, no_space: None }));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
-        let (state, events) = (Mutex::new(State { seen, unstored: None, follower }), self.clone());
-        let shared = Shared { events, query, topic, partition, state, moved: Condvar::new() };
-        Ok(View { shared: Arc::new(shared) })
+        let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
+        let inner = ViewInner { events, query, topic, partition, state, moved: Condvar::new() };
+        Ok(View { inner: Arc::new(inner) })
     }
 
     fn view_topic(&self, name: &str) -> Result<Topic> {
-        let (store, name) = (&self.shared.store, format!("{}.view.{name}", self.name()));
+        let (store, name) = (&self.inner.store, format!("{}.view.{name}", self.name()));
         match store.topic(&name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
@@ -190,7 +191,7 @@ impl View {
     pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>> {
         match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.get(key)) {
             Some(value) => Ok(value.clone()),
-            None => value_of(&self.shared.partition, key),
+            None => value_of(&self.inner.partition, key),
         }
     }
 
@@ -201,14 +202,14 @@ impl View {
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         loop {
             let unstored = self.prepare_read()?;
-            let exchanges = self.shared.partition.log()?.exchanges();
+            let exchanges = self.inner.partition.log()?.exchanges();
             let mut all = self.all_stored()?;
-            if self.shared.partition.log()?.exchanges() != exchanges {
+            if self.inner.partition.log()?.exchanges() != exchanges {
                 // Compaction may have removed the tombstone of a value that was read.
                 continue;
             }
             let Some(unstored) = unstored else { return Ok(all) };
-            if self.shared.partition.log()?.log_end() != unstored.end {
+            if self.inner.partition.log()?.log_end() != unstored.end {
                 // There is space again, and the topic may have newer values than these.
                 self.catch_up(true)?;
                 continue;
@@ -224,7 +225,7 @@ impl View {
     }
 
     fn all_stored(&self) -> Result<BTreeMap<String, Vec<u8>>> {
-        let partition = &self.shared.partition;
+        let partition = &self.inner.partition;
         let (mut all, mut next) = (BTreeMap::new(), partition.try_log_start_offset()?);
         // This reads up to the end, even if that moves. An older value may be removed as soon as there is a newer one.
         loop {
@@ -256,31 +257,31 @@ impl View {
     /// Applies all committed events. Returns the changes that are not in the topic.
     fn prepare_read(&self) -> Result<Option<Arc<Unstored>>> {
         // In an encrypted view, the keys of rows that are in memory can have been deleted since.
-        self.catch_up(self.shared.events.is_encrypted())?;
-        Ok(self.shared.state.lock().unstored.clone())
+        self.catch_up(self.inner.events.is_encrypted())?;
+        Ok(self.inner.state.lock().unstored.clone())
     }
 
     /// Applies all committed events. With `retries`, changes that could not be stored are tried again even if there
     /// is no new event. Returns the reason if there was no space for changes.
     fn catch_up(&self, retries: bool) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
-        let view = &*self.shared;
-        let end = view.events.shared.partition.log()?.high_watermark();
-        let mut follower = {
+        let view = &*self.inner;
+        let end = view.events.inner.partition.log()?.high_watermark();
+        let mut projector = {
             let mut state = view.state.lock();
             loop {
                 if state.seen >= end && !(retries && state.unstored.is_some()) {
                     return Ok(None);
                 }
-                match state.follower.take() {
-                    Some(follower) => break follower,
+                match state.projector.take() {
+                    Some(projector) => break projector,
                     None => view.moved.wait(&mut state),
                 }
             }
         };
         let end = end.max(view.state.lock().seen);
-        let followed = follower.follow(view, end).map(|()| follower.no_space.take());
-        view.state.lock().follower = Some(follower);
+        let followed = projector.follow(view, end).map(|()| projector.no_space.take());
+        view.state.lock().projector = Some(projector);
         view.moved.notify_all();
         followed
     }
@@ -288,12 +289,12 @@ impl View {
 
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (topic, seen) = (self.shared.topic.name(), self.shared.state.lock().seen);
+        let (topic, seen) = (self.inner.topic.name(), self.inner.state.lock().seen);
         f.debug_struct("View").field("topic", &topic).field("seen", &seen).finish_non_exhaustive()
     }
 }
 
-impl Shared {
+impl ViewInner {
     /// Everything before this position has taken effect: in the topic, or in `unstored`.
     fn reach(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
         let mut state = self.state.lock();
@@ -304,19 +305,19 @@ impl Shared {
     }
 }
 
-impl Follower {
+impl Projector {
     /// Applies the events before `end`.
-    fn follow(&mut self, view: &Shared, end: Offset) -> Result<()> {
+    fn follow(&mut self, view: &ViewInner, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
             // The keys of rows can have been deleted since the last call. Such rows must not be stored again.
-            self.place = self.place.filter(|_| self.rows.changed.is_empty());
+            self.cursor = self.cursor.filter(|_| self.rows.changed.is_empty());
             self.rows.forget();
         }
         loop {
             self.no_space = None;
             let followed = self.apply_events(view, end);
             if !matches!(followed, Ok(true)) {
-                self.place = None;
+                self.cursor = None;
                 self.rows.forget();
             }
             match followed {
@@ -327,14 +328,14 @@ impl Follower {
     }
 
     /// Returns `false` if another handle of the view has stored something in the meantime.
-    fn apply_events(&mut self, view: &Shared, end: Offset) -> Result<bool> {
-        let place = self.place.map_or_else(|| Place::read(&view.partition), Ok)?;
-        self.place = Some(place);
+    fn apply_events(&mut self, view: &ViewInner, end: Offset) -> Result<bool> {
+        let cursor = self.cursor.map_or_else(|| Cursor::read(&view.partition), Ok)?;
+        self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
-            view.reach(place.seen, None);
+            view.reach(cursor.seen, None);
         }
         let mut stored_at = view.events.now();
-        for event in view.events.read(&view.query, place.seen..end.max(place.seen))? {
+        for event in view.events.read(&view.query, cursor.seen..end.max(cursor.seen))? {
             let event = event?;
             self.apply(view, &event)?;
             let now = view.events.now();
@@ -345,23 +346,23 @@ impl Follower {
                 }
             }
         }
-        let end = end.max(place.seen);
+        let end = end.max(cursor.seen);
         if !self.store(view, end)? {
             return Ok(false);
         }
-        if let (Some(place), Some(_)) = (&mut self.place, &self.no_space) {
-            // The rows that were read belong to this place only if no other handle has stored something.
-            if view.partition.log()?.log_end() != place.end {
+        if let (Some(cursor), Some(_)) = (&mut self.cursor, &self.no_space) {
+            // The rows that were read belong to this cursor only if no other handle has stored something.
+            if view.partition.log()?.log_end() != cursor.end {
                 return Ok(false);
             }
-            place.seen = end;
-            let unstored = || Arc::new(Unstored { changes: self.rows.changed.clone(), end: place.end });
+            cursor.seen = end;
+            let unstored = || Arc::new(Unstored { changes: self.rows.changed.clone(), end: cursor.end });
             view.reach(end, (!self.rows.changed.is_empty()).then(unstored));
         }
         Ok(true)
     }
 
-    fn apply(&mut self, view: &Shared, event: &Recorded) -> Result<()> {
+    fn apply(&mut self, view: &ViewInner, event: &RecordedEvent) -> Result<()> {
         let mut applied = Err("it panicked".into());
         callback::run(|| applied = (self.apply)(event, &mut self.rows));
         applied.map_err(|why| match why.downcast::<Error>() {
@@ -374,42 +375,42 @@ impl Follower {
     }
 
     /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` if another handle
-    /// has stored something since the place was read. Stores nothing once `no_space` is set.
-    fn store(&mut self, view: &Shared, seen: Offset) -> Result<bool> {
-        let is_due = |place: &&mut Place| place.seen < seen || !self.rows.changed.is_empty();
-        let Some(place) = self.place.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
+    /// has stored something since the cursor was read. Stores nothing once `no_space` is set.
+    fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<bool> {
+        let is_due = |cursor: &&mut Cursor| cursor.seen < seen || !self.rows.changed.is_empty();
+        let Some(cursor) = self.cursor.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
             return Ok(true);
         };
-        if !self.rows.changed.is_empty() || seen - place.stored >= POSITIONS {
+        if !self.rows.changed.is_empty() || seen - cursor.stored >= POSITIONS {
             let position = Position { seen, last: view.events.sum_before(seen)? }.to_string();
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
                 value.iter().fold(record, |record, value| record.value(value))
             });
             let records = rows.chain([Record::to(&view.topic).key(POSITION).value(&position)]);
-            match view.events.append_derived(&view.partition, records, Some(place.end), Acks::All) {
+            match view.events.append_derived(&view.partition, records, Some(cursor.end), Acks::All) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
                 Err(full) if full.is_full() => {
                     self.no_space = Some(full);
                     return Ok(true);
                 }
-                receipt => place.end = receipt?.offsets.end,
+                receipt => cursor.end = receipt?.offsets.end,
             }
-            place.stored = seen;
+            cursor.stored = seen;
             self.rows.keep();
         }
-        place.seen = seen;
+        cursor.seen = seen;
         view.reach(seen, None);
         Ok(true)
     }
 }
 
-impl Place {
-    fn read(partition: &Partition) -> Result<Place> {
+impl Cursor {
+    fn read(partition: &Partition) -> Result<Cursor> {
         let end = partition.log()?.log_end();
         partition.wait_committed(end, None)?;
         let seen = Position::read(partition)?.seen;
-        Ok(Place { seen, stored: seen, end })
+        Ok(Cursor { seen, stored: seen, end })
     }
 }
 
@@ -438,7 +439,7 @@ impl Position {
     /// Returns whether the event store still has the events before this position. A power cut can have taken the last
     /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
     fn is_known(&self, events: &Events) -> Result<bool> {
-        if self.seen == 0 || self.seen > events.shared.partition.log()?.high_watermark() {
+        if self.seen == 0 || self.seen > events.inner.partition.log()?.high_watermark() {
             return Ok(self.seen == 0);
         }
         let found = events.sum_before(self.seen)?;
@@ -456,7 +457,7 @@ impl fmt::Display for Position {
 /// The values of a [`View`], for the function that applies an event. They include the changes of earlier events.
 pub struct Rows {
     partition: Partition,
-    /// What is not stored yet.
+    /// The changes that are not stored yet.
     changed: Changes,
     changed_bytes: usize,
     /// Values that were read or stored.

@@ -10,7 +10,7 @@ use super::config::PoolConfig;
 
 /// The state of a pool's circuit breaker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum Breaker {
+pub enum BreakerState {
     /// The handler is called as usual.
     #[default]
     Closed,
@@ -21,7 +21,7 @@ pub enum Breaker {
 }
 
 #[derive(Debug)]
-pub(super) struct BreakerState {
+pub(super) struct CircuitBreaker {
     /// Consecutive failures.
     failures: u32,
     /// No attempt begins before this time. `None` while the breaker is closed.
@@ -30,16 +30,16 @@ pub(super) struct BreakerState {
     trying: bool,
 }
 
-impl BreakerState {
+impl CircuitBreaker {
     pub(super) fn new() -> Self {
-        BreakerState { failures: 0, open_until: None, pause: Duration::ZERO, trying: false }
+        CircuitBreaker { failures: 0, open_until: None, pause: Duration::ZERO, trying: false }
     }
 
-    pub(super) fn view(&self) -> Breaker {
+    pub(super) fn view(&self) -> BreakerState {
         match (self.open_until, self.trying) {
-            (None, _) => Breaker::Closed,
-            (_, false) => Breaker::Open,
-            (_, true) => Breaker::Trying,
+            (None, _) => BreakerState::Closed,
+            (_, false) => BreakerState::Open,
+            (_, true) => BreakerState::Trying,
         }
     }
 
@@ -61,10 +61,10 @@ impl BreakerState {
 
     /// Closes the breaker. A permanent error counts as a success here, because the handler itself works.
     pub(super) fn succeeded(&mut self) {
-        *self = BreakerState::new();
+        *self = CircuitBreaker::new();
     }
 
-    /// Counts a failed attempt. `decisive` is what [`BreakerState::begin`] returned for it.
+    /// Counts a failed attempt. `decisive` is what [`CircuitBreaker::begin`] returned for it.
     pub(super) fn failed(&mut self, decisive: bool, now: Duration, config: &PoolConfig) {
         self.failures = self.failures.saturating_add(1);
         let first = Duration::from_millis(config.breaker_pause_ms);
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn it_opens_after_consecutive_failures_and_allows_one_attempt_after_each_pause() {
-        let (config, mut breaker) = (config(), BreakerState::new());
+        let (config, mut breaker) = (config(), CircuitBreaker::new());
         for _ in 0..2 {
             assert!(!breaker.begin());
             breaker.failed(false, ms(0), &config);
@@ -103,36 +103,36 @@ mod tests {
         breaker.failed(false, ms(0), &config);
         let mut now = ms(0);
         for pause in [100, 200, 350, 350] {
-            assert_eq!((breaker.view(), breaker.due()), (Breaker::Open, Some(now + ms(pause))));
+            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Open, Some(now + ms(pause))));
             assert!(!breaker.allows(now + ms(pause - 1)));
             now += ms(pause);
             assert!(breaker.allows(now));
             assert!(breaker.begin());
-            assert_eq!((breaker.view(), breaker.due()), (Breaker::Trying, None));
+            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Trying, None));
             assert!(!breaker.allows(now + ms(1_000_000)), "one at a time");
             breaker.failed(true, now, &config);
         }
         now += ms(350);
         assert!(breaker.allows(now) && breaker.begin());
         breaker.succeeded();
-        assert_eq!(breaker.view(), Breaker::Closed);
+        assert_eq!(breaker.view(), BreakerState::Closed);
         assert!(breaker.allows(ms(0)) && !breaker.begin());
     }
 
     #[test]
     fn a_success_between_failures_keeps_it_closed() {
-        let (config, mut breaker) = (config(), BreakerState::new());
+        let (config, mut breaker) = (config(), CircuitBreaker::new());
         for _ in 0..10 {
             breaker.failed(false, ms(0), &config);
             breaker.failed(false, ms(0), &config);
             breaker.succeeded();
         }
-        assert_eq!(breaker.view(), Breaker::Closed);
+        assert_eq!(breaker.view(), BreakerState::Closed);
     }
 
     #[test]
     fn attempts_that_began_before_it_opened_do_not_lengthen_the_pause() {
-        let (config, mut breaker) = (config(), BreakerState::new());
+        let (config, mut breaker) = (config(), CircuitBreaker::new());
         for _ in 0..3 {
             breaker.failed(false, ms(0), &config);
         }
@@ -140,12 +140,12 @@ mod tests {
         assert_eq!(breaker.due(), Some(ms(100)));
         assert!(breaker.begin());
         breaker.failed(false, ms(120), &config);
-        assert_eq!(breaker.view(), Breaker::Trying, "the other one decides");
+        assert_eq!(breaker.view(), BreakerState::Trying, "the other one decides");
     }
 
     #[test]
     fn it_can_be_switched_off() {
-        let (config, mut breaker) = (config().breaker_failures(0), BreakerState::new());
+        let (config, mut breaker) = (config().breaker_failures(0), CircuitBreaker::new());
         for _ in 0..1_000 {
             breaker.failed(false, ms(0), &config);
         }

@@ -80,7 +80,7 @@ impl PoolConfig {
         self
     }
 
-    /// What the pool does with a record that still fails after all retries. Default [`OnError::Stop`].
+    /// The policy for a record that still fails after all retries. Default [`OnError::Stop`].
     #[must_use]
     pub fn on_error(mut self, on_error: OnError) -> Self {
         self.on_error = on_error;
@@ -183,11 +183,11 @@ impl PoolConfig {
         attempts <= self.retries || self.retries == u32::MAX
     }
 
-    /// How long a record waits after `attempts` failed attempts. `chance` is a random number from 0 to 1.
-    pub(super) fn backoff(&self, attempts: u32, chance: f64) -> Duration {
+    /// How long a record waits after `attempts` failed attempts. `random` is a random number from 0 to 1.
+    pub(super) fn backoff(&self, attempts: u32, random: f64) -> Duration {
         const JITTER: f64 = 0.2;
         let doubled = self.retry_backoff_ms as f64 * 2_f64.powi(attempts.clamp(1, 64) as i32 - 1);
-        let ms = doubled.min(self.retry_backoff_max_ms as f64) * (1.0 - JITTER + 2.0 * JITTER * chance);
+        let ms = doubled.min(self.retry_backoff_max_ms as f64) * (1.0 - JITTER + 2.0 * JITTER * random);
         Duration::from_micros((ms * 1e3) as u64)
     }
 }

@@ -46,8 +46,8 @@ impl ExactlyOnce {
     }
 }
 
-/// What the pool does after an attempt has failed because of its transaction.
-pub(super) enum Verdict {
+/// The reason why an attempt in a transaction has failed.
+pub(super) enum FailureKind {
     /// Another member has the partition. Its next owner handles the record.
     Lost,
     /// It is not known whether the record is processed.
@@ -58,12 +58,12 @@ pub(super) enum Verdict {
     Failed,
 }
 
-pub(super) fn verdict(error: &HandlerError) -> Verdict {
+pub(super) fn classify(error: &HandlerError) -> FailureKind {
     let cause = error.cause::<Error>();
     match cause.map(Error::kind) {
-        Some(ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) => Verdict::Lost,
-        Some(ErrorKind::TransactionInDoubt { .. }) => Verdict::InDoubt,
-        _ if cause.is_some_and(Error::is_full) => Verdict::Full,
-        _ => Verdict::Failed,
+        Some(ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) => FailureKind::Lost,
+        Some(ErrorKind::TransactionInDoubt { .. }) => FailureKind::InDoubt,
+        _ if cause.is_some_and(Error::is_full) => FailureKind::Full,
+        _ => FailureKind::Failed,
     }
 }

@@ -5,17 +5,17 @@
 //! of its group and threads of its own. From inside the crate it uses only the store's clock and a cheaper
 //! way to share records.
 //!
-//! The path of a record: `reader` polls it, `schedule` puts it into a strand, and `worker` takes it and calls
+//! The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls
 //! the handler. Then the record is done, is retried, or is given up (`dead_letter`). `reader` commits the
 //! lowest offset that is not done.
 
 mod breaker;
 mod config;
+mod context;
 mod exactly_once;
 mod progress;
 mod reader;
 mod schedule;
-mod shared;
 #[cfg(test)]
 mod tests;
 mod worker;
@@ -31,12 +31,12 @@ use crate::{
     Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, RecordRef, Result, Transaction,
 };
 
-pub use breaker::Breaker;
+pub use breaker::BreakerState;
 pub use config::{OrderBy, PoolConfig};
+use context::PoolContext;
 use exactly_once::ExactlyOnce;
-pub use progress::{InHand, PartitionProgress, PoolProgress};
+pub use progress::{InFlight, PartitionProgress, PoolProgress};
 use reader::Reader;
-use shared::Shared;
 use worker::Handler;
 
 impl Group {
@@ -266,16 +266,16 @@ impl Group {
 /// ```
 #[must_use = "a pool that is dropped stops"]
 pub struct WorkerPool {
-    shared: Arc<Shared>,
+    context: Arc<PoolContext>,
     threads: Vec<JoinHandle<()>>,
 }
 
 /// Stops a [`WorkerPool`] from elsewhere, for example from a signal handler, from another thread or from the
 /// pool's own handler.
 #[derive(Clone)]
-pub struct Stopper(Arc<Shared>);
+pub struct StopHandle(Arc<PoolContext>);
 
-impl Stopper {
+impl StopHandle {
     /// Tells the pool to stop, without waiting for it.
     pub fn stop(&self) {
         self.0.stop();
@@ -302,14 +302,14 @@ impl WorkerPool {
         };
         consumer.drive();
         let (clock, waker, threads) = (group.store().clock(), consumer.waker(), config.threads);
-        let shared = Arc::new(Shared::new(group, config, clock, dead_letters, exactly_once, waker));
-        let reader = Reader::new(&shared, consumer);
+        let context = Arc::new(PoolContext::new(group, config, clock, dead_letters, exactly_once, waker));
+        let reader = Reader::new(&context, consumer);
         // From here on, dropping the pool stops and joins the threads that were started.
-        let mut pool = WorkerPool { shared, threads: Vec::with_capacity(threads + 1) };
+        let mut pool = WorkerPool { context, threads: Vec::with_capacity(threads + 1) };
         pool.spawn("logstead-pool".to_owned(), move || reader.run())?;
         for thread in 0..threads {
-            let (shared, handler) = (Arc::clone(&pool.shared), Arc::clone(&handler));
-            let work = move || worker::run(&shared, thread, &*handler);
+            let (context, handler) = (Arc::clone(&pool.context), Arc::clone(&handler));
+            let work = move || worker::run(&context, thread, &*handler);
             pool.spawn(format!("logstead-pool-{thread}"), work)?;
         }
         Ok(pool)
@@ -331,11 +331,11 @@ impl WorkerPool {
     /// Returns the error that ended the pool, as [`WorkerPool::join`] does, or the error of the last commit.
     /// After a failed commit, the next pool handles the uncommitted records again.
     pub fn stop(self) -> Result<()> {
-        self.shared.stop();
+        self.context.stop();
         self.join()
     }
 
-    /// Waits until the pool ends, because a [`Stopper`] stopped it or because of an error.
+    /// Waits until the pool ends, because a [`StopHandle`] stopped it or because of an error.
     ///
     /// # Errors
     /// - [`ErrorKind::HandlerFailed`] if a record was given up and the pool uses [`OnError::Stop`]
@@ -344,7 +344,7 @@ impl WorkerPool {
     /// - any error of reading, of committing, or of writing to the dead-letter topic
     pub fn join(mut self) -> Result<()> {
         self.join_threads()?;
-        self.shared.outcome()
+        self.context.outcome()
     }
 
     fn join_threads(&mut self) -> Result<()> {
@@ -365,15 +365,15 @@ impl WorkerPool {
     }
 
     /// Returns a handle that can stop this pool from elsewhere.
-    pub fn stopper(&self) -> Stopper {
-        Stopper(Arc::clone(&self.shared))
+    pub fn stopper(&self) -> StopHandle {
+        StopHandle(Arc::clone(&self.context))
     }
 
     /// Returns how far this pool has come and what it is doing now.
     ///
     /// [`Group::lag`] returns the lag of the whole group, including partitions that other members read.
     pub fn progress(&self) -> PoolProgress {
-        self.shared.progress()
+        self.context.progress()
     }
 
     /// Waits until all records are done that were committed to the pool's partitions when this call first saw
@@ -384,7 +384,7 @@ impl WorkerPool {
     /// Returns the error that ended the pool, [`ErrorKind::Closed`] if the pool was stopped, and
     /// [`ErrorKind::UnknownTopic`] if a topic was deleted.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
-        self.shared.wait_caught_up(timeout)
+        self.context.wait_caught_up(timeout)
     }
 }
 
@@ -397,7 +397,7 @@ fn reads_dead_letters(topic: &str) -> Error {
 
 impl Drop for WorkerPool {
     fn drop(&mut self) {
-        self.shared.stop();
+        self.context.stop();
         // A drop cannot return an error; `stop` does.
         let _ = self.join_threads();
     }
@@ -405,13 +405,13 @@ impl Drop for WorkerPool {
 
 impl fmt::Debug for WorkerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let group = self.shared.group.id();
-        f.debug_struct("WorkerPool").field("group", &group).field("config", &self.shared.config).finish()
+        let group = self.context.group.id();
+        f.debug_struct("WorkerPool").field("group", &group).field("config", &self.context.config).finish()
     }
 }
 
-impl fmt::Debug for Stopper {
+impl fmt::Debug for StopHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Stopper").field(&self.0.group.id()).finish()
+        f.debug_tuple("StopHandle").field(&self.0.group.id()).finish()
     }
 }

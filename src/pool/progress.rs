@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::breaker::Breaker;
+use super::breaker::BreakerState;
 use crate::{Offset, TopicPartition};
 
 /// How far a [`WorkerPool`](crate::WorkerPool) has come and what it is doing. `Display` prints it as a table.
@@ -28,9 +28,9 @@ pub struct PoolProgress {
     /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::Gap).
     pub missed: u64,
     /// The state of the circuit breaker.
-    pub breaker: Breaker,
+    pub breaker: BreakerState,
     /// The records that are being handled now, by thread.
-    pub in_hand: Vec<InHand>,
+    pub in_hand: Vec<InFlight>,
     /// The message of the last error, of an attempt or of a commit.
     pub last_error: Option<String>,
 }
@@ -69,7 +69,7 @@ impl PartitionProgress {
 /// A record that a thread is handling.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct InHand {
+pub struct InFlight {
     /// The thread, counted from 0.
     pub thread: usize,
     /// The partition of the record.
@@ -117,11 +117,11 @@ impl fmt::Display for PoolProgress {
         if self.missed > 0 {
             write!(f, "\nmissed {} deleted offsets", self.missed)?;
         }
-        for hand in &self.in_hand {
+        for attempt in &self.in_hand {
             write!(
                 f,
                 "\nthread {}: {} offset {} for {:?}",
-                hand.thread, hand.partition, hand.offset, hand.since
+                attempt.thread, attempt.partition, attempt.offset, attempt.since
             )?;
         }
         match &self.last_error {

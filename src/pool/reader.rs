@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::shared::{LOOK, Shared};
+use super::context::{CLOCK_CHECK_INTERVAL, PoolContext};
 use crate::{Consumer, ErrorKind, Offset, RebalanceListener, Records, RecordsIter, Result, TopicPartition};
 
 /// How long a poll waits while there is nothing to do. The waker ends it earlier.
@@ -25,57 +25,57 @@ const IDLE: Duration = Duration::from_secs(60);
 const BUSY: Duration = Duration::from_millis(50);
 
 pub(super) struct Reader {
-    shared: Arc<Shared>,
+    context: Arc<PoolContext>,
     consumer: Consumer,
     /// When the last commit was made, on the store's clock.
     committed_at: Duration,
 }
 
 impl Reader {
-    pub(super) fn new(shared: &Arc<Shared>, mut consumer: Consumer) -> Self {
-        consumer.on_rebalance(Listener(Arc::clone(shared)));
-        let committed_at = shared.clock.monotonic();
-        let mut reader = Reader { shared: Arc::clone(shared), consumer, committed_at };
-        reader.take_over();
+    pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
+        consumer.on_rebalance(Listener(Arc::clone(context)));
+        let committed_at = context.clock.monotonic();
+        let mut reader = Reader { context: Arc::clone(context), consumer, committed_at };
+        reader.adopt_assignment();
         reader
     }
 
     /// Runs until the pool stops. Then it waits for the records that are being handled, commits, and leaves
     /// the group.
     pub(super) fn run(mut self) {
-        let shared = Arc::clone(&self.shared);
-        let _ends = StopAtEnd(&shared);
+        let context = Arc::clone(&self.context);
+        let _ends = StopAtEnd(&context);
         if let Err(error) = self.read() {
-            self.shared.fail(error);
+            self.context.fail(error);
         }
-        let all = self.shared.schedule(|schedule| schedule.names());
-        self.shared.quiet(&all, None);
-        let committed = match commit(&self.shared, &mut self.consumer, None) {
+        let all = self.context.schedule(|schedule| schedule.names());
+        self.context.drain(&all, None);
+        let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
-                self.shared.note(&error);
-                let store = self.shared.group.store();
+                self.context.set_last_error(&error);
+                let store = self.context.group.store();
                 let mut there = all;
                 there.retain(|name| store.topic(&name.topic).is_ok());
                 // A deleted topic must not prevent the commit for the other topics.
-                commit(&self.shared, &mut self.consumer, Some(&there))
+                commit(&self.context, &mut self.consumer, Some(&there))
             }
             committed => committed,
         };
         if let Err(error) = committed.and(self.consumer.close()) {
-            self.shared.fail(error);
+            self.context.fail(error);
         }
     }
 
     fn read(&mut self) -> Result<()> {
-        while !self.shared.is_stopping() {
-            let unread = self.shared.schedule(|schedule| schedule.unread());
-            self.look_where_reading_goes_on(unread);
+        while !self.context.is_stopping() {
+            let unread = self.context.schedule(|schedule| schedule.unread());
+            self.update_positions(unread);
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?;
             let polled = self.consumer.poll(timeout);
-            self.consumer.take_gaps().iter().for_each(|gap| self.shared.note_gap(gap));
+            self.consumer.take_gaps().iter().for_each(|gap| self.context.count_gap(gap));
             match polled {
-                Ok(records) => self.take_in(&records)?,
+                Ok(records) => self.enqueue(&records)?,
                 Err(error) => match error.kind() {
                     // The consumer rejoins with the next poll. The listener was told which partitions were
                     // lost.
@@ -88,26 +88,26 @@ impl Reader {
     }
 
     /// Adopts the partitions that were assigned before the listener was installed.
-    fn take_over(&mut self) {
+    fn adopt_assignment(&mut self) {
         let name = |(topic, partition): (&str, i32)| TopicPartition { topic: topic.into(), partition };
         let names: Vec<TopicPartition> = self.consumer.assignment().map(name).collect();
-        self.shared.change(|schedule| names.iter().for_each(|name| schedule.assign(name, None)));
+        self.context.change(|schedule| names.iter().for_each(|name| schedule.assign(name, None)));
         for name in &names {
             // An assigned partition can always be resumed.
             let _ = self.consumer.resume(&name.topic, name.partition);
         }
-        self.look_where_reading_goes_on(names);
+        self.update_positions(names);
     }
 
-    fn take_in(&mut self, records: &Records) -> Result<()> {
-        if let Some(exactly_once) = &self.shared.exactly_once {
+    fn enqueue(&mut self, records: &Records) -> Result<()> {
+        if let Some(exactly_once) = &self.context.exactly_once {
             exactly_once.set_member(self.consumer.group_metadata()?);
         }
         self.commit_starts(records)?;
         let mut read = Vec::new();
         for (topic, partition, records) in records.by_partition() {
             let name = TopicPartition { topic: topic.into(), partition };
-            if !self.shared.change(|schedule| schedule.give(&name, records.shared())) {
+            if !self.context.change(|schedule| schedule.add(&name, records.shared())) {
                 // If the pool continued, these records would be lost.
                 return Err(ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into());
             }
@@ -115,9 +115,9 @@ impl Reader {
         }
         if records.is_empty() {
             // Positions also move past transaction markers, which return no records.
-            read = self.shared.schedule(|schedule| schedule.idle());
+            read = self.context.schedule(|schedule| schedule.idle());
         }
-        self.look_where_reading_goes_on(read);
+        self.update_positions(read);
         Ok(())
     }
 
@@ -128,34 +128,34 @@ impl Reader {
             records.next().map(|first| (name, first.offset()))
         };
         let mut starts: Vec<_> = records.by_partition().filter_map(first).collect();
-        self.shared.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
-        let committed = commit_offsets(&self.shared, &mut self.consumer, &starts);
-        self.unless_it_goes_on(committed)
+        self.context.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
+        let committed = commit_offsets(&self.context, &mut self.consumer, &starts);
+        self.ignore_recoverable(committed)
     }
 
     /// Passes on the error of a commit, unless the pool can continue after it. Such an error is only
     /// remembered.
-    fn unless_it_goes_on(&self, committed: Result<()>) -> Result<()> {
+    fn ignore_recoverable(&self, committed: Result<()>) -> Result<()> {
         match committed {
-            Err(error) if goes_on(error.kind()) || error.is_retriable() => {
-                self.shared.note(&error);
+            Err(error) if is_recoverable(error.kind()) || error.is_retriable() => {
+                self.context.set_last_error(&error);
                 Ok(())
             }
             other => other,
         }
     }
 
-    fn look_where_reading_goes_on(&mut self, partitions: Vec<TopicPartition>) {
+    fn update_positions(&mut self, partitions: Vec<TopicPartition>) {
         for name in partitions {
             // If there is no position, the next poll returns the reason.
             if let Ok(position) = self.consumer.position(&name.topic, name.partition) {
-                self.shared.change(|schedule| schedule.read_up_to(&name, position));
+                self.context.change(|schedule| schedule.read_up_to(&name, position));
             }
         }
     }
 
     fn pause_and_resume(&mut self) -> Result<()> {
-        let (pause, resume) = self.shared.schedule(|schedule| schedule.flow());
+        let (pause, resume) = self.context.schedule(|schedule| schedule.pauses_and_resumes());
         let paused = pause.iter().map(|name| self.consumer.pause(&name.topic, name.partition));
         let mut answers: Vec<Result<()>> = paused.collect();
         answers.extend(resume.iter().map(|name| self.consumer.resume(&name.topic, name.partition)));
@@ -171,23 +171,23 @@ impl Reader {
 
     /// Commits if the interval has passed. Returns how long the next poll may wait.
     fn commit_if_due(&mut self) -> Result<Duration> {
-        if !self.shared.schedule(|schedule| schedule.is_busy()) {
+        if !self.context.schedule(|schedule| schedule.is_busy()) {
             return Ok(IDLE);
         }
-        let now = self.shared.clock.monotonic();
-        let due = self.committed_at + Duration::from_millis(self.shared.config.commit_interval_ms);
+        let now = self.context.clock.monotonic();
+        let due = self.committed_at + Duration::from_millis(self.context.config.commit_interval_ms);
         if now < due {
-            return Ok((due - now).clamp(LOOK, BUSY));
+            return Ok((due - now).clamp(CLOCK_CHECK_INTERVAL, BUSY));
         }
         self.committed_at = now;
-        let committed = commit(&self.shared, &mut self.consumer, None);
-        self.unless_it_goes_on(committed)?;
-        Ok(LOOK)
+        let committed = commit(&self.context, &mut self.consumer, None);
+        self.ignore_recoverable(committed)?;
+        Ok(CLOCK_CHECK_INTERVAL)
     }
 }
 
 /// Returns `true` if the partition now belongs to another member or was deleted. The next poll handles both.
-fn goes_on(kind: &ErrorKind) -> bool {
+fn is_recoverable(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::RemovedFromGroup { .. } | ErrorKind::NotOwner { .. }) || is_topic_gone(kind)
 }
 
@@ -196,15 +196,15 @@ fn is_topic_gone(kind: &ErrorKind) -> bool {
 }
 
 /// Commits what is done: of the given partitions, or of all if `only` is `None`.
-fn commit(shared: &Shared, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<()> {
-    let only_idle = shared.exactly_once.is_some();
-    let mut offsets = shared.schedule(|schedule| schedule.to_commit(only_idle));
+fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<()> {
+    let only_idle = context.exactly_once.is_some();
+    let mut offsets = context.schedule(|schedule| schedule.to_commit(only_idle));
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
-    commit_offsets(shared, consumer, &offsets)
+    commit_offsets(context, consumer, &offsets)
 }
 
 fn commit_offsets(
-    shared: &Shared,
+    context: &PoolContext,
     consumer: &mut Consumer,
     offsets: &[(TopicPartition, Offset)],
 ) -> Result<()> {
@@ -212,7 +212,7 @@ fn commit_offsets(
         return Ok(());
     }
     consumer.commit_offsets(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, *offset)))?;
-    shared.change(|schedule| {
+    context.change(|schedule| {
         for (name, offset) in offsets {
             schedule.committed(name, *offset);
         }
@@ -222,7 +222,7 @@ fn commit_offsets(
 
 /// Stops the pool when the reader ends for any reason, a panic included. Otherwise the other threads would
 /// wait forever.
-struct StopAtEnd<'s>(&'s Shared);
+struct StopAtEnd<'s>(&'s PoolContext);
 
 impl Drop for StopAtEnd<'_> {
     fn drop(&mut self) {
@@ -230,7 +230,7 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-struct Listener(Arc<Shared>);
+struct Listener(Arc<PoolContext>);
 
 impl RebalanceListener for Listener {
     fn assigned(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
@@ -256,12 +256,12 @@ impl RebalanceListener for Listener {
 
     fn revoked(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
         let timeout = Duration::from_millis(self.0.config.revoke_timeout_ms);
-        self.0.quiet(partitions, Some(timeout));
+        self.0.drain(partitions, Some(timeout));
         let committed = commit(&self.0, consumer, Some(partitions));
         self.lost(consumer, partitions)?;
         match committed {
-            Err(error) if goes_on(error.kind()) => {
-                self.0.note(&error);
+            Err(error) if is_recoverable(error.kind()) => {
+                self.0.set_last_error(&error);
                 Ok(())
             }
             other => other,
@@ -290,17 +290,17 @@ mod tests {
         let mut consumer = group.consumer().unwrap();
         consumer.subscribe(["t"]).unwrap();
         let config = PoolConfig::default().buffered_records(4);
-        let shared =
-            Arc::new(Shared::new(&group, config, group.store().clock(), None, None, consumer.waker()));
-        let mut reader = Reader::new(&shared, consumer);
+        let context =
+            Arc::new(PoolContext::new(&group, config, group.store().clock(), None, None, consumer.waker()));
+        let mut reader = Reader::new(&context, consumer);
         let name = TopicPartition::new("t", 0);
         let records = partition.read(0, 1 << 20).unwrap();
-        shared.change(|schedule| {
+        context.change(|schedule| {
             schedule.assign(&name, None);
-            assert!(schedule.give(&name, records.iter().shared()));
+            assert!(schedule.add(&name, records.iter().shared()));
         });
         assert!(reader.pause_and_resume().is_ok(), "it is to be paused, and the consumer has it no more");
-        shared.change(|schedule| {
+        context.change(|schedule| {
             while let Some(task) = schedule.take(Duration::ZERO) {
                 schedule.finish(&task);
             }

@@ -35,9 +35,9 @@ fn name(partition: i32) -> TopicPartition {
     TopicPartition { topic: "t".into(), partition }
 }
 
-fn give(schedule: &mut Schedule, records: &[Records], partition: i32, offsets: std::ops::Range<usize>) {
+fn add(schedule: &mut Schedule, records: &[Records], partition: i32, offsets: std::ops::Range<usize>) {
     let of_partition = records[partition as usize].iter().shared();
-    schedule.give(&name(partition), of_partition.skip(offsets.start).take(offsets.len()));
+    schedule.add(&name(partition), of_partition.skip(offsets.start).take(offsets.len()));
 }
 
 fn offset(task: &Task) -> Offset {
@@ -65,7 +65,7 @@ fn done_is_the_lowest_offset_that_is_not_done() {
     let records = written();
     let mut schedule = Schedule::new(OrderBy::Key, 1_000);
     schedule.assign(&name(0), Some(0));
-    give(&mut schedule, &records, 0, 0..4);
+    add(&mut schedule, &records, 0, 0..4);
     let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO).unwrap()).collect();
     assert!(schedule.take(Duration::ZERO).is_none());
     let first = tasks.remove(0);
@@ -88,7 +88,7 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
     let records = written();
     let mut schedule = Schedule::new(OrderBy::Partition, 1_000);
     schedule.assign(&name(0), Some(0));
-    give(&mut schedule, &records, 0, 0..4);
+    add(&mut schedule, &records, 0, 0..4);
     let task = schedule.take(Duration::ZERO).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
     assert!(schedule.take(Duration::ZERO).is_none(), "it gives out nothing more");
@@ -97,7 +97,7 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
     schedule.assign(&name(0), Some(0));
     schedule.finish(&task);
     assert_eq!((done(&schedule, 0), schedule.to_commit(false)), (Some(0), vec![]));
-    give(&mut schedule, &records, 0, 0..4);
+    add(&mut schedule, &records, 0, 0..4);
     assert_eq!(offset(&schedule.take(Duration::ZERO).unwrap()), 0);
 }
 
@@ -106,7 +106,7 @@ fn a_record_being_handled_at_a_revocation_counts_until_the_partition_is_forgotte
     let records = written();
     let mut schedule = Schedule::new(OrderBy::Partition, 1_000);
     schedule.assign(&name(0), Some(0));
-    give(&mut schedule, &records, 0, 0..4);
+    add(&mut schedule, &records, 0, 0..4);
     let task = schedule.take(Duration::ZERO).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
     schedule.finish(&task);
@@ -120,16 +120,16 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     let mut schedule = Schedule::new(OrderBy::Partition, 20);
     schedule.assign(&name(0), Some(0));
     schedule.assign(&name(1), Some(0));
-    give(&mut schedule, &records, 0, 0..9);
-    assert_eq!(schedule.flow(), (vec![], vec![]));
-    give(&mut schedule, &records, 0, 9..15);
-    assert_eq!(schedule.flow(), (vec![name(0)], vec![]));
-    assert_eq!(schedule.flow(), (vec![], vec![]));
+    add(&mut schedule, &records, 0, 0..9);
+    assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
+    add(&mut schedule, &records, 0, 9..15);
+    assert_eq!(schedule.pauses_and_resumes(), (vec![name(0)], vec![]));
+    assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
     for left in (0..15).rev() {
         let task = schedule.take(Duration::ZERO).unwrap();
         assert_eq!(schedule.finish(&task), left <= 5, "{left} left");
         if left == 5 {
-            assert_eq!(schedule.flow(), (vec![], vec![name(0)]));
+            assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![name(0)]));
             return;
         }
     }
@@ -139,7 +139,7 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
 
 #[derive(Clone, Debug)]
 enum Event {
-    Give(i32, usize),
+    Add(i32, usize),
     Take,
     Finish(usize),
     Retry(usize, u64),
@@ -151,7 +151,7 @@ enum Event {
 fn event() -> impl Strategy<Value = Event> {
     let partition = || 0..PARTITIONS;
     prop_oneof![
-        3 => (partition(), 1..12_usize).prop_map(|(p, n)| Event::Give(p, n)),
+        3 => (partition(), 1..12_usize).prop_map(|(p, n)| Event::Add(p, n)),
         8 => Just(Event::Take),
         6 => any::<usize>().prop_map(Event::Finish),
         2 => (any::<usize>(), 0..50_u64).prop_map(|(at, ms)| Event::Retry(at, ms)),
@@ -163,13 +163,13 @@ fn event() -> impl Strategy<Value = Event> {
 
 /// The model: the offsets that were added and are not done, each with the time from which it may be handled.
 #[derive(Default)]
-struct Plain {
+struct Model {
     /// By partition: the next offset to add, and the open offsets with their times.
     partitions: BTreeMap<i32, (usize, BTreeMap<Offset, Duration>)>,
-    in_hand: BTreeSet<(i32, Offset)>,
+    in_flight: BTreeSet<(i32, Offset)>,
 }
 
-fn strand(order: OrderBy, offset: Offset) -> Option<i64> {
+fn queue(order: OrderBy, offset: Offset) -> Option<i64> {
     match (order, offset % (KEYS as i64 + 1)) {
         (OrderBy::Partition, _) => Some(0),
         (OrderBy::Key, key) if key == KEYS as i64 => None,
@@ -177,18 +177,18 @@ fn strand(order: OrderBy, offset: Offset) -> Option<i64> {
     }
 }
 
-impl Plain {
+impl Model {
     /// The records that may be taken now.
     fn may_go(&self, order: OrderBy, now: Duration) -> BTreeSet<(i32, Offset)> {
         let mut may = BTreeSet::new();
         for (partition, (_, open)) in &self.partitions {
-            let mut strands: HashMap<i64, Offset> = HashMap::new();
+            let mut queues: HashMap<i64, Offset> = HashMap::new();
             for (offset, due) in open {
-                let first = match strand(order, *offset) {
-                    Some(strand) => *strands.entry(strand).or_insert(*offset),
+                let first = match queue(order, *offset) {
+                    Some(queue) => *queues.entry(queue).or_insert(*offset),
                     None => *offset,
                 };
-                if first == *offset && *due <= now && !self.in_hand.contains(&(*partition, *offset)) {
+                if first == *offset && *due <= now && !self.in_flight.contains(&(*partition, *offset)) {
                     may.insert((*partition, *offset));
                 }
             }
@@ -199,7 +199,7 @@ impl Plain {
 
 fn run(order: OrderBy, records: &[Records], events: &[Event]) {
     let mut schedule = Schedule::new(order, 1_000);
-    let mut plain = Plain::default();
+    let mut model = Model::default();
     // Each with its partition and the number of that partition's assignment.
     let mut tasks: Vec<(i32, u64, Task)> = Vec::new();
     let mut assignments = [0_u64; PARTITIONS as usize];
@@ -208,32 +208,32 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
         match event {
             Event::Assign(p) => {
                 assignments[*p as usize] += 1;
-                plain.in_hand.retain(|(partition, _)| partition != p);
-                plain.partitions.insert(*p, Default::default());
+                model.in_flight.retain(|(partition, _)| partition != p);
+                model.partitions.insert(*p, Default::default());
                 schedule.assign(&name(*p), Some(0));
             }
             Event::Leave(p) => {
                 assignments[*p as usize] += 1;
-                plain.in_hand.retain(|(partition, _)| partition != p);
-                plain.partitions.remove(p);
+                model.in_flight.retain(|(partition, _)| partition != p);
+                model.partitions.remove(p);
                 schedule.forget(&name(*p));
             }
-            Event::Give(p, n) => {
-                let Some((next, open)) = plain.partitions.get_mut(p) else { continue };
+            Event::Add(p, n) => {
+                let Some((next, open)) = model.partitions.get_mut(p) else { continue };
                 let offsets = *next..(*next + n).min(RECORDS);
                 open.extend(offsets.clone().map(|offset| (offset as i64, Duration::ZERO)));
                 *next = offsets.end;
-                give(&mut schedule, records, *p, offsets);
+                add(&mut schedule, records, *p, offsets);
             }
             Event::Take => {
-                let may = plain.may_go(order, now);
+                let may = model.may_go(order, now);
                 match schedule.take(now) {
                     None => assert_eq!(may, BTreeSet::new(), "these could go"),
                     Some(task) => {
                         let partition = task.record.record().partition();
                         let taken = (partition, offset(&task));
                         assert!(may.contains(&taken), "{taken:?} may not go, only {may:?}");
-                        plain.in_hand.insert(taken);
+                        model.in_flight.insert(taken);
                         tasks.push((partition, assignments[partition as usize], task));
                     }
                 }
@@ -242,8 +242,8 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
             Event::Finish(at) => {
                 let (partition, assignment, task) = tasks.swap_remove(at % tasks.len());
                 if assignment == assignments[partition as usize] {
-                    plain.in_hand.remove(&(partition, offset(&task)));
-                    plain.partitions.get_mut(&partition).unwrap().1.remove(&offset(&task));
+                    model.in_flight.remove(&(partition, offset(&task)));
+                    model.partitions.get_mut(&partition).unwrap().1.remove(&offset(&task));
                 }
                 schedule.finish(&task);
             }
@@ -251,27 +251,27 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
                 let (partition, assignment, task) = tasks.swap_remove(at % tasks.len());
                 let due = now + Duration::from_millis(*ms);
                 if assignment == assignments[partition as usize] {
-                    plain.in_hand.remove(&(partition, offset(&task)));
-                    plain.partitions.get_mut(&partition).unwrap().1.insert(offset(&task), due);
+                    model.in_flight.remove(&(partition, offset(&task)));
+                    model.partitions.get_mut(&partition).unwrap().1.insert(offset(&task), due);
                 }
                 schedule.retry(task, due);
             }
             Event::Pass(ms) => now += Duration::from_millis(*ms),
         }
         let views = schedule.view();
-        assert_eq!(views.len(), plain.partitions.len());
-        for (view, (partition, (next, open))) in views.iter().zip(&plain.partitions) {
+        assert_eq!(views.len(), model.partitions.len());
+        for (view, (partition, (next, open))) in views.iter().zip(&model.partitions) {
             let lowest = open.keys().next().copied().unwrap_or(*next as i64);
             assert_eq!((view.name.partition, view.done), (*partition, Some(lowest)), "{event:?}");
-            let in_hand = plain.in_hand.iter().filter(|(p, _)| p == partition).count();
-            assert_eq!((view.open, view.in_hand), (open.len(), in_hand));
+            let in_flight = model.in_flight.iter().filter(|(p, _)| p == partition).count();
+            assert_eq!((view.open, view.in_flight), (open.len(), in_flight));
         }
     }
 }
 
 proptest! {
     #[test]
-    fn strands_keep_their_order_and_no_record_is_lost(events in proptest::collection::vec(event(), 1..300)) {
+    fn queues_keep_their_order_and_no_record_is_lost(events in proptest::collection::vec(event(), 1..300)) {
         thread_local! {
             static RECORDS_READ: Vec<Records> = written();
         }

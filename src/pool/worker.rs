@@ -7,38 +7,38 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::exactly_once::{self, Verdict};
+use super::context::{Failure, NextAction, Outcome, PoolContext};
+use super::exactly_once::{self, FailureKind};
 use super::schedule::Task;
-use super::shared::{Failure, Next, Outcome, Shared};
-use crate::workers::{Failed, HandlerError, OnError};
+use crate::workers::{FailureReport, HandlerError, OnError};
 use crate::{Error, ErrorKind, RecordRef, Result};
 
 /// The type of a pool's handler.
 pub(super) type Handler = dyn Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync;
 
-pub(super) fn run(shared: &Shared, thread: usize, handler: &Handler) {
+pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
     let mut last = None;
-    while let Some(task) = shared.next(thread, last.take()) {
+    while let Some(task) = context.next(thread, last.take()) {
         // The user's error types may panic too, in `Display` or in `Drop`.
-        let work = AssertUnwindSafe(|| handle(shared, thread, &task, handler));
-        let outcome = catch_unwind(work).unwrap_or_else(|payload| stop(shared, &task, payload));
+        let work = AssertUnwindSafe(|| handle(context, thread, &task, handler));
+        let outcome = catch_unwind(work).unwrap_or_else(|payload| stop(context, &task, payload));
         last = Some((task, outcome));
     }
 }
 
 /// The outcome of a record whose error value panicked. It is not known whether the record was given up
 /// completely, so the pool stops.
-fn stop(shared: &Shared, task: &Task, payload: Box<dyn Any + Send>) -> Outcome {
+fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Outcome {
     let text = HandlerError::panicked(&*payload).to_string();
     // Dropping the payload could run the user's code and panic again.
     std::mem::forget(payload);
     let why = format!("the handler's error panicked: {text}");
     let attempts = task.failures.saturating_add(1);
-    let next = Next::Stop(failed(shared, task.record.record(), attempts, why.clone()));
+    let next = NextAction::Stop(failed(context, task.record.record(), attempts, why.clone()));
     Outcome::Failed(Failure { text: why, permanent: false, panicked: true, next })
 }
 
-fn handle(shared: &Shared, thread: usize, task: &Task, handler: &Handler) -> Outcome {
+fn handle(context: &PoolContext, thread: usize, task: &Task, handler: &Handler) -> Outcome {
     let record = task.record.record();
     // Unwind safety is the handler's responsibility: after a panic it is called again, for this record or for
     // others.
@@ -48,38 +48,42 @@ fn handle(shared: &Shared, thread: usize, task: &Task, handler: &Handler) -> Out
         Err(payload) => HandlerError::panicked(&*payload),
     };
     let attempts = task.failures.saturating_add(1);
-    let verdict = match shared.exactly_once {
-        Some(_) => exactly_once::verdict(&error),
-        None => Verdict::Failed,
+    let kind = match context.exactly_once {
+        Some(_) => exactly_once::classify(&error),
+        None => FailureKind::Failed,
     };
-    let next = match verdict {
-        Verdict::Lost => Next::Retry,
-        Verdict::Failed | Verdict::Full if !error.is_permanent() && shared.config.tries_again(attempts) => {
-            Next::Retry
+    let next = match kind {
+        FailureKind::Lost => NextAction::Retry,
+        FailureKind::Failed | FailureKind::Full
+            if !error.is_permanent() && context.config.tries_again(attempts) =>
+        {
+            NextAction::Retry
         }
-        Verdict::InDoubt | Verdict::Full => Next::Stop(failed(shared, record, attempts, error.to_string())),
-        Verdict::Failed => give_up(shared, thread, record, attempts, &error),
+        FailureKind::InDoubt | FailureKind::Full => {
+            NextAction::Stop(failed(context, record, attempts, error.to_string()))
+        }
+        FailureKind::Failed => give_up(context, thread, record, attempts, &error),
     };
     let (text, permanent, panicked) = (error.to_string(), error.is_permanent(), error.is_panic());
     Outcome::Failed(Failure { text, permanent, panicked, next })
 }
 
 fn give_up(
-    shared: &Shared,
+    context: &PoolContext,
     worker: usize,
     record: RecordRef<'_>,
     attempts: u32,
     error: &HandlerError,
-) -> Next {
-    match (&shared.config.on_error, &shared.dead_letters) {
-        (OnError::Skip, _) => match skip(shared, record) {
-            Ok(()) => Next::Skip,
-            Err(error) => Next::Stop(error),
+) -> NextAction {
+    match (&context.config.on_error, &context.dead_letters) {
+        (OnError::Skip, _) => match skip(context, record) {
+            Ok(()) => NextAction::Skip,
+            Err(error) => NextAction::Stop(error),
         },
         // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
-            let failure = Failed { error, worker };
-            let sent = match &shared.exactly_once {
+            let failure = FailureReport { error, worker };
+            let sent = match &context.exactly_once {
                 // The dead letter and the offset of the record are committed together.
                 Some(once) => dead.send_by(record, &failure, &|letter| {
                     once.process(record, |txn| txn.send(letter).map(drop))
@@ -87,22 +91,22 @@ fn give_up(
                 None => dead.send(record, &failure, None),
             };
             match sent {
-                Ok(()) => Next::DeadLettered,
-                Err(error) => Next::Stop(error),
+                Ok(()) => NextAction::DeadLettered,
+                Err(error) => NextAction::Stop(error),
             }
         }
-        _ => Next::Stop(failed(shared, record, attempts, error.to_string())),
+        _ => NextAction::Stop(failed(context, record, attempts, error.to_string())),
     }
 }
 
 /// In a transactional pool, commits the offset of a record that is skipped.
-fn skip(shared: &Shared, record: RecordRef<'_>) -> Result<()> {
-    shared.exactly_once.as_ref().map_or(Ok(()), |once| once.process(record, |_| Ok(())))
+fn skip(context: &PoolContext, record: RecordRef<'_>) -> Result<()> {
+    context.exactly_once.as_ref().map_or(Ok(()), |once| once.process(record, |_| Ok(())))
 }
 
-fn failed(shared: &Shared, record: RecordRef<'_>, attempts: u32, why: String) -> Error {
+fn failed(context: &PoolContext, record: RecordRef<'_>, attempts: u32, why: String) -> Error {
     ErrorKind::HandlerFailed {
-        group: shared.group.id().to_owned(),
+        group: context.group.id().to_owned(),
         topic: record.topic().to_owned(),
         partition: record.partition(),
         offset: record.offset(),

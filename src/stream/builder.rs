@@ -2,7 +2,7 @@
 
 use std::cell::{RefCell, RefMut};
 
-use super::fault::Done;
+use super::fault::StepResult;
 use super::graph::{Graph, Source, StepKind, Topology};
 use super::ids::{StepId, TopicId};
 use super::task::{Memory, Task};
@@ -49,7 +49,7 @@ impl Builder {
     pub(super) fn read_raw(
         &self,
         topic: TopicId,
-        read: impl Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> Done + Send + Sync + 'static,
+        read: impl Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> StepResult + Send + Sync + 'static,
     ) -> StepId {
         let mut graph = self.graph();
         let step = graph.step("KSTREAM-SOURCE", &[], StepKind::Source(topic));

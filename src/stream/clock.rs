@@ -1,6 +1,6 @@
 //! How far time has advanced for a step. Each state has a clock, which is committed with its rows.
 
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 
 /// The time of a clock that nothing has moved yet.
 pub(super) const UNKNOWN: i64 = -1;
@@ -40,7 +40,7 @@ impl Clock {
 
     /// Takes the timestamp of a record. Returns the time up to which windows are closed, if they close `wait`
     /// milliseconds after their end.
-    pub(super) fn advance(&mut self, time: i64, wait: i64) -> Done<i64> {
+    pub(super) fn advance(&mut self, time: i64, wait: i64) -> StepResult<i64> {
         if !(0..=TIME_MAX).contains(&time) {
             let why = format!("windows and joins take timestamps from 0 to {TIME_MAX}, not {time}");
             return Err(Box::new(Fault::Record(why)));

@@ -2,14 +2,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::graph::{Graph, TimerClock};
 use super::messages::Message;
 use super::task::Task;
 
 impl Graph {
     /// Processes a record of a topic. A panic in a function of the user becomes an error.
-    pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> Done {
+    pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> StepResult {
         let Message { topic, key, value, time, erased, .. } = *message;
         if time < 0 {
             return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
@@ -47,7 +47,7 @@ impl Graph {
 
     /// Fires the timers of a clock that are due, each once, however many intervals have passed. `time` is that of the
     /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
-    pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> Done {
+    pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> StepResult {
         let mut done = Ok(());
         for timer in self.timers.iter().filter(|timer| timer.clock == by) {
             let clock = task.clock(timer.state);
@@ -70,7 +70,7 @@ impl Graph {
     }
 }
 
-fn guard(task: &mut Task, work: impl FnOnce(&mut Task) -> Done) -> Done {
+fn guard(task: &mut Task, work: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
     // The record is given up after a panic, so nobody sees a step that has done half of its work, except
     // through the state, where each change is whole.
     catch_unwind(AssertUnwindSafe(|| work(task))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use super::builder::Builder;
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::graph::{TimerClock, Topology};
 use super::ids::TopicId;
 use super::messages::Message;
 use super::serde::{Data, Stored, publish};
-use super::state::{MemoryStore, SharedState, State};
+use super::state::{LocalState, MemoryStore, SharedState};
 use super::task::Task;
 use super::view::View;
 use crate::{ErrorKind, Result};
@@ -38,16 +38,16 @@ pub struct TestDriver {
     states: Vec<SharedState>,
     task: Task,
     /// The records that the task has sent and that the driver has not looked at yet.
-    sent: VecDeque<Raw>,
+    sent: VecDeque<RawRecord>,
     /// The records that went to topics of the user and were not read yet.
-    results: Vec<Raw>,
+    results: Vec<RawRecord>,
     now: i64,
 }
 
 /// A record that the topology has sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Sample<K, V> {
+pub struct TestRecord<K, V> {
     /// The topic.
     pub topic: String,
     /// The key.
@@ -58,7 +58,7 @@ pub struct Sample<K, V> {
     pub timestamp_ms: i64,
 }
 
-struct Raw {
+struct RawRecord {
     topic: TopicId,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
@@ -76,7 +76,7 @@ impl TestDriver {
         let states: Vec<SharedState> = states
             .map(|state| {
                 let store = Box::new(MemoryStore::default());
-                Arc::new(Mutex::new(State::new(&state.name, store, false)))
+                Arc::new(Mutex::new(LocalState::new(&state.name, store, false)))
             })
             .collect();
         let shared = states.iter().cloned().map(Some).collect();
@@ -118,19 +118,16 @@ impl TestDriver {
         self.finish(done)
     }
 
-    fn process(&mut self, message: &Message<'_>) -> Done {
+    fn process(&mut self, message: &Message<'_>) -> StepResult {
         self.topology.process(&mut self.task, message)?;
         self.topology.fire(&mut self.task, TimerClock::Stream, message.time)
     }
 
     /// Processes the records that the task has sent to topics that it reads itself.
-    fn finish(&mut self, mut done: Done) -> Result<()> {
+    fn finish(&mut self, mut done: StepResult) -> Result<()> {
         loop {
-            self.sent.extend(self.task.sent.iter().map(|Message { topic, key, value, time, .. }| Raw {
-                topic,
-                key: key.map(<[u8]>::to_vec),
-                value: value.map(<[u8]>::to_vec),
-                time,
+            self.sent.extend(self.task.sent.iter().map(|Message { topic, key, value, time, .. }| {
+                RawRecord { topic, key: key.map(<[u8]>::to_vec), value: value.map(<[u8]>::to_vec), time }
             }));
             self.task.sent.clear();
             done.map_err(|fault| self.error(*fault))?;
@@ -156,9 +153,9 @@ impl TestDriver {
     ///
     /// # Errors
     /// Returns [`ErrorKind::StreamFailed`] if the keys or values have other types.
-    pub fn read<K: Data, V: Data>(&mut self, topic: &str) -> Result<Vec<Sample<K, V>>> {
-        let of_topic = |raw: &mut Raw| self.topology.topics[raw.topic.0].name == topic;
-        let found: Vec<Raw> = self.results.extract_if(.., of_topic).collect();
+    pub fn read<K: Data, V: Data>(&mut self, topic: &str) -> Result<Vec<TestRecord<K, V>>> {
+        let of_topic = |raw: &mut RawRecord| self.topology.topics[raw.topic.0].name == topic;
+        let found: Vec<RawRecord> = self.results.extract_if(.., of_topic).collect();
         found.into_iter().map(|raw| self.decode(raw)).collect()
     }
 
@@ -166,12 +163,12 @@ impl TestDriver {
     ///
     /// # Errors
     /// Returns [`ErrorKind::StreamFailed`] if the keys or values have other types.
-    pub fn read_all<K: Data, V: Data>(&mut self) -> Result<Vec<Sample<K, V>>> {
+    pub fn read_all<K: Data, V: Data>(&mut self) -> Result<Vec<TestRecord<K, V>>> {
         let found = std::mem::take(&mut self.results);
         found.into_iter().map(|raw| self.decode(raw)).collect()
     }
 
-    fn decode<K: Data, V: Data>(&self, raw: Raw) -> Result<Sample<K, V>> {
+    fn decode<K: Data, V: Data>(&self, raw: RawRecord) -> Result<TestRecord<K, V>> {
         let decode = || {
             let key = K::from_inner(raw.key.as_deref().map(K::Inner::receive).transpose()?)?;
             Ok((key, V::from_inner(raw.value.as_deref().map(V::Inner::receive).transpose()?)?))
@@ -180,7 +177,7 @@ impl TestDriver {
         let (key, value) = decode().map_err(|error| {
             self.error(*Fault::record(&format!("a record of {topic:?} has other types"), &error))
         })?;
-        Ok(Sample { topic, key, value, timestamp_ms: raw.time })
+        Ok(TestRecord { topic, key, value, timestamp_ms: raw.time })
     }
 
     /// Returns the rows of a table, by the name that [`Table::named`](super::Table::named) gave it.

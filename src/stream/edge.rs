@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::fault::Done;
+use super::fault::StepResult;
 use super::task::Task;
 
 /// The functions that get the results of a step, in the order in which they were declared.
@@ -19,8 +19,8 @@ pub(super) struct Edge<F: ?Sized> {
     complete: OnceLock<Box<[Box<F>]>>,
 }
 
-pub(super) type OnRecord<K, V> = dyn Fn(&mut Task, &K, &V, i64) -> Done + Send + Sync;
-pub(super) type OnChange<K, V> = dyn Fn(&mut Task, &K, Change<'_, V>, i64) -> Done + Send + Sync;
+pub(super) type OnRecord<K, V> = dyn Fn(&mut Task, &K, &V, i64) -> StepResult + Send + Sync;
+pub(super) type OnChange<K, V> = dyn Fn(&mut Task, &K, Change<'_, V>, i64) -> StepResult + Send + Sync;
 
 /// A stream of records between two steps.
 pub(super) type Records<K, V> = Edge<OnRecord<K, V>>;
@@ -62,13 +62,13 @@ impl<F: ?Sized> Edge<F> {
 }
 
 impl<K, V> Records<K, V> {
-    pub(super) fn send(&self, task: &mut Task, key: &K, value: &V, time: i64) -> Done {
+    pub(super) fn send(&self, task: &mut Task, key: &K, value: &V, time: i64) -> StepResult {
         self.functions().iter().try_for_each(|next| next(task, key, value, time))
     }
 }
 
 impl<K, V> Changes<K, V> {
-    pub(super) fn send(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> Done {
+    pub(super) fn send(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
         self.functions().iter().try_for_each(|next| next(task, key, change, time))
     }
 }

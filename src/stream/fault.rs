@@ -5,7 +5,7 @@ use std::any::Any;
 use crate::{Error, ErrorKind, HandlerError};
 
 /// The result of a step for one record.
-pub(super) type Done<T = ()> = Result<T, Box<Fault>>;
+pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;
 
 #[derive(Debug)]
 pub(super) enum Fault {
@@ -59,6 +59,6 @@ impl From<Error> for Box<Fault> {
 }
 
 /// Turns the error of a conversion between a value and its bytes into a fault.
-pub(super) fn stored<T>(result: Result<T, HandlerError>) -> Done<T> {
+pub(super) fn stored<T>(result: Result<T, HandlerError>) -> StepResult<T> {
     result.map_err(|error| Fault::record("a key or value cannot be converted", &error))
 }

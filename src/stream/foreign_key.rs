@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use siphasher::sip::SipHasher13;
 
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
 use super::pair::Pair;
@@ -19,9 +19,9 @@ use super::table::{Table, TableNode};
 use super::task::Task;
 use crate::HandlerError;
 
-/// What a left row wants from the key that it named before or names now.
+/// The request of a left row to the key that it named before or names now.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ask {
+enum Instruction {
     /// The row no longer names this key.
     Leave,
     /// The row no longer names any key, so its result must be deleted.
@@ -32,11 +32,12 @@ enum Ask {
     Always,
 }
 
-impl Ask {
-    const ALL: [Ask; 4] = [Ask::Leave, Ask::LeaveAndDelete, Ask::IfFound, Ask::Always];
+impl Instruction {
+    const ALL: [Instruction; 4] =
+        [Instruction::Leave, Instruction::LeaveAndDelete, Instruction::IfFound, Instruction::Always];
 
-    fn from_mark(mark: i64) -> Option<Ask> {
-        Ask::ALL.into_iter().find(|ask| *ask as i64 == mark)
+    fn from_mark(mark: i64) -> Option<Instruction> {
+        Instruction::ALL.into_iter().find(|ask| *ask as i64 == mark)
     }
 }
 
@@ -109,13 +110,13 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 return Ok(());
             }
             if !is_left && new.is_none() {
-                return ask(&old, Ask::LeaveAndDelete);
+                return ask(&old, Instruction::LeaveAndDelete);
             }
             if old.is_some() && !same {
-                ask(&old, Ask::Leave)?;
+                ask(&old, Instruction::Leave)?;
             }
             let must_answer = is_left || old.is_some() && !same;
-            ask(&new, if must_answer { Ask::Always } else { Ask::IfFound })
+            ask(&new, if must_answer { Instruction::Always } else { Instruction::IfFound })
         }));
 
         // The right side remembers who asked, and answers.
@@ -178,10 +179,10 @@ fn send_ask<K2: Stored, K: Stored>(
     asks: TopicId,
     foreign: &Option<K2>,
     key: &K,
-    ask: Ask,
+    ask: Instruction,
     hash: Option<u64>,
     time: i64,
-) -> Done {
+) -> StepResult {
     let value = |out: &mut Vec<u8>| {
         super::pair::write(out, ask as i64, Some(key), hash.as_ref());
         Some(())
@@ -196,7 +197,7 @@ fn send_answer<K: Stored, T: Stored>(
     row: Option<&T>,
     hash: Option<u64>,
     time: i64,
-) -> Done {
+) -> StepResult {
     let value = |out: &mut Vec<u8>| {
         super::pair::write(out, 0, row, hash.as_ref());
         Some(())
@@ -216,9 +217,11 @@ fn receive<K2: Stored, K: Stored, T: Stored>(
     foreign: Option<&[u8]>,
     ask: Option<&[u8]>,
     time: i64,
-) -> Done {
+) -> StepResult {
     let message = stored(Pair::<K, u64>::load(ask.unwrap_or_default()))?;
-    let (Some(ask), Some(left)) = (Ask::from_mark(message.mark), message.first) else { return Ok(()) };
+    let (Some(ask), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
+        return Ok(());
+    };
     let foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;
     let mut row = None;
     let mut time = time;
@@ -227,13 +230,13 @@ fn receive<K2: Stored, K: Stored, T: Stored>(
             (row, time) = (Some(value), time.max(row_time));
         }
         let subscription = Subscription { foreign, left: copied(&left)? };
-        let stays = matches!(ask, Ask::IfFound | Ask::Always);
+        let stays = matches!(ask, Instruction::IfFound | Instruction::Always);
         subscriptions.put(task, &subscription, &message.second.filter(|_| stays), time)?;
     }
     match ask {
-        Ask::Leave => Ok(()),
-        Ask::IfFound if row.is_none() => Ok(()),
-        Ask::LeaveAndDelete => send_answer::<K, T>(task, answers, &left, None, message.second, time),
+        Instruction::Leave => Ok(()),
+        Instruction::IfFound if row.is_none() => Ok(()),
+        Instruction::LeaveAndDelete => send_answer::<K, T>(task, answers, &left, None, message.second, time),
         _ => send_answer(task, answers, &left, row.as_ref(), message.second, time),
     }
 }
@@ -243,7 +246,7 @@ fn subscribers<K2: Stored, K: Stored>(
     task: &Task,
     subscriptions: Subscriptions<K2, K>,
     foreign: &K2,
-) -> Done<Vec<(K, u64)>> {
+) -> StepResult<Vec<(K, u64)>> {
     let mut found = Vec::new();
     let foreign = bytes_of(foreign);
     let state = &mut *task.state(subscriptions.state());

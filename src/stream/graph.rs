@@ -1,8 +1,8 @@
-//! What a topology consists of: its steps, topics, states and timers.
+//! The parts of a topology: its steps, topics, states and timers.
 
 use std::sync::Arc;
 
-use super::fault::Done;
+use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
 use super::serde::Stored;
 use super::state::Layout;
@@ -21,7 +21,7 @@ pub(super) enum StepKind {
 }
 
 /// Decodes a record of a topic and passes it to the first step.
-pub(super) type Read = dyn Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> Done + Send + Sync;
+pub(super) type Read = dyn Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> StepResult + Send + Sync;
 
 pub(super) struct Source {
     pub(super) topic: TopicId,
@@ -67,7 +67,7 @@ pub(super) enum TimerClock {
 }
 
 /// Acts at the given time.
-pub(super) type Fire = dyn Fn(&mut Task, i64) -> Done + Send + Sync;
+pub(super) type Fire = dyn Fn(&mut Task, i64) -> StepResult + Send + Sync;
 
 pub(super) struct Timer {
     /// The state of the step that acts. The timer runs in the tasks that have it.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
 use super::serde::{Data, Stored, copy};
@@ -11,7 +11,7 @@ use super::table::{Table, TableNode, rows_getter};
 
 /// Records grouped by key, for an aggregation over all of them or over windows.
 #[must_use = "a group does nothing until it is aggregated"]
-pub struct Grouped<'b, K, V> {
+pub struct GroupedStream<'b, K, V> {
     pub(super) stream: Stream<'b, K, V>,
     /// The internal topic that the records came through.
     pub(super) fed_by: Option<TopicId>,
@@ -19,9 +19,9 @@ pub struct Grouped<'b, K, V> {
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.
-    pub fn group_by_key(&self) -> Grouped<'b, K, V> {
+    pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
         let (stream, fed_by) = self.by_key(false);
-        Grouped { stream, fed_by }
+        GroupedStream { stream, fed_by }
     }
 
     /// Groups the records by another key, for an aggregation. The records are repartitioned, so
@@ -29,13 +29,13 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     pub fn group_by<K2: Data>(
         &self,
         select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
-    ) -> Grouped<'b, K2, V> {
+    ) -> GroupedStream<'b, K2, V> {
         self.select_key(select).group_by_key()
     }
 }
 
 /// Adds a record to the result of its group, if there is one.
-type Add<K, V, R> = dyn Fn(&<K as Data>::Inner, &V, Option<R>) -> Done<Option<R>> + Send + Sync;
+type Add<K, V, R> = dyn Fn(&<K as Data>::Inner, &V, Option<R>) -> StepResult<Option<R>> + Send + Sync;
 /// Combines two values.
 pub(super) type Reduce<V> = Arc<dyn Fn(V, &V) -> V + Send + Sync>;
 
@@ -46,7 +46,7 @@ pub(super) struct Fold<K: Data, V, R> {
     pub(super) name: &'static str,
     /// Returns the new result. A missing result means that the group has none.
     pub(super) add: Box<Add<K, V, R>>,
-    /// What counts as the old result of a new group.
+    /// Returns the old result of a new group.
     pub(super) first: Box<dyn Fn() -> Option<R> + Send + Sync>,
 }
 
@@ -82,11 +82,11 @@ impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
 }
 
 /// Returns a value that exists in the type that the user's function expects.
-pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> Done<D> {
+pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> StepResult<D> {
     stored(D::from_inner(inner))
 }
 
-impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
+impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Counts the records of each key. Records without a value are left out.
     pub fn count(&self) -> Table<'b, K::Inner, u64> {
         self.fold("KSTREAM-AGGREGATE", Fold::count())
@@ -142,8 +142,8 @@ impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
     }
 }
 
-impl<K, V> Clone for Grouped<'_, K, V> {
+impl<K, V> Clone for GroupedStream<'_, K, V> {
     fn clone(&self) -> Self {
-        Grouped { stream: self.stream.clone(), fed_by: self.fed_by }
+        GroupedStream { stream: self.stream.clone(), fed_by: self.fed_by }
     }
 }

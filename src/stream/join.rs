@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::builder::Builder;
-use super::fault::Done;
+use super::fault::StepResult;
 use super::serde::{Data, Stored};
 use super::steps::Stream;
 use super::table::{Getter, Table, TableNode, rows_getter};
@@ -140,7 +140,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             changed(&table, task, key, &result(change.new), || result(change.old), latest(time, row_time))
         }));
 
-        let (before, also) = (Rc::clone(&self.wiring), Rc::clone(&other.wiring));
+        let (before, also) = (Rc::clone(&self.hooks), Rc::clone(&other.hooks));
         let old = Arc::clone(&node);
         let send_old = move |app: &Builder, _| {
             (before.send_old)(app, true);
@@ -168,7 +168,7 @@ fn changed<K: Stored, R: Stored>(
     new: &Option<R>,
     old: impl FnOnce() -> Option<R>,
     time: i64,
-) -> Done {
+) -> StepResult {
     let old = if table.sends_old() { old() } else { None };
     table.put(task, key, new, time)?;
     table.send(task, key, new, &old, time)

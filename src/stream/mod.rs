@@ -66,18 +66,25 @@ mod view;
 mod window_results;
 mod windows;
 
-pub use app::{AppConfig, Dropped, Running, reset};
+pub use app::{AppConfig, DroppedRecords, RunningApp, reset};
 pub use builder::Builder;
 pub use describe::Description;
-pub use driver::{Sample, TestDriver};
-pub use grouped::Grouped;
+pub use driver::{TestDriver, TestRecord};
+pub use grouped::GroupedStream;
 pub use processor::{Every, Output, Processor};
 pub use serde::{Data, Json, Serde, Stored};
-pub use session::Sessions;
+pub use session::SessionWindowedStream;
 pub use state::StateStore;
 pub use steps::{Split, Stream};
 pub use table::Table;
 pub use table_group::GroupedTable;
-pub use time_windows::Windows;
+pub use time_windows::TimeWindowedStream;
 pub use view::{Row, View};
 pub use windows::{Hopping, JoinWithin, Session, Sliding, TimeWindows, Tumbling, Windowed};
+
+// The earlier names.
+#[doc(hidden)]
+pub use {
+    DroppedRecords as Dropped, GroupedStream as Grouped, RunningApp as Running,
+    SessionWindowedStream as Sessions, TestRecord as Sample, TimeWindowedStream as Windows,
+};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::edge::{Edge, Records};
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::graph::{StepKind, Timer, TimerClock};
 use super::serde::Stored;
 use super::state::{Layout, Rows};
@@ -15,7 +15,7 @@ use super::task::{Memory, Task};
 ///
 /// Each task has its own processor. What a processor keeps in its fields is lost when the application stops, and
 /// when it panics.
-/// What it writes with [`Output::put`] is kept.
+/// Rows that it writes with [`Output::put`] are kept.
 ///
 /// ```
 /// use logstead::stream::{Builder, Every, Output, Processor, TestDriver};
@@ -107,7 +107,7 @@ pub struct Output<'a, K, V> {
     next: &'a Records<K, V>,
     state: Rows<Vec<u8>, Vec<u8>>,
     /// The first error. After it, nothing more is sent or written.
-    done: Done,
+    done: StepResult,
 }
 
 impl<K, V> Output<'_, K, V> {
@@ -171,25 +171,25 @@ impl<P> Default for Instance<P> {
     }
 }
 
-/// What is needed to call the processor of a task.
-struct Site<P, K, V, M> {
-    place: Memory<Instance<P>>,
+/// The step that creates and calls the processor of each task.
+struct ProcessorNode<P, K, V, M> {
+    memory: Memory<Instance<P>>,
     next: Arc<Records<K, V>>,
     state: Rows<Vec<u8>, Vec<u8>>,
     make: M,
 }
 
-impl<P: Send + 'static, K, V, M: Fn() -> P> Site<P, K, V, M> {
-    fn call(&self, task: &mut Task, act: impl FnOnce(&mut P, &mut Output<'_, K, V>)) -> Done {
+impl<P: Send + 'static, K, V, M: Fn() -> P> ProcessorNode<P, K, V, M> {
+    fn call(&self, task: &mut Task, act: impl FnOnce(&mut P, &mut Output<'_, K, V>)) -> StepResult {
         if task.is_rebuilding() {
             return Ok(());
         }
         // The processor is out of the task while it works, because its results go through the task.
-        let mut processor = task.memory(&self.place).0.take().unwrap_or_else(&self.make);
+        let mut processor = task.memory(&self.memory).0.take().unwrap_or_else(&self.make);
         let mut output = Output { task, next: &self.next, state: self.state, done: Ok(()) };
         act(&mut processor, &mut output);
         let done = output.done;
-        task.memory(&self.place).0 = Some(processor);
+        task.memory(&self.memory).0 = Some(processor);
         done
     }
 }
@@ -217,10 +217,10 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             (step, Rows::new(state))
         };
         let next: Arc<Records<P::Key, P::Value>> = Arc::clone(&out);
-        let site = Arc::new(Site { place: app.memory(), next, state, make });
-        let timed = Arc::clone(&site);
+        let node = Arc::new(ProcessorNode { memory: app.memory(), next, state, make });
+        let timed = Arc::clone(&node);
         self.out.add(Box::new(move |task, key, value, time| {
-            site.call(task, |processor: &mut P, output| processor.process(key, value, time, output))
+            node.call(task, |processor: &mut P, output| processor.process(key, value, time, output))
         }));
         app.graph().timers.push(Timer {
             state: state.state(),

@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use crate::HandlerError;
 
 /// A key or value that can be written to a topic and read back.
@@ -127,7 +127,7 @@ macro_rules! numbers {
 
 numbers!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
 
-/// What a table can have as key or value: every [`Serde`] type, and the keys of windows.
+/// The types that a table can have as key or value: every [`Serde`] type, and the keys of windows.
 ///
 /// Programs do not implement this trait. They implement [`Serde`] or [`Json`].
 pub trait Stored: Sized + 'static {
@@ -178,7 +178,7 @@ impl<T: Serde> Stored for T {
     }
 }
 
-/// What a stream can have as key or value when it is read from a topic, written to one, grouped or joined: a
+/// The types that a stream can have as key or value when it is read from a topic, written to one, grouped or joined: a
 /// [`Serde`] type, or an `Option` of one if the key or value can be missing.
 ///
 /// Programs do not implement this trait. They implement [`Serde`] or [`Json`].
@@ -258,7 +258,7 @@ pub(super) fn copy<T: Stored>(value: &T) -> Result<T, HandlerError> {
 }
 
 /// Copies a key or a result.
-pub(super) fn copied<T: Stored>(value: &T) -> Done<T> {
+pub(super) fn copied<T: Stored>(value: &T) -> StepResult<T> {
     stored(copy(value))
 }
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use super::clock::TIME_MAX;
-use super::fault::Done;
+use super::fault::StepResult;
 use super::graph::StepKind;
-use super::grouped::{Fold, Grouped, Reduce, data};
+use super::grouped::{Fold, GroupedStream, Reduce, data};
 use super::ids::StateId;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Layout, Span, Spans, SpansOf};
@@ -13,37 +13,37 @@ use super::table::{Table, TableNode};
 use super::task::Task;
 use super::windows::{Session, Windowed};
 
-/// Grouped records that are aggregated in sessions: see [`Grouped::by_session`].
+/// Grouped records that are aggregated in sessions: see [`GroupedStream::by_session`].
 ///
 /// A record that arrives between two sessions can join them to one. Then the old ones are deleted.
 #[must_use = "sessions do nothing until their records are aggregated"]
-pub struct Sessions<'b, K, V> {
-    grouped: Grouped<'b, K, V>,
+pub struct SessionWindowedStream<'b, K, V> {
+    grouped: GroupedStream<'b, K, V>,
     session: Session,
     retention: i64,
     on_close: bool,
 }
 
-impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
+impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Aggregates the records in sessions: periods in which a key has no pause longer than a gap.
-    pub fn by_session(&self, session: Session) -> Sessions<'b, K, V>
+    pub fn by_session(&self, session: Session) -> SessionWindowedStream<'b, K, V>
     where
         K::Inner: Serde,
     {
-        Sessions::new(self, session)
+        SessionWindowedStream::new(self, session)
     }
 }
 
 /// Joins the results of two sessions. The first one is missing at the beginning.
-type Merge<R> = Box<dyn Fn(Option<R>, R) -> Done<Option<R>> + Send + Sync>;
+type Merge<R> = Box<dyn Fn(Option<R>, R) -> StepResult<Option<R>> + Send + Sync>;
 
-impl<'b, K: Data, V: Data> Sessions<'b, K, V>
+impl<'b, K: Data, V: Data> SessionWindowedStream<'b, K, V>
 where
     K::Inner: Serde,
 {
-    fn new(grouped: &Grouped<'b, K, V>, session: Session) -> Self {
+    fn new(grouped: &GroupedStream<'b, K, V>, session: Session) -> Self {
         let retention = session.gap + session.grace;
-        Sessions { grouped: grouped.clone(), session, retention, on_close: false }
+        SessionWindowedStream { grouped: grouped.clone(), session, retention, on_close: false }
     }
 
     /// Keeps the results of old sessions for this long, so that programs can read them. At least, and by
@@ -123,7 +123,7 @@ where
         let node = TableNode::new();
         let _ = node.state.set(state);
         let Session { gap, grace } = self.session;
-        let work = Work {
+        let aggregator = SessionAggregator {
             rows: Arc::clone(&rows),
             state,
             node: Arc::clone(&node),
@@ -135,8 +135,8 @@ where
         };
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            work.add(task, key, value, time)?;
-            work.emit_closed(task)
+            aggregator.add(task, key, value, time)?;
+            aggregator.emit_closed(task)
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
@@ -146,7 +146,7 @@ where
     }
 }
 
-struct Work<K: Data, V, R>
+struct SessionAggregator<K: Data, V, R>
 where
     K::Inner: Serde,
 {
@@ -160,11 +160,11 @@ where
     on_close: bool,
 }
 
-impl<K: Data, V: Data, R: Stored> Work<K, V, R>
+impl<K: Data, V: Data, R: Stored> SessionAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
-    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> Done {
+    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
         let closed = task.clock(self.state).advance(time, self.closes_after)?;
         let mut merged = self.rows.of_key(task, key, time - self.gap, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
@@ -192,7 +192,7 @@ where
         }
     }
 
-    fn delete(&self, task: &mut Task, key: &K::Inner, span: Span, old: R) -> Done {
+    fn delete(&self, task: &mut Task, key: &K::Inner, span: Span, old: R) -> StepResult {
         self.rows.put(task, key, span, None, span.0)?;
         if self.on_close {
             return Ok(());
@@ -201,7 +201,7 @@ where
         self.node.send(task, &session, &None, &Some(old), span.0)
     }
 
-    fn emit_closed(&self, task: &mut Task) -> Done {
+    fn emit_closed(&self, task: &mut Task) -> StepResult {
         let clock = task.clock(self.state);
         let closed = clock.now - self.closes_after;
         if !self.on_close || closed <= clock.closed {

@@ -7,14 +7,14 @@
 use std::sync::Arc;
 
 use super::clock::UNKNOWN;
-use super::fault::Done;
+use super::fault::StepResult;
 use super::ids::StateId;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans};
 use super::task::Task;
 use super::window_results::{ByStart, Results};
 
-pub(super) struct Sliding<K: Data, V, R>
+pub(super) struct SlidingAggregator<K: Data, V, R>
 where
     K::Inner: Serde,
 {
@@ -26,7 +26,7 @@ where
     pub(super) grace: i64,
 }
 
-pub(super) struct Added<'a, K, V> {
+pub(super) struct AddedRecord<'a, K, V> {
     pub(super) key: &'a K,
     pub(super) value: &'a V,
     pub(super) time: i64,
@@ -35,11 +35,11 @@ pub(super) struct Added<'a, K, V> {
 /// A window that exists: its result, and the greatest timestamp in it.
 type Row<R> = (R, i64);
 
-impl<K: Data, V: Data, R: Stored> Sliding<K, V, R>
+impl<K: Data, V: Data, R: Stored> SlidingAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
-    pub(super) fn add(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
+    pub(super) fn add(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let closed = task.clock(self.state).advance(added.time, self.grace)?;
         if added.time + self.size < closed {
             task.count_late();
@@ -58,20 +58,25 @@ where
     fn update(
         &self,
         task: &mut Task,
-        added: &Added<'_, K::Inner, V>,
+        added: &AddedRecord<'_, K::Inner, V>,
         start: i64,
         before: Option<Row<R>>,
-    ) -> Done {
+    ) -> StepResult {
         let clock = task.clock(self.state);
         if start + self.size < clock.now - self.grace {
             return Ok(());
         }
-        let Added { key, value, time } = added;
+        let AddedRecord { key, value, time } = added;
         self.results.update(task, &*self.rows, key, start, value, before, *time)
     }
 
     /// Creates the window that begins right after the record, from the result of the later records.
-    fn begin_after(&self, task: &mut Task, added: &Added<'_, K::Inner, V>, later: Option<Row<R>>) -> Done {
+    fn begin_after(
+        &self,
+        task: &mut Task,
+        added: &AddedRecord<'_, K::Inner, V>,
+        later: Option<Row<R>>,
+    ) -> StepResult {
         let Some((result, time)) = later.filter(|(_, time)| *time > added.time) else { return Ok(()) };
         let (start, result) = (added.time + 1, Some(result));
         self.rows.put_window(task, added.key, start, &result, time)?;
@@ -83,7 +88,7 @@ where
 
     /// A record with a timestamp below the size of the windows. No window begins before 0, so all these
     /// records share the window that begins there.
-    fn add_early(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
+    fn add_early(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let time = added.time;
         let windows = self.rows.of_key(task, added.key, 0, time + 1)?;
         let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
@@ -114,7 +119,7 @@ where
         self.update(task, added, 0, first)
     }
 
-    fn add_late(&self, task: &mut Task, added: &Added<'_, K::Inner, V>) -> Done {
+    fn add_late(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let (time, size) = (added.time, self.size);
         let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let exists: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
@@ -154,7 +159,7 @@ where
         if exists.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }
     }
 
-    fn emit_closed(&self, task: &mut Task) -> Done {
+    fn emit_closed(&self, task: &mut Task) -> StepResult {
         let clock = task.clock(self.state);
         let closed = clock.now - self.grace;
         if !self.results.on_close || closed <= clock.closed {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::{Edge, OnRecord, Records};
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::graph::StepKind;
 use super::ids::{StepId, TopicId};
 use super::serde::{Data, Stored};
@@ -201,7 +201,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
 }
 
 /// Returns whether the branch has taken the record.
-type OnBranch<K, V> = dyn Fn(&mut Task, &K, &V, i64) -> Done<bool> + Send + Sync;
+type OnBranch<K, V> = dyn Fn(&mut Task, &K, &V, i64) -> StepResult<bool> + Send + Sync;
 
 /// Returns the branches of a stream: see [`Stream::split`].
 pub struct Split<'b, K, V> {

@@ -7,7 +7,7 @@ use std::any::Any;
 use std::sync::Arc;
 
 use super::edge::{Edge, Records};
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::StateId;
 use super::serde::{Data, Stored, copied};
@@ -94,12 +94,12 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let out = Edge::new();
         let turned = Arc::clone(&join);
         let turned: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| turned(a, b));
-        let lonely = Lonely { left: Arc::clone(&join), right: Arc::clone(&turned) };
-        let shared = Arc::new(Shared {
+        let unmatched = UnmatchedJoin { left: Arc::clone(&join), right: Arc::clone(&turned) };
+        let context = Arc::new(JoinContext {
             waiting,
             clock: states[0],
             next: Arc::clone(&out),
-            alone: Box::new(move |is_left, value| lonely.result(is_left, value)),
+            alone: Box::new(move |is_left, value| unmatched.result(is_left, value)),
             later: [before, after],
             grace,
         });
@@ -110,10 +110,10 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             theirs: Arc::clone(&rows.1),
             join,
             alone: alone[0],
-            shared: Arc::clone(&shared),
+            context: Arc::clone(&context),
         };
         let that =
-            Side { is_left: false, mine: rows.1, theirs: rows.0, join: turned, alone: alone[1], shared };
+            Side { is_left: false, mine: rows.1, theirs: rows.0, join: turned, alone: alone[1], context };
         left.out.add(Box::new(move |task, key, value, time| this.add(task, key, value.inner(), time)));
         right.out.add(Box::new(move |task, key, value, time| that.add(task, key, value.inner(), time)));
         Stream::new(app, step, out, false)
@@ -124,13 +124,13 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
 
 /// Computes the results of records without a partner from their bytes.
-struct Lonely<A, B, R> {
+struct UnmatchedJoin<A, B, R> {
     left: Join<A, B, R>,
     right: Join<B, A, R>,
 }
 
-impl<A: Stored, B: Stored, R> Lonely<A, B, R> {
-    fn result(&self, is_left: bool, value: &[u8]) -> Done<Option<R>> {
+impl<A: Stored, B: Stored, R> UnmatchedJoin<A, B, R> {
+    fn result(&self, is_left: bool, value: &[u8]) -> StepResult<Option<R>> {
         match is_left {
             true => Ok((self.left)(Some(&stored(A::load(value))?), None)),
             false => Ok((self.right)(Some(&stored(B::load(value))?), None)),
@@ -139,16 +139,16 @@ impl<A: Stored, B: Stored, R> Lonely<A, B, R> {
 }
 
 /// Returns the result of a left or a right record without a partner, from the bytes of its value.
-type Alone<R> = dyn Fn(bool, &[u8]) -> Done<Option<R>> + Send + Sync;
+type JoinUnmatched<R> = dyn Fn(bool, &[u8]) -> StepResult<Option<R>> + Send + Sync;
 
-/// What both sides of a join use.
-struct Shared<K: Data, R> {
+/// The data that both sides of a join use.
+struct JoinContext<K: Data, R> {
     /// The records that wait for their first partner, if they give a result without one.
     waiting: Option<Rows<Waiting<K::Inner>, Vec<u8>>>,
     /// The state whose clock both sides use.
     clock: StateId,
     next: Arc<Records<K, R>>,
-    alone: Box<Alone<R>>,
+    alone: Box<JoinUnmatched<R>>,
     /// How much later than a record its partner can be, for records of the right and of the left side.
     later: [i64; 2],
     grace: i64,
@@ -196,43 +196,43 @@ struct Side<K: Data, A, B, R> {
     join: Join<A, B, R>,
     /// Whether records without a partner give a result.
     alone: bool,
-    shared: Arc<Shared<K, R>>,
+    context: Arc<JoinContext<K, R>>,
 }
 
 impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
-    fn add(&self, task: &mut Task, key: &K, value: Option<&A>, time: i64) -> Done {
-        let shared = &*self.shared;
-        let clock = task.clock(shared.clock);
-        clock.advance(time, shared.grace)?;
+    fn add(&self, task: &mut Task, key: &K, value: Option<&A>, time: i64) -> StepResult {
+        let context = &*self.context;
+        let clock = task.clock(context.clock);
+        clock.advance(time, context.grace)?;
         let now = clock.now;
         let Some(value) = value else { return Ok(()) };
         let Some(row_key) = key.inner() else {
             return if self.alone { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
-        let [earlier, later] = [!self.is_left, self.is_left].map(|side| shared.later[usize::from(side)]);
+        let [earlier, later] = [!self.is_left, self.is_left].map(|side| context.later[usize::from(side)]);
         if time == now {
-            shared.let_go(task, now, later)?;
+            context.emit_expired(task, now, later)?;
         }
         let number = self.mine.add(task, row_key, time, value)?;
         let partners = self.theirs.of_key(task, row_key, (time - earlier).max(0), time + later)?;
         let found = !partners.is_empty();
-        if !found && !self.alone && time + earlier + later + shared.grace < now {
+        if !found && !self.alone && time + earlier + later + context.grace < now {
             task.count_late();
         }
         for (Span(partner_time, _), partner, _) in partners {
-            if let Some(waiting) = &shared.waiting {
+            if let Some(waiting) = &context.waiting {
                 let key = copied(row_key)?;
                 let partner = Waiting { time: partner_time, is_left: !self.is_left, key, number: 0 };
                 waiting.remove_similar(task, &partner, NUMBER)?;
             }
             self.emit(task, key, value, Some(&partner), time.max(partner_time))?;
         }
-        match &shared.waiting {
+        match &context.waiting {
             Some(waiting) if self.alone && !found => {
                 if time + later < now {
                     return self.emit(task, key, value, None, time);
                 }
-                let clock = task.clock(shared.clock);
+                let clock = task.clock(context.clock);
                 clock.oldest = clock.oldest.map(|oldest| oldest.min(time));
                 let row = Waiting { time, is_left: self.is_left, key: copied(row_key)?, number };
                 let mut bytes = Vec::new();
@@ -243,20 +243,20 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         }
     }
 
-    fn emit(&self, task: &mut Task, key: &K, value: &A, partner: Option<&B>, time: i64) -> Done {
+    fn emit(&self, task: &mut Task, key: &K, value: &A, partner: Option<&B>, time: i64) -> StepResult {
         match (self.join)(Some(value), partner) {
-            Some(result) => self.shared.next.send(task, key, &result, time),
+            Some(result) => self.context.next.send(task, key, &result, time),
             None => Ok(()),
         }
     }
 }
 
-impl<K: Data, R: 'static> Shared<K, R> {
+impl<K: Data, R: 'static> JoinContext<K, R> {
     /// Emits the waiting records that can find no partner any more.
     ///
     /// As in Kafka Streams, the search ends at the first record of each side that can still find one. It is
     /// not repeated before that record can leave, judged by `later` of the side whose record arrives.
-    fn let_go(&self, task: &mut Task, now: i64, later: i64) -> Done {
+    fn emit_expired(&self, task: &mut Task, now: i64, later: i64) -> StepResult {
         let Some(waiting) = &self.waiting else { return Ok(()) };
         let oldest = match task.clock(self.clock).oldest {
             Some(oldest) => oldest,

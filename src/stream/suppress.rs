@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::Change;
-use super::fault::Done;
+use super::fault::StepResult;
 use super::graph::StepKind;
 use super::ids::StepId;
 use super::pair::Pair;
@@ -20,7 +20,7 @@ use super::windows::Windowed;
 type Keys = BTreeMap<(i64, Vec<u8>), Vec<u8>>;
 
 /// When a key leaves.
-struct Until<K> {
+struct EmitRule<K> {
     /// The time of a new key, from the key and the timestamp of its change.
     begins: fn(&K, i64) -> i64,
     /// How long a key waits after that time.
@@ -36,13 +36,13 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     ///
     /// Time advances only with records. So the last windows wait until a later record arrives.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
-        let until = Until {
+        let rule = EmitRule {
             begins: |window: &Windowed<K>, _| window.end,
             wait: self.closes_after.unwrap_or(0),
             max_keys: usize::MAX,
             deletions: false,
         };
-        self.suppress(until)
+        self.suppress(rule)
     }
 }
 
@@ -52,19 +52,19 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// If more than `max_keys` keys wait, the oldest leave early.
     pub fn suppress_for_ms(&self, ms: u64, max_keys: usize) -> Table<'b, K, V> {
         let wait = i64::try_from(ms).unwrap_or(i64::MAX);
-        self.suppress(Until { begins: |_, time| time, wait, max_keys, deletions: true })
+        self.suppress(EmitRule { begins: |_, time| time, wait, max_keys, deletions: true })
     }
 
-    fn suppress(&self, until: Until<K>) -> Table<'b, K, V> {
+    fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
         let rows = Rows::<K, Pair<V, V>>::new(self.app.graph().state::<K>(Layout::Plain, step));
         // The keys that wait are read from the state with the first change.
-        let place = self.app.memory::<Option<Keys>>();
+        let memory = self.app.memory::<Option<Keys>>();
         let node = TableNode::new();
         let table = Arc::clone(&node);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            if task.memory(&place).is_none() {
-                *task.memory(&place) = Some(read(task, rows)?);
+            if task.memory(&memory).is_none() {
+                *task.memory(&memory) = Some(read(task, rows)?);
             }
             let clock = task.clock(rows.state());
             clock.now = clock.now.max(time);
@@ -72,9 +72,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let begins = match rows.value(task, key)? {
                 Some(row) => row.mark,
                 None => {
-                    let begins = (until.begins)(key, time);
-                    let keys = task.memory(&place).get_or_insert_default();
-                    keys.insert(place_of(begins, key), bytes(key));
+                    let begins = (rule.begins)(key, time);
+                    let keys = task.memory(&memory).get_or_insert_default();
+                    keys.insert(sort_key(begins, key), bytes(key));
                     begins
                 }
             };
@@ -82,17 +82,17 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let second = change.old.as_ref().map(copied).transpose()?;
             rows.put(task, key, &Some(Pair { mark: begins, first, second }), time)?;
             loop {
-                let keys = task.memory(&place).get_or_insert_default();
+                let keys = task.memory(&memory).get_or_insert_default();
                 let Some(first) = keys.first_entry() else { return Ok(()) };
-                let due = first.key().0 <= now.saturating_sub(until.wait);
-                if !due && keys.len() <= until.max_keys {
+                let due = first.key().0 <= now.saturating_sub(rule.wait);
+                if !due && keys.len() <= rule.max_keys {
                     return Ok(());
                 }
                 let Some((_, key)) = keys.pop_first() else { return Ok(()) };
                 let key = super::fault::stored(K::load(&key))?;
                 if let Some((row, time)) = rows.get(task, &key)? {
                     rows.put(task, &key, &None, time)?;
-                    if row.first.is_some() || until.deletions {
+                    if row.first.is_some() || rule.deletions {
                         table.put(task, &key, &row.first, time)?;
                         table.out.send(task, &key, Change { new: &row.first, old: &row.second }, time)?;
                     }
@@ -104,7 +104,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     /// A later step that asks for old values or rows gets them from the table before this one.
     fn suppressed(&self, step: StepId, node: Arc<TableNode<K, V>>) -> Table<'b, K, V> {
-        let (old, rows) = (Rc::clone(&self.wiring), Rc::clone(&self.wiring));
+        let (old, rows) = (Rc::clone(&self.hooks), Rc::clone(&self.hooks));
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
         let table = Table::new(self.app, step, node, send_old, move |app| (rows.getter)(app));
         Table { closes_after: self.closes_after, ..table }
@@ -118,16 +118,16 @@ fn bytes<K: Stored>(key: &K) -> Vec<u8> {
 }
 
 /// Keys with the same time leave in the order of their bytes in a topic, as in Kafka.
-fn place_of<K: Stored>(begins: i64, key: &K) -> (i64, Vec<u8>) {
+fn sort_key<K: Stored>(begins: i64, key: &K) -> (i64, Vec<u8>) {
     let mut bytes = Vec::new();
     key.publish(&mut bytes);
     (begins, bytes)
 }
 
-fn read<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> Done<Keys> {
+fn read<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Keys::new();
     Rows::scan_in(&mut task.state(rows.state()), None, |key: K, row: Pair<V, V>, _| {
-        keys.insert(place_of(row.mark, &key), bytes(&key));
+        keys.insert(sort_key(row.mark, &key), bytes(&key));
         true
     })?;
     Ok(keys)

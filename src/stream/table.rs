@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::builder::Builder;
 use super::edge::{Change, Changes, Edge, OnChange};
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::{StateId, StepId, TopicId};
 use super::serde::{Data, Serde, Stored};
@@ -21,7 +21,7 @@ pub struct Table<'b, K, V> {
     pub(super) app: &'b Builder,
     pub(super) step: StepId,
     pub(super) node: Arc<TableNode<K, V>>,
-    pub(super) wiring: Rc<Wiring<K, V>>,
+    pub(super) hooks: Rc<TableHooks<K, V>>,
     /// How much later than its end a window closes, if the table has windows.
     pub(super) closes_after: Option<i64>,
 }
@@ -48,12 +48,12 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 
 impl<K, V> Clone for Table<'_, K, V> {
     fn clone(&self) -> Self {
-        let (node, wiring) = (Arc::clone(&self.node), Rc::clone(&self.wiring));
-        Table { app: self.app, step: self.step, node, wiring, closes_after: self.closes_after }
+        let (node, hooks) = (Arc::clone(&self.node), Rc::clone(&self.hooks));
+        Table { app: self.app, step: self.step, node, hooks, closes_after: self.closes_after }
     }
 }
 
-/// What a table needs while records are processed.
+/// The part of a table that is used while records are processed.
 pub(super) struct TableNode<K, V> {
     pub(super) out: Arc<Changes<K, V>>,
     /// Whether a later step needs the old values of changes.
@@ -67,11 +67,11 @@ pub(super) struct TableNode<K, V> {
 type SendOld = dyn Fn(&Builder, bool) -> bool;
 type MakeGetter<K, V> = dyn Fn(&Builder) -> Getter<K, V>;
 
-/// What later steps can ask for while the topology is built.
+/// The functions that later steps call while the topology is built.
 ///
 /// These functions get the builder each time. If they kept it, the handle of a table would have to be dropped
 /// before the application can start.
-pub(super) struct Wiring<K, V> {
+pub(super) struct TableHooks<K, V> {
     /// Makes the table send old values with its changes, and returns whether it can. A table that would need
     /// a state of its own for this gets one only if the argument is `true`.
     pub(super) send_old: Box<SendOld>,
@@ -79,7 +79,7 @@ pub(super) struct Wiring<K, V> {
 }
 
 /// Returns the current value of a key and its timestamp.
-pub(super) type Getter<K, V> = Arc<dyn Fn(&Task, &K) -> Done<Option<(V, i64)>> + Send + Sync>;
+pub(super) type Getter<K, V> = Arc<dyn Fn(&Task, &K) -> StepResult<Option<(V, i64)>> + Send + Sync>;
 
 impl<K: Stored, V: Stored> TableNode<K, V> {
     pub(super) fn new() -> Arc<Self> {
@@ -97,13 +97,20 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     }
 
     /// Passes a change on, without the old value if nobody needs it.
-    pub(super) fn send(&self, task: &mut Task, key: &K, new: &Option<V>, old: &Option<V>, time: i64) -> Done {
+    pub(super) fn send(
+        &self,
+        task: &mut Task,
+        key: &K,
+        new: &Option<V>,
+        old: &Option<V>,
+        time: i64,
+    ) -> StepResult {
         let old = if self.sends_old() { old } else { none() };
         self.out.send(task, key, Change { new, old }, time)
     }
 
     /// Writes the row if the table has a state.
-    pub(super) fn put(&self, task: &Task, key: &K, value: &Option<V>, time: i64) -> Done {
+    pub(super) fn put(&self, task: &Task, key: &K, value: &Option<V>, time: i64) -> StepResult {
         self.rows.get().map_or(Ok(()), |rows| rows.put(task, key, value, time))
     }
 
@@ -117,7 +124,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     }
 
     /// Replaces the row of a key by the value that a record brings.
-    pub(super) fn replace(&self, task: &mut Task, key: &K, new: &Option<V>, time: i64) -> Done {
+    pub(super) fn replace(&self, task: &mut Task, key: &K, new: &Option<V>, time: i64) -> StepResult {
         let mut old = None;
         if let Some(rows) = self.rows.get() {
             if self.sends_old() {
@@ -195,16 +202,16 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         send_old: impl Fn(&Builder, bool) -> bool + 'static,
         getter: impl Fn(&Builder) -> Getter<K, V> + 'static,
     ) -> Self {
-        let wiring = Wiring { send_old: Box::new(send_old), getter: Box::new(getter) };
-        Table { app, step, node, wiring: Rc::new(wiring), closes_after: None }
+        let hooks = TableHooks { send_old: Box::new(send_old), getter: Box::new(getter) };
+        Table { app, step, node, hooks: Rc::new(hooks), closes_after: None }
     }
 
     pub(super) fn send_old(&self, force: bool) -> bool {
-        (self.wiring.send_old)(self.app, force)
+        (self.hooks.send_old)(self.app, force)
     }
 
     pub(super) fn getter(&self) -> Getter<K, V> {
-        (self.wiring.getter)(self.app)
+        (self.hooks.getter)(self.app)
     }
 
     /// The state of this table is filled from this internal topic, and both get the same name.
@@ -308,14 +315,14 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V2>>,
         getter: impl Fn(Getter<K, V>) -> Getter<K, V2> + 'static,
     ) -> Table<'b, K, V2> {
-        let (before, old) = (Rc::clone(&self.wiring), Arc::clone(&node));
+        let (before, old) = (Rc::clone(&self.hooks), Arc::clone(&node));
         let send_old = move |app: &Builder, force: bool| {
             if old.rows.get().is_some() || (before.send_old)(app, force) {
                 old.send_old();
             }
             old.sends_old()
         };
-        let (before, own) = (Rc::clone(&self.wiring), Arc::clone(&node));
+        let (before, own) = (Rc::clone(&self.hooks), Arc::clone(&node));
         let getter = move |app: &Builder| match own.rows.get() {
             Some(rows) => rows_getter(*rows),
             None => getter((before.getter)(app)),

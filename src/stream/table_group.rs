@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::edge::{Change, Changes, Edge};
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::graph::StepKind;
 use super::grouped::data;
 use super::ids::{StepId, TopicId};
@@ -25,8 +25,8 @@ pub struct GroupedTable<'b, K, V> {
     fed_by: TopicId,
 }
 
-type Add<V, R> = dyn Fn(&V, Option<R>) -> Done<Option<R>> + Send + Sync;
-type Remove<V, R> = dyn Fn(&V, R) -> Done<Option<R>> + Send + Sync;
+type Add<V, R> = dyn Fn(&V, Option<R>) -> StepResult<Option<R>> + Send + Sync;
+type Remove<V, R> = dyn Fn(&V, R) -> StepResult<Option<R>> + Send + Sync;
 
 /// How a change of a row changes the result of its group.
 struct Fold<V, R> {
@@ -83,7 +83,7 @@ fn send<K: Stored, V: Stored>(
     new: Option<(K, V)>,
     old: Option<(K, V)>,
     time: i64,
-) -> Done {
+) -> StepResult {
     let bytes = |group: &Option<(K, V)>| {
         let mut bytes = Vec::new();
         group.iter().for_each(|(key, _)| key.store(&mut bytes));

@@ -4,11 +4,11 @@ use std::any::Any;
 use std::marker::PhantomData;
 
 use super::clock::Clock;
-use super::fault::Done;
+use super::fault::StepResult;
 use super::ids::{StateId, TopicId};
 use super::messages::Messages;
 use super::serde::{Data, publish};
-use super::state::{SharedState, State, StateLookup};
+use super::state::{LocalState, SharedState, StateLookup};
 
 pub(super) struct Task {
     memories: Vec<Option<Box<dyn Any + Send>>>,
@@ -16,7 +16,7 @@ pub(super) struct Task {
     states: Vec<Option<SharedState>>,
     /// The clock of each state.
     clocks: Vec<Clock>,
-    /// What the steps have sent to topics. The owner of the task takes it away.
+    /// The records that the steps have sent to topics. The owner of the task takes them away.
     pub(super) sent: Messages,
     /// How often a step has dropped a record because it came too late. The owner of the task resets this.
     pub(super) late: u64,
@@ -78,7 +78,13 @@ impl Task {
     }
 
     /// Sends a record to a topic of the user, in the bytes of Kafka's serializers.
-    pub(super) fn publish<K: Data, V: Data>(&mut self, to: TopicId, key: &K, value: &V, time: i64) -> Done {
+    pub(super) fn publish<K: Data, V: Data>(
+        &mut self,
+        to: TopicId,
+        key: &K,
+        value: &V,
+        time: i64,
+    ) -> StepResult {
         self.send(to, |out| publish(key, out), |out| publish(value, out), time)
     }
 
@@ -90,14 +96,14 @@ impl Task {
         key: impl FnOnce(&mut Vec<u8>) -> Option<()>,
         value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         self.sent.write(to, key, value, time);
         Ok(())
     }
 }
 
 impl StateLookup for Task {
-    fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, State> {
+    fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, LocalState> {
         let state = self.states[state.0].as_ref();
         state.expect("a task has the states of its steps").lock()
     }

@@ -3,45 +3,45 @@
 use std::sync::Arc;
 
 use super::clock::{TIME_MAX, UNKNOWN};
-use super::fault::Done;
+use super::fault::StepResult;
 use super::graph::StepKind;
-use super::grouped::{Fold, Grouped};
+use super::grouped::{Fold, GroupedStream};
 use super::ids::{StateId, StepId};
 use super::serde::{Data, Serde, Stored};
-use super::sliding::{Added, Sliding};
+use super::sliding::{AddedRecord, SlidingAggregator};
 use super::state::{Layout, Span, Spans, SpansOf, WindowRows};
 use super::table::{Table, TableNode};
 use super::task::Task;
 use super::window_results::Results;
 use super::windows::{TimeWindows, Windowed};
 
-/// Grouped records that are aggregated in windows: see [`Grouped::windowed_by`].
+/// Grouped records that are aggregated in windows: see [`GroupedStream::windowed_by`].
 ///
 /// A record counts in each window that contains its timestamp and is still open. A window closes when a record
 /// arrives that is later than its end by more than the grace period.
 #[must_use = "windows do nothing until their records are aggregated"]
-pub struct Windows<'b, K, V> {
-    grouped: Grouped<'b, K, V>,
+pub struct TimeWindowedStream<'b, K, V> {
+    grouped: GroupedStream<'b, K, V>,
     windows: TimeWindows,
     retention: i64,
     on_close: bool,
 }
 
-impl<'b, K: Data, V: Data> Grouped<'b, K, V> {
+impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Aggregates the records in tumbling, hopping or sliding windows.
-    pub fn windowed_by(&self, windows: impl Into<TimeWindows>) -> Windows<'b, K, V>
+    pub fn windowed_by(&self, windows: impl Into<TimeWindows>) -> TimeWindowedStream<'b, K, V>
     where
         K::Inner: Serde,
     {
-        Windows::new(self, windows.into())
+        TimeWindowedStream::new(self, windows.into())
     }
 }
 
-impl<'b, K: Data, V: Data> Windows<'b, K, V>
+impl<'b, K: Data, V: Data> TimeWindowedStream<'b, K, V>
 where
     K::Inner: Serde,
 {
-    fn new(grouped: &Grouped<'b, K, V>, windows: TimeWindows) -> Self {
+    fn new(grouped: &GroupedStream<'b, K, V>, windows: TimeWindows) -> Self {
         let TimeWindows { size, advance, grace } = windows;
         let mut graph = grouped.stream.app.graph();
         if size == 0 {
@@ -50,7 +50,7 @@ where
             graph.mistake(format!("a window of {size} ms must begin every 1 to {size} ms"));
         }
         let retention = if advance.is_some() { size + grace } else { 2 * size + grace };
-        Windows { grouped: grouped.clone(), windows, retention, on_close: false }
+        TimeWindowedStream { grouped: grouped.clone(), windows, retention, on_close: false }
     }
 
     /// Keeps the results of old windows for this long, so that programs can read them. At least, and by
@@ -82,7 +82,7 @@ where
         self.fold(Fold::count())
     }
 
-    /// Combines the values of each key and window into one of the same type: see [`Grouped::reduce`].
+    /// Combines the values of each key and window into one of the same type: see [`GroupedStream::reduce`].
     pub fn reduce(
         &self,
         reduce: impl Fn(V, &V) -> V + Send + Sync + 'static,
@@ -90,7 +90,7 @@ where
         self.fold(Fold::reduce(Arc::new(reduce)))
     }
 
-    /// Combines the values of each key and window into a result of another type: see [`Grouped::aggregate`].
+    /// Combines the values of each key and window into a result of another type: see [`GroupedStream::aggregate`].
     pub fn aggregate<A: Data>(
         &self,
         init: impl Fn() -> A + Send + Sync + 'static,
@@ -173,10 +173,10 @@ where
         let (size, grace) = (self.windows.size, self.windows.grace);
         let node = TableNode::new();
         let results = Results { node: Arc::clone(&node), fold, size, on_close: self.on_close };
-        let sliding = Sliding { rows: Arc::clone(&rows), state, results, size, grace };
+        let sliding = SlidingAggregator { rows: Arc::clone(&rows), state, results, size, grace };
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
-            sliding.add(task, &Added { key, value, time })
+            sliding.add(task, &AddedRecord { key, value, time })
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
@@ -188,7 +188,7 @@ where
         step: StepId,
         state: StateId,
         node: Arc<TableNode<Windowed<K::Inner>, R>>,
-        getter: impl Fn(&Task, &Windowed<K::Inner>) -> Done<Option<(R, i64)>> + Send + Sync + 'static,
+        getter: impl Fn(&Task, &Windowed<K::Inner>) -> StepResult<Option<(R, i64)>> + Send + Sync + 'static,
         closes_after: i64,
     ) -> Table<'b, Windowed<K::Inner>, R> {
         let _ = node.state.set(state);

@@ -2,7 +2,7 @@
 
 use std::marker::PhantomData;
 
-use super::fault::{Done, stored};
+use super::fault::{StepResult, stored};
 use super::graph::Topology;
 use super::ids::StateId;
 use super::serde::Stored;
@@ -61,7 +61,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         self.find_row(key).map_err(|fault| fault.into_error(&self.app, None))
     }
 
-    fn find_row(&self, key: &K) -> Done<Option<V>> {
+    fn find_row(&self, key: &K) -> StepResult<Option<V>> {
         let mut bytes = Vec::new();
         key.store(&mut bytes);
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
@@ -76,7 +76,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         Ok(None)
     }
 
-    fn is_visible(&self, row: &[u8], state: &super::state::State) -> bool {
+    fn is_visible(&self, row: &[u8], state: &super::state::LocalState) -> bool {
         let Some(retention) = self.layout.retention() else { return true };
         self.layout.key_of_table(row).is_some_and(|(_, time)| time > state.expired(retention))
     }

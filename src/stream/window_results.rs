@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::fault::Done;
+use super::fault::StepResult;
 use super::grouped::Fold;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans, WindowRows};
@@ -12,17 +12,17 @@ use super::windows::Windowed;
 
 /// Rows that are found by the start of their window.
 pub(super) trait ByStart<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done;
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> StepResult;
 }
 
 impl<K: Stored, R: Stored> ByStart<K, R> for WindowRows<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> StepResult {
         self.put(task, key, start, result, time)
     }
 }
 
 impl<K: Stored, R: Stored> ByStart<K, R> for Spans<K, R> {
-    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> Done {
+    fn put_window(&self, task: &Task, key: &K, start: i64, result: &Option<R>, time: i64) -> StepResult {
         self.put(task, key, Span(start, 0), result.as_ref(), time)
     }
 }
@@ -53,7 +53,7 @@ where
         value: &V,
         before: Option<(R, i64)>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
         let old = match &before {
             _ if self.on_close || !self.node.sends_old() => None,
@@ -76,12 +76,12 @@ where
         new: &Option<R>,
         old: &Option<R>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         let window = Windowed::new(copied(key)?, start, start + self.size);
         self.node.send(task, &window, new, old, time)
     }
 
-    pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> Done {
+    pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> StepResult {
         for (start, key, result, time) in rows {
             let window = Windowed::new(key, start, start + self.size);
             self.node.send(task, &window, &Some(result), &None, time)?;

@@ -27,7 +27,7 @@ pub(crate) struct DeadLetters {
 }
 
 /// The failure of a record and the thread on which it happened.
-pub(crate) struct Failed<'a> {
+pub(crate) struct FailureReport<'a> {
     pub(crate) error: &'a HandlerError,
     pub(crate) worker: usize,
 }
@@ -51,12 +51,12 @@ impl DeadLetters {
         topics
             .iter()
             .filter(|topic| reads(topic.name()))
-            .try_for_each(|topic| letters.check_secrecy(topic))?;
+            .try_for_each(|topic| letters.check_encryption(topic))?;
         Ok(letters)
     }
 
     /// Returns an error if values of this topic are encrypted, and would not be in the dead-letter topic.
-    fn check_secrecy(&self, source: &Topic) -> Result<()> {
+    fn check_encryption(&self, source: &Topic) -> Result<()> {
         if !source.config().encrypted || self.topic.config().encrypted {
             return Ok(());
         }
@@ -74,7 +74,7 @@ impl DeadLetters {
     pub(crate) fn send(
         &self,
         record: RecordRef<'_>,
-        failed: &Failed<'_>,
+        failed: &FailureReport<'_>,
         transaction: Option<&Transaction>,
     ) -> Result<()> {
         match transaction {
@@ -87,22 +87,28 @@ impl DeadLetters {
     pub(crate) fn send_by(
         &self,
         record: RecordRef<'_>,
-        failed: &Failed<'_>,
+        failed: &FailureReport<'_>,
         send: &SendRecord<'_>,
     ) -> Result<()> {
         // A pattern can match an encrypted topic that was created after the start.
         if let Ok(source) = self.store.topic(record.topic()) {
-            self.check_secrecy(&source)?;
+            self.check_encryption(&source)?;
         }
-        let mut form = Form { parts: Parts::All, own_time: record.timestamp_ms() >= 0, own_key: true };
+        let mut form = RecordForm { parts: Parts::All, own_time: record.timestamp_ms() >= 0, own_key: true };
         loop {
             let Err(error) = self.send_as(record, failed, form, send) else { return Ok(()) };
             form = match (error.kind(), form.parts) {
-                (ErrorKind::RecordTooLarge { .. }, Parts::All) => Form { parts: Parts::NoValue, ..form },
-                (ErrorKind::RecordTooLarge { .. }, Parts::NoValue) => Form { parts: Parts::Place, ..form },
-                (ErrorKind::InvalidTimestamp { .. }, _) if form.own_time => Form { own_time: false, ..form },
+                (ErrorKind::RecordTooLarge { .. }, Parts::All) => {
+                    RecordForm { parts: Parts::NoValue, ..form }
+                }
+                (ErrorKind::RecordTooLarge { .. }, Parts::NoValue) => {
+                    RecordForm { parts: Parts::Origin, ..form }
+                }
+                (ErrorKind::InvalidTimestamp { .. }, _) if form.own_time => {
+                    RecordForm { own_time: false, ..form }
+                }
                 // A compacted topic accepts only records with a key.
-                (ErrorKind::InvalidRecord { .. }, _) if form.own_key => Form { own_key: false, ..form },
+                (ErrorKind::InvalidRecord { .. }, _) if form.own_key => RecordForm { own_key: false, ..form },
                 _ => return Err(error),
             };
         }
@@ -111,15 +117,15 @@ impl DeadLetters {
     fn send_as(
         &self,
         record: RecordRef<'_>,
-        failed: &Failed<'_>,
-        form: Form,
+        failed: &FailureReport<'_>,
+        form: RecordForm,
         send: &SendRecord<'_>,
     ) -> Result<()> {
         let (partition, offset) = (record.partition().to_string(), record.offset().to_string());
         let (timestamp, worker) = (record.timestamp_ms().to_string(), failed.worker.to_string());
-        let message = cut(&failed.error.to_string());
+        let message = truncate(&failed.error.to_string());
         let trace = trace(failed.error, &message);
-        let place = [
+        let origin = [
             header("__connect.errors.topic", record.topic()),
             header("__connect.errors.partition", &partition),
             header("__connect.errors.offset", &offset),
@@ -137,16 +143,16 @@ impl DeadLetters {
         let omitted = |what| header("__connect.errors.omitted", what);
         // These come last, as in Connect: a lookup by name returns the last header of that name.
         let headers: Vec<Header<'_>> = match form.parts {
-            Parts::All => place.into_iter().chain(context).collect(),
-            Parts::NoValue => place.into_iter().chain(context).chain([omitted("value")]).collect(),
-            Parts::Place => place.into_iter().chain([omitted("key, value, headers")]).collect(),
+            Parts::All => origin.into_iter().chain(context).collect(),
+            Parts::NoValue => origin.into_iter().chain(context).chain([omitted("value")]).collect(),
+            Parts::Origin => origin.into_iter().chain([omitted("key, value, headers")]).collect(),
         };
         let mut dead = Record::to(&self.topic).headers(&headers);
-        if form.parts != Parts::Place {
+        if form.parts != Parts::Origin {
             dead = dead.copied_headers(record.headers());
         }
         let name = format!("{}-{partition}-{offset}", record.topic());
-        let own_key = record.key().filter(|_| form.parts != Parts::Place);
+        let own_key = record.key().filter(|_| form.parts != Parts::Origin);
         if let Some(key) = own_key.or((!form.own_key).then_some(name.as_bytes())) {
             dead = dead.key(key);
         }
@@ -169,18 +175,18 @@ enum Parts {
     All,
     NoValue,
     /// Only the headers that tell where the original record is.
-    Place,
+    Origin,
 }
 
 #[derive(Clone, Copy)]
-struct Form {
+struct RecordForm {
     parts: Parts,
     own_time: bool,
     /// If `false`, a record without a key gets its topic, partition and offset as its key.
     own_key: bool,
 }
 
-fn cut(message: &str) -> String {
+fn truncate(message: &str) -> String {
     message.chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
@@ -189,7 +195,7 @@ fn trace(error: &HandlerError, message: &str) -> String {
     let mut trace = format!("{}: {message}", error.kind());
     for cause in error.causes().take(CAUSES_MAX) {
         // Writing to a string cannot fail.
-        let _ = write!(trace, "\nCaused by: {}", cut(&cause.to_string()));
+        let _ = write!(trace, "\nCaused by: {}", truncate(&cause.to_string()));
     }
     trace
 }

@@ -5,6 +5,6 @@ mod dead_letter;
 mod handler_error;
 mod on_error;
 
-pub(crate) use dead_letter::{DeadLetters, Failed};
+pub(crate) use dead_letter::{DeadLetters, FailureReport};
 pub use handler_error::HandlerError;
 pub use on_error::OnError;

@@ -1,6 +1,6 @@
 //! The policy for records that cannot be processed.
 
-/// What a pool does with a record that still fails after all retries.
+/// The policy of a pool for a record that still fails after all retries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OnError {

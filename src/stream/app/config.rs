@@ -8,7 +8,7 @@ use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
 
 type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> + Send + Sync;
 
-/// The settings of a [`Running`](super::Running) application.
+/// The settings of a [`RunningApp`](super::RunningApp) application.
 ///
 /// ```
 /// use logstead::OnError;
@@ -87,7 +87,7 @@ impl AppConfig {
         }
     }
 
-    /// What happens to a record that cannot be decoded, for which a function of the program panics, or whose result
+    /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result
     /// a topic refuses. Default [`OnError::Stop`]. If a timer panics, there is no record for a dead letter, so it is
     /// only counted.
     ///

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
+use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::Outbox;
-use super::shared::Shared;
 use super::unit::{Failure, Order, Routes, Unit};
 use crate::stream::fault::Fault;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
-use crate::workers::Failed;
+use crate::workers::FailureReport;
 use crate::{Error, ErrorKind, HandlerError, Record, Result, header};
 
 /// How long records are processed before the application looks at its timers and whether it has to commit.
@@ -28,7 +28,7 @@ const BYTES_MAX: usize = 8 << 20;
 const RECORDS_PER_THREAD: usize = 4;
 
 pub(super) struct Engine<'a> {
-    shared: &'a Shared,
+    context: &'a AppContext,
     routes: &'a Routes<'a>,
     units: Vec<Unit>,
     /// `None` while states are rebuilt. Then results are dropped, and failures are not reported again.
@@ -46,13 +46,13 @@ pub(super) struct Engine<'a> {
 
 impl<'a> Engine<'a> {
     pub(super) fn new(
-        shared: &'a Shared,
+        context: &'a AppContext,
         routes: &'a Routes<'a>,
         units: Vec<Unit>,
         outbox: Option<Outbox>,
     ) -> Self {
         Engine {
-            shared,
+            context,
             routes,
             units,
             outbox,
@@ -67,7 +67,7 @@ impl<'a> Engine<'a> {
 
     /// How many threads can work at the same time, including the one that calls the engine.
     fn threads(&self) -> usize {
-        self.routes.stages.iter().map(Vec::len).max().unwrap_or(1).min(self.shared.config.threads)
+        self.routes.stages.iter().map(Vec::len).max().unwrap_or(1).min(self.context.config.threads)
     }
 
     /// Starts the other threads. They end when the engine is dropped.
@@ -76,10 +76,10 @@ impl<'a> Engine<'a> {
         'a: 'scope,
     {
         for number in 1..self.threads() {
-            let (shared, routes) = (self.shared, self.routes);
+            let (context, routes) = (self.context, self.routes);
             let (waiting, finished) = (self.waiting.1.clone(), self.finished.0.clone());
             let work = move || {
-                shared.enter();
+                context.enter();
                 for mut unit in waiting {
                     // Panics of the program's functions are caught earlier, so this one would be a bug.
                     let done = catch_unwind(AssertUnwindSafe(|| unit.run(routes)));
@@ -94,14 +94,14 @@ impl<'a> Engine<'a> {
     }
 
     pub(super) fn task(&mut self, part: usize, partition: i32) -> &mut Task {
-        let (unit, place) = self.routes.place(part, partition);
-        &mut self.units[unit].tasks[place].task
+        let (unit, slot) = self.routes.slot(part, partition);
+        &mut self.units[unit].tasks[slot].task
     }
 
     /// When the next timer that follows the wall clock is due.
     pub(super) fn next_due(&self) -> Option<i64> {
         let tasks = self.units.iter().flat_map(|unit| &unit.tasks);
-        tasks.filter_map(|placed| self.routes.plan.topology.next_due(&placed.task)).min()
+        tasks.filter_map(|unit_task| self.routes.plan.topology.next_due(&unit_task.task)).min()
     }
 
     /// Fires the timers that follow the wall clock, if they are due.
@@ -112,18 +112,18 @@ impl<'a> Engine<'a> {
 
     /// Processes records for a short time. Returns `false` if there were none.
     pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
-        let shared = self.shared;
-        let (start, real_start) = (shared.clock.monotonic(), Instant::now());
-        let elapsed = || shared.clock.monotonic().saturating_sub(start);
+        let context = self.context;
+        let (start, real_start) = (context.clock.monotonic(), Instant::now());
+        let elapsed = || context.clock.monotonic().saturating_sub(start);
         let threads = self.threads();
         if threads == 1 {
             // With one record in each round, the application can commit or stop after any record.
-            let slice = SLICE.min(shared.config.commit_interval());
+            let slice = SLICE.min(context.config.commit_interval());
             for done in 0..RECORDS_MAX {
                 if self.round(inputs, 1)? == 0 {
                     return Ok(done > 0);
                 }
-                if shared.is_stopping() || elapsed() >= slice {
+                if context.is_stopping() || elapsed() >= slice {
                     break;
                 }
             }
@@ -214,7 +214,7 @@ impl<'a> Engine<'a> {
         self.failures.append(&mut unit.failures);
         let late = std::mem::take(&mut unit.late);
         if late > 0 && self.outbox.is_some() {
-            self.shared.count(|dropped| dropped.late += late);
+            self.context.count(|dropped| dropped.late += late);
         }
         if self.results.is_empty() {
             std::mem::swap(&mut self.results, &mut unit.results);
@@ -277,15 +277,19 @@ impl<'a> Engine<'a> {
             if origin.is_some() && last.replace(input) == Some(input) {
                 continue;
             }
-            self.shared.count(|dropped| dropped.failed += 1);
-            if let Some(dead_letters) = &self.shared.dead_letters
+            self.context.count(|dropped| dropped.failed += 1);
+            if let Some(dead_letters) = &self.context.dead_letters
                 && let Some(record) = origin.and_then(|origin| origin.record(self.routes.plan))
             {
                 let error = HandlerError::permanent(match *fault {
                     Fault::Record(why) => why,
                     other => other.into_error(self.routes.plan.name(), None).to_string(),
                 });
-                dead_letters.send(record, &Failed { error: &error, worker: 0 }, outbox.for_results()?)?;
+                dead_letters.send(
+                    record,
+                    &FailureReport { error: &error, worker: 0 },
+                    outbox.for_results()?,
+                )?;
             }
         }
         Ok(())

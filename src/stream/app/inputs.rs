@@ -9,9 +9,9 @@ use std::collections::{BinaryHeap, HashMap};
 use std::rc::Rc;
 use std::time::Duration;
 
+use super::context::AppContext;
 use super::plan::{Plan, end_of, numbers};
 use super::resume::{Offsets, Resume};
-use super::shared::Shared;
 use crate::stream::clock::TIME_MAX;
 use crate::stream::ids::TopicId;
 use crate::stream::messages::{Message, Messages};
@@ -63,7 +63,7 @@ pub(super) struct Origin {
     offset: Offset,
 }
 
-pub(super) struct Taken<'a> {
+pub(super) struct InputRecord<'a> {
     pub(super) message: Message<'a>,
     pub(super) origin: Origin,
     /// Whether the timestamp is beyond the application's limit.
@@ -71,7 +71,7 @@ pub(super) struct Taken<'a> {
 }
 
 pub(super) struct Inputs<'a> {
-    shared: &'a Shared,
+    context: &'a AppContext,
     plan: &'a Plan,
     pub(super) consumer: Consumer,
     inputs: Vec<Input>,
@@ -109,24 +109,24 @@ fn topics<'p>(plan: &'p Plan, resume: &'p Resume) -> impl Iterator<Item = (Topic
     plan.inputs().map(|(id, topic)| (id, topic, plan.topics[id.0].partitions)).chain(leftovers)
 }
 
-fn config(shared: &Shared, partitions: usize) -> ConsumerConfig {
+fn config(context: &AppContext, partitions: usize) -> ConsumerConfig {
     let bytes = (AHEAD_BYTES / partitions.max(1)).clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
-    let config = ConsumerConfig::default().isolation_level(shared.config.isolation_level());
+    let config = ConsumerConfig::default().isolation_level(context.config.isolation_level());
     config.max_poll_records(POLL_RECORDS).max_partition_fetch_bytes(bytes)
 }
 
 /// Returns the member of the application's group.
-pub(super) fn subscribe(shared: &Shared, plan: &Plan, resume: &Resume) -> Result<Consumer> {
+pub(super) fn subscribe(context: &AppContext, plan: &Plan, resume: &Resume) -> Result<Consumer> {
     let partitions = topics(plan, resume).map(|(.., partitions)| partitions as usize).sum();
-    let group = shared.store.group(plan.name()).from_beginning().driven().assignor(AllToOne);
-    let mut consumer = group.consumer_with(config(shared, partitions))?;
+    let group = context.store.group(plan.name()).from_beginning().driven().assignor(AllToOne);
+    let mut consumer = group.consumer_with(config(context, partitions))?;
     consumer.subscribe(topics(plan, resume).map(|(_, topic, _)| topic.name()))?;
     Ok(consumer)
 }
 
 impl<'a> Inputs<'a> {
     fn new<'t>(
-        shared: &'a Shared,
+        context: &'a AppContext,
         plan: &'a Plan,
         consumer: Consumer,
         topics: impl Iterator<Item = (TopicId, &'t Topic, u32)>,
@@ -151,7 +151,7 @@ impl<'a> Inputs<'a> {
             }));
         }
         Inputs {
-            shared,
+            context,
             plan,
             consumer,
             inputs,
@@ -164,12 +164,12 @@ impl<'a> Inputs<'a> {
 
     /// Continues at the committed offsets. `consumer` is that of [`subscribe`].
     pub(super) fn resume(
-        shared: &'a Shared,
+        context: &'a AppContext,
         plan: &'a Plan,
         resume: &Resume,
         consumer: Consumer,
     ) -> Result<Self> {
-        let mut inputs = Inputs::new(shared, plan, consumer, topics(plan, resume), &resume.offsets);
+        let mut inputs = Inputs::new(context, plan, consumer, topics(plan, resume), &resume.offsets);
         // What an earlier version has left in a repartition topic is older than what the topics before it will send.
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
@@ -189,15 +189,15 @@ impl<'a> Inputs<'a> {
     /// Reads the records of these topics that the application has processed before. Also returns how many of them
     /// are gone.
     pub(super) fn again(
-        shared: &'a Shared,
+        context: &'a AppContext,
         plan: &'a Plan,
         resume: &Resume,
         wanted: &[TopicId],
     ) -> Result<(Self, u64)> {
         let topics = || topics(plan, resume).filter(|(id, ..)| wanted.contains(id));
         let partitions = topics().map(|(.., partitions)| partitions as usize).sum();
-        let consumer = shared.store.consumer_with(config(shared, partitions))?;
-        let mut this = Inputs::new(shared, plan, consumer, topics(), &resume.offsets);
+        let consumer = context.store.consumer_with(config(context, partitions))?;
+        let mut this = Inputs::new(context, plan, consumer, topics(), &resume.offsets);
         this.consumer.assign(this.inputs.iter().map(|input| (input.topic.name(), input.number)))?;
         let mut gone = 0;
         for input in &mut this.inputs {
@@ -210,7 +210,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Returns the next record, or `None` if all partitions are at their ends.
-    pub(super) fn next(&mut self) -> Result<Option<Taken<'_>>> {
+    pub(super) fn next(&mut self) -> Result<Option<InputRecord<'_>>> {
         let ran_out = match self.last.take() {
             Some(index) => !self.offer(index)?,
             None => self.heads.is_empty(),
@@ -225,7 +225,7 @@ impl<'a> Inputs<'a> {
         self.last = Some(index);
         let input = &mut self.inputs[index];
         input.taken += 1;
-        Ok(input.messages.get(input.taken - 1).map(|message| Taken {
+        Ok(input.messages.get(input.taken - 1).map(|message| InputRecord {
             is_too_new: message.time > input.latest,
             origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
             message,
@@ -300,13 +300,13 @@ impl<'a> Inputs<'a> {
         }
         let missed: u64 = self.consumer.take_gaps().iter().map(crate::Gap::count).sum();
         if missed > 0 {
-            self.shared.count(|dropped| dropped.missed += missed);
+            self.context.count(|dropped| dropped.missed += missed);
         }
         if polled.is_empty() {
             return Ok(Some(false));
         }
         let (polled, mut filled) = (Rc::new(polled), Vec::new());
-        let latest = self.shared.config.latest_timestamp(self.shared.clock.now_ms());
+        let latest = self.context.config.latest_timestamp(self.context.clock.now_ms());
         for (topic, number, records) in polled.by_partition() {
             let index =
                 self.by_name.get(topic).and_then(|range| range.clone().nth(usize::try_from(number).ok()?));
@@ -341,7 +341,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Moves the positions past offsets without a record, such as those of the markers of transactions.
-    pub(super) fn note_positions(&mut self) -> Result<()> {
+    pub(super) fn update_positions(&mut self) -> Result<()> {
         // After a topic has grown, the consumer can be ahead of what was taken from it.
         for input in
             self.inputs.iter_mut().filter(|input| !self.have_grown && input.taken == input.offsets.len())
@@ -361,7 +361,7 @@ impl<'a> Inputs<'a> {
         &mut self,
         commit: impl FnOnce(&mut Consumer, &[(&str, i32, Offset)]) -> Result<T>,
     ) -> Result<T> {
-        self.note_positions()?;
+        self.update_positions()?;
         let mut offsets = Vec::new();
         for input in &self.inputs {
             let position = match input.position().or(input.committed) {

@@ -5,6 +5,7 @@
 //! tasks (`unit`) into the `outbox`.
 
 mod config;
+mod context;
 mod engine;
 mod inputs;
 mod outbox;
@@ -13,7 +14,6 @@ mod progress;
 mod reset;
 mod resume;
 mod run;
-mod shared;
 mod states;
 mod unit;
 
@@ -28,13 +28,13 @@ use super::serde::Stored;
 use super::view::View;
 use crate::workers::DeadLetters;
 use crate::{Error, ErrorKind, Group, OnError, Result, Store};
+use context::AppContext;
 use plan::Plan;
-use run::Prepared;
-use shared::Shared;
+use run::PreparedRun;
 
 pub use config::AppConfig;
+pub use context::DroppedRecords;
 pub use reset::reset;
-pub use shared::Dropped;
 
 /// The groups of the applications that run in this process.
 static RUNNING: Mutex<Vec<Group>> = Mutex::new(Vec::new());
@@ -73,7 +73,7 @@ impl Builder {
     /// - [`ErrorKind::AppChanged`] if it cannot continue with the state that it has stored
     /// - [`ErrorKind::InvalidTopic`] if one of its changelogs exists and is not encrypted, but a topic that it reads is
     /// - [`ErrorKind::Closed`], [`ErrorKind::ReadOnly`], or an I/O error
-    pub fn start(self, store: &Store) -> Result<Running> {
+    pub fn start(self, store: &Store) -> Result<RunningApp> {
         self.start_with(store, AppConfig::default())
     }
 
@@ -82,14 +82,14 @@ impl Builder {
     /// # Errors
     /// Returns the errors of [`Builder::start`], and [`ErrorKind::InvalidConfig`] if a setting is invalid, or
     /// if the application reads its own dead-letter topic.
-    pub fn start_with(self, store: &Store, config: AppConfig) -> Result<Running> {
+    pub fn start_with(self, store: &Store, config: AppConfig) -> Result<RunningApp> {
         config.validate()?;
         let topology = self.build()?;
-        let name = Name::take(store, &topology.name)?;
+        let name = NameGuard::take(store, &topology.name)?;
         let plan = Plan::new(&topology, store)?;
         let dead_letters = dead_letters(&plan, &name.0, &config)?;
-        let shared = Arc::new(Shared::new(topology, config, store, dead_letters));
-        let (prepared, own) = (Prepared::new(&shared, plan)?, Arc::clone(&shared));
+        let context = Arc::new(AppContext::new(topology, config, store, dead_letters));
+        let (prepared, own) = (PreparedRun::new(&context, plan)?, Arc::clone(&context));
         let thread_name = "logstead-stream-0";
         let spawned = std::thread::Builder::new().name(thread_name.to_owned()).spawn(move || {
             // The name stays taken until the last commit, also if nobody waits for this thread.
@@ -97,7 +97,7 @@ impl Builder {
             run::run(&own, prepared);
         });
         let thread = spawned.map_err(|error| Error::io(thread_name.as_ref(), "start thread", &error))?;
-        Ok(Running { shared, thread: Some(thread) })
+        Ok(RunningApp { context, thread: Some(thread) })
     }
 }
 
@@ -113,9 +113,9 @@ fn dead_letters(plan: &Plan, group: &Group, config: &AppConfig) -> Result<Option
 }
 
 /// The name of a running application. No other one on the same store can have it.
-struct Name(Group);
+struct NameGuard(Group);
 
-impl Name {
+impl NameGuard {
     fn take(store: &Store, name: &str) -> Result<Self> {
         let group = store.group(name);
         let mut running = RUNNING.lock();
@@ -123,7 +123,7 @@ impl Name {
             return Err(ErrorKind::AppRuns { app: name.to_owned() }.into());
         }
         running.push(group.clone());
-        Ok(Name(group))
+        Ok(NameGuard(group))
     }
 }
 
@@ -131,7 +131,7 @@ fn is_same(one: &Group, other: &Group) -> bool {
     Arc::ptr_eq(&one.groups, &other.groups) && one.id() == other.id()
 }
 
-impl Drop for Name {
+impl Drop for NameGuard {
     fn drop(&mut self) {
         RUNNING.lock().retain(|other| !is_same(other, &self.0));
     }
@@ -150,21 +150,21 @@ impl Drop for Name {
 /// records since the last commit again, with the tables of that commit. With
 /// [`exactly_once`](AppConfig::exactly_once), no result of their first processing is left.
 ///
-/// Dropping this stops the application as [`Running::stop`] does, but errors are ignored.
+/// Dropping this stops the application as [`RunningApp::stop`] does, but errors are ignored.
 #[must_use = "an application that is dropped stops"]
-pub struct Running {
-    shared: Arc<Shared>,
+pub struct RunningApp {
+    context: Arc<AppContext>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Running {
+impl RunningApp {
     /// Stops the application: it finishes the records that it has begun, and commits.
     ///
     /// # Errors
     /// Returns the error that ended the application, or that of the last commit. The next start continues from the
     /// last commit that succeeded.
     pub fn stop(self) -> Result<()> {
-        self.shared.stop();
+        self.context.stop();
         self.join()
     }
 
@@ -178,12 +178,12 @@ impl Running {
     ///   first started again from its last commit three times.
     pub fn join(mut self) -> Result<()> {
         self.join_thread()?;
-        self.shared.outcome()
+        self.context.outcome()
     }
 
     fn join_thread(&mut self) -> Result<()> {
         let Some(thread) = self.thread.take() else { return Ok(()) };
-        if self.shared.status.is_inside() {
+        if self.context.status.is_inside() {
             return Err(ErrorKind::WouldWaitForItself { call: "Running::join" }.into());
         }
         // Panics of the program's functions are caught, so this one is a bug.
@@ -199,7 +199,7 @@ impl Running {
     /// # Errors
     /// Returns the error that ended the application.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
-        self.shared.wait_caught_up(timeout)
+        self.context.wait_caught_up(timeout)
     }
 
     /// Returns the rows of a table, by the name that [`Table::named`](super::Table::named) gave it. They can be
@@ -208,26 +208,26 @@ impl Running {
     /// # Errors
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
-        let (status, app) = (Arc::clone(&self.shared.status), self.shared.name().to_owned());
-        View::find(&self.shared.topology, name, move |state| status.states(&app, state))
+        let (status, app) = (Arc::clone(&self.context.status), self.context.name().to_owned());
+        View::find(&self.context.topology, name, move |state| status.states(&app, state))
     }
 
-    /// Returns how many records are missing in the results since this start: the sum of [`Running::dropped`].
+    /// Returns how many records are missing in the results since this start: the sum of [`RunningApp::dropped`].
     pub fn skipped(&self) -> u64 {
-        let Dropped { failed, late, missed } = self.dropped();
+        let DroppedRecords { failed, late, missed } = self.dropped();
         failed + late + missed
     }
 
     /// Returns how many records are missing in the results since this start, by the reason.
-    pub fn dropped(&self) -> Dropped {
-        self.shared.dropped()
+    pub fn dropped(&self) -> DroppedRecords {
+        self.context.dropped()
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningApp {
     fn drop(&mut self) {
-        self.shared.stop();
+        self.context.stop();
         let _ = self.join_thread();
-        self.shared.hide_tables();
+        self.context.hide_tables();
     }
 }

@@ -62,7 +62,7 @@ impl Outbox {
 }
 
 impl Drop for Outbox {
-    /// What was not committed is written again by the next run. So a failure to write it loses nothing, and is taken
+    /// The next run writes uncommitted results again. So a failure to write them loses nothing, and is taken
     /// here: `Store::close` would report it otherwise.
     fn drop(&mut self) {
         self.transaction = None;

@@ -9,7 +9,7 @@ use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{ErrorKind, Partition, Result, Store, TimestampType, Topic};
 
 /// The steps that run together, and what they use. There is a task for each partition.
-pub(super) struct Part {
+pub(super) struct SubTopology {
     pub(super) steps: Vec<StepId>,
     pub(super) inputs: Vec<TopicId>,
     pub(super) states: Vec<StateId>,
@@ -17,7 +17,7 @@ pub(super) struct Part {
 }
 
 /// A topic of the topology.
-pub(super) struct Planned {
+pub(super) struct PlannedTopic {
     /// The topic in the store. `None` for internal topics.
     pub(super) stored: Option<Topic>,
     pub(super) partitions: u32,
@@ -29,9 +29,9 @@ pub(super) struct Planned {
 
 pub(super) struct Plan {
     pub(super) topology: Topology,
-    pub(super) parts: Vec<Part>,
+    pub(super) parts: Vec<SubTopology>,
     /// In the order of [`Graph::topics`].
-    pub(super) topics: Vec<Planned>,
+    pub(super) topics: Vec<PlannedTopic>,
 }
 
 impl Plan {
@@ -42,13 +42,14 @@ impl Plan {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
         }
-        let mut parts: Vec<Part> = topology.parts().into_iter().map(|steps| part(topology, steps)).collect();
+        let mut parts: Vec<SubTopology> =
+            topology.parts().into_iter().map(|steps| part(topology, steps)).collect();
         let mut topics = Vec::new();
         for (id, topic) in topology.topics.iter().enumerate() {
             let id = TopicId(id);
             let stored = (!topic.internal).then(|| store.topic(&topic.name)).transpose()?;
             let reader = parts.iter().position(|part| part.inputs.contains(&id));
-            topics.push(Planned {
+            topics.push(PlannedTopic {
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,
@@ -119,10 +120,10 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
     Ok(false)
 }
 
-fn part(topology: &Graph, steps: Vec<StepId>) -> Part {
+fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     let states = topology.states.iter().enumerate();
     let states = states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
-    Part { inputs: topology.sources_of(&steps), steps, states, partitions: 0 }
+    SubTopology { inputs: topology.sources_of(&steps), steps, states, partitions: 0 }
 }
 
 /// Records have to go through the store if they can come back to the same topic, because that may never end, and if
@@ -136,7 +137,7 @@ fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool
 }
 
 /// The number of partitions with which the states of a part were stored.
-fn stored_partitions(topology: &Graph, part: &Part, store: &Store) -> Result<Option<u32>> {
+fn stored_partitions(topology: &Graph, part: &SubTopology, store: &Store) -> Result<Option<u32>> {
     for state in &part.states {
         let name = changelog_name(&topology.name, &topology.states[state.0].name);
         if let Some(changelog) = find_topic(store, &name)?
@@ -150,7 +151,7 @@ fn stored_partitions(topology: &Graph, part: &Part, store: &Store) -> Result<Opt
 
 /// Gives each internal topic as many partitions as the topics whose records it takes, but topics that are joined
 /// must have the same number.
-fn count_partitions(topology: &Graph, topics: &mut [Planned]) -> Result<()> {
+fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) -> Result<()> {
     let sources_before = |step| topology.sources_of(&topology.upstream(step, |_| false));
     let internal: Vec<TopicId> =
         (0..topology.topics.len()).map(TopicId).filter(|topic| topology.topics[topic.0].internal).collect();

@@ -1,5 +1,5 @@
-//! The topic `<application>-stream-progress`. It has what belongs to a commit besides offsets and rows: a description
-//! of the states, and a [`Mark`] for each state of each task. The values are JSON.
+//! The topic `<application>-stream-progress`. It has the data of a commit besides offsets and rows: a description
+//! of the states, and a [`StateMetadata`] for each state of each task. The values are JSON.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,14 @@ use crate::{
     Acks, Cleanup, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic, TopicConfig,
 };
 
-/// The key of the description. The keys of marks contain a slash.
+/// The key of the description. The keys of metadata contain a slash.
 pub(super) const DESCRIPTION: &str = "description";
 const FORMAT: i64 = 1;
 
 /// The states that an application has stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Description {
-    pub(super) states: Vec<Described>,
+    pub(super) states: Vec<StateDescription>,
     /// The names of states whose changelogs are not complete yet.
     pub(super) unfinished: Vec<String>,
     /// Repartition topics of an earlier version of this crate that still have records to process.
@@ -26,9 +26,9 @@ pub(super) struct Description {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Described {
+pub(super) struct StateDescription {
     pub(super) name: String,
-    /// What the rows mean. Rows that were stored with another text cannot be used.
+    /// The meaning of the rows. Rows that were stored with another text cannot be used.
     pub(super) meaning: String,
     pub(super) partitions: u32,
     /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
@@ -36,7 +36,7 @@ pub(super) struct Described {
     pub(super) derived: Derived,
 }
 
-/// What is needed to compute the rows of a state again.
+/// The input that is needed to compute the rows of a state again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Derived {
     /// It cannot be done, for example because a processor of the program is involved.
@@ -51,9 +51,9 @@ impl Derived {
         [(Derived::Never, "never"), (Derived::FromAllRecords, "all"), (Derived::FromLastRecords, "last")];
 }
 
-/// What a state had at a commit, besides its rows.
+/// The clock and the counters of a state at a commit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Mark {
+pub(super) struct StateMetadata {
     pub(super) clock: Clock,
     pub(super) top: i64,
     pub(super) sequence: i64,
@@ -67,14 +67,14 @@ pub(super) struct Mark {
 #[derive(Default)]
 pub(super) struct Progress {
     pub(super) description: Option<Description>,
-    pub(super) marks: BTreeMap<String, Mark>,
+    pub(super) metadata: BTreeMap<String, StateMetadata>,
 }
 
 pub(super) fn topic_name(app: &str) -> String {
     format!("{app}-stream-progress")
 }
 
-pub(super) fn mark_key(state: &str, partition: i32) -> String {
+pub(super) fn metadata_key(state: &str, partition: i32) -> String {
     format!("{state}/{partition}")
 }
 
@@ -135,7 +135,7 @@ impl Progress {
         let value: Value = serde_json::from_slice(value).ok()?;
         match key {
             DESCRIPTION => self.description = Some(Description::decode(&value)?),
-            _ => drop(self.marks.insert(key.to_owned(), Mark::decode(&value)?)),
+            _ => drop(self.metadata.insert(key.to_owned(), StateMetadata::decode(&value)?)),
         }
         Some(())
     }
@@ -151,7 +151,7 @@ impl Description {
     }
 
     pub(super) fn encode(&self) -> String {
-        let state = |Described { name, meaning, partitions, sources, derived }: &Described| {
+        let state = |StateDescription { name, meaning, partitions, sources, derived }: &StateDescription| {
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
             json!({"name": name, "meaning": meaning, "partitions": partitions, "sources": sources, "derived": derived})
         };
@@ -161,7 +161,7 @@ impl Description {
 
     fn decode(value: &Value) -> Option<Description> {
         let state = |state: &Value| {
-            Some(Described {
+            Some(StateDescription {
                 name: field(state, "name")?,
                 meaning: field(state, "meaning")?,
                 partitions: field(state, "partitions")?,
@@ -182,19 +182,20 @@ impl Description {
 /// More than a batch with one record needs besides its key and its value.
 pub(super) const RECORD_OVERHEAD: usize = 256;
 
-impl Mark {
+impl StateMetadata {
     pub(super) fn encode(&self) -> String {
-        let Mark { clock: Clock { now, closed, oldest, due }, top, sequence, written, deleted } = self;
-        let mark = json!({
+        let StateMetadata { clock: Clock { now, closed, oldest, due }, top, sequence, written, deleted } =
+            self;
+        let meta = json!({
             "now": now, "closed": closed, "oldest": oldest, "due": due,
             "top": top, "sequence": sequence, "written": written, "deleted": deleted,
         });
-        mark.to_string()
+        meta.to_string()
     }
 
-    fn decode(value: &Value) -> Option<Mark> {
+    fn decode(value: &Value) -> Option<StateMetadata> {
         let (now, closed) = (field(value, "now")?, field(value, "closed")?);
-        Some(Mark {
+        Some(StateMetadata {
             clock: Clock { now, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },
             top: field(value, "top")?,
             sequence: field(value, "sequence")?,

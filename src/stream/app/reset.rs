@@ -1,6 +1,6 @@
 //! Deletes what an application has stored.
 
-use super::Name;
+use super::NameGuard;
 use super::plan::{changelog_name, find_topic};
 use super::progress::{self, Description, Progress};
 use crate::{ErrorKind, Result, Store, Topic};
@@ -32,7 +32,7 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// and after a crash, call this again. It does not end an [`ErrorKind::OffsetsDamaged`]: commit the first offsets of
 /// the inputs with [`Group::commit_offsets`](crate::Group::commit_offsets) afterwards.
 pub fn reset(store: &Store, name: &str) -> Result<()> {
-    let _name = Name::take(store, name)?;
+    let _name = NameGuard::take(store, name)?;
     // Without offsets, a start refuses all rows that are left.
     match store.group(name).delete() {
         Err(error) if matches!(error.kind(), ErrorKind::UnknownGroup { .. }) => {}

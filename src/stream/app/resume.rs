@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Plan, changelog_name, end_of, find_topic, is_used, numbers};
-use super::progress::{self, Derived, Described, Description, Mark, Progress, mark_key};
+use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{Error, ErrorKind, Offset, Result, Store, Topic, TopicConfig};
 
@@ -31,7 +31,7 @@ pub(super) struct Resume {
     pub(super) changelogs: Vec<Topic>,
     /// `None` if the application has never had a state.
     pub(super) progress: Option<Topic>,
-    pub(super) marks: BTreeMap<String, Mark>,
+    pub(super) metadata: BTreeMap<String, StateMetadata>,
     /// The description that the first commit has to store.
     pub(super) description: Option<Description>,
     pub(super) offsets: Offsets,
@@ -56,7 +56,7 @@ impl Resume {
         let encrypted = plan.inputs().any(|(_, topic)| topic.config().encrypted);
         let (leftovers, drained) = comparison.leftovers()?;
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
-        let states: Vec<Described> = states.collect();
+        let states: Vec<StateDescription> = states.collect();
         if encrypted {
             states.iter().try_for_each(|state| comparison.check_encrypted(state))?;
         }
@@ -70,7 +70,7 @@ impl Resume {
                 kept.push(old.clone());
             }
         }
-        let is_kept = |state: &Described| kept.iter().any(|kept| kept.name == state.name);
+        let is_kept = |state: &StateDescription| kept.iter().any(|kept| kept.name == state.name);
         let starts = states.iter().map(|state| match is_kept(state) {
             true => Start::Changelog,
             false if state.derived != Derived::Never && comparison.has_read(state) => Start::Rebuilt,
@@ -78,7 +78,7 @@ impl Resume {
         });
         let starts = starts.collect();
 
-        let not_kept = |states: &[Described]| -> Vec<String> {
+        let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
         let (gone, unfinished) = (not_kept(&before), not_kept(&states));
@@ -86,7 +86,7 @@ impl Resume {
         for name in gone.iter().chain(&unfinished).chain(interrupted) {
             let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
             // An empty topic may have been created for its settings.
-            let fits = |new: &Described| new.name == *name && new.partitions == changelog.partitions();
+            let fits = |new: &StateDescription| new.name == *name && new.partitions == changelog.partitions();
             if is_used(&changelog)? || !states.iter().any(fits) {
                 store.delete_topic(changelog.name())?;
             }
@@ -107,12 +107,20 @@ impl Resume {
         let changelogs = changelogs.collect::<Result<_>>()?;
         let description = Some(Description { states, unfinished: Vec::new(), leftovers: names })
             .filter(|new| is_needed && *new != for_now);
-        Ok(Resume { starts, changelogs, progress, marks: stored.marks, description, offsets, leftovers })
+        Ok(Resume {
+            starts,
+            changelogs,
+            progress,
+            metadata: stored.metadata,
+            description,
+            offsets,
+            leftovers,
+        })
     }
 }
 
 impl Comparison<'_> {
-    fn changelog(&self, state: &Described) -> Result<Option<Topic>> {
+    fn changelog(&self, state: &StateDescription) -> Result<Option<Topic>> {
         find_topic(self.store, &changelog_name(self.plan.name(), &state.name))
     }
 
@@ -125,11 +133,11 @@ impl Comparison<'_> {
     }
 
     /// Whether the application has processed records from which the rows of this state follow.
-    fn has_read(&self, state: &Described) -> bool {
+    fn has_read(&self, state: &StateDescription) -> bool {
         self.offsets.iter().any(|((topic, _), offset)| *offset > 0 && state.sources.contains_key(topic))
     }
 
-    fn check_encrypted(&self, state: &Described) -> Result<()> {
+    fn check_encrypted(&self, state: &StateDescription) -> Result<()> {
         let Some(plain) = self.changelog(state)?.filter(|topic| !topic.config().encrypted) else {
             return Ok(());
         };
@@ -160,7 +168,7 @@ impl Comparison<'_> {
 
     /// Describes the states of an application that was stored without a description. Its topology is not known, so
     /// each changelog is taken for what its name says.
-    fn adopt(&self, states: &[Described]) -> Result<Vec<Described>> {
+    fn adopt(&self, states: &[StateDescription]) -> Result<Vec<StateDescription>> {
         let mut adopted = Vec::new();
         for state in states {
             let Some(changelog) = self.changelog(state)? else { continue };
@@ -173,12 +181,12 @@ impl Comparison<'_> {
                 return Err(self.offsets_lost(state));
             }
             let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
-            adopted.push(Described { partitions: changelog.partitions(), sources, ..state.clone() });
+            adopted.push(StateDescription { partitions: changelog.partitions(), sources, ..state.clone() });
         }
         Ok(adopted)
     }
 
-    fn offsets_lost(&self, state: &Described) -> Error {
+    fn offsets_lost(&self, state: &StateDescription) -> Error {
         let (name, topics) = (&state.name, state.sources.keys().collect::<Vec<_>>());
         self.refusal(format!(
             "the state {name:?} has rows, but it is not known how far they include {topics:?}, because the group or \
@@ -188,7 +196,12 @@ impl Comparison<'_> {
 
     /// Decides whether the application continues with a stored state. Returns an error if it cannot, and if the
     /// rows would be lost.
-    fn keeps(&self, old: &Described, states: &[Described], before: &[Described]) -> Result<bool> {
+    fn keeps(
+        &self,
+        old: &StateDescription,
+        states: &[StateDescription],
+        before: &[StateDescription],
+    ) -> Result<bool> {
         let name = &old.name;
         let changelog = self.changelog(old)?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
@@ -202,8 +215,8 @@ impl Comparison<'_> {
 
         let (mut had_rows, mut is_whole) = (has_rows, changelog.is_some());
         for number in numbers(old.partitions) {
-            let mark = self.stored.marks.get(&mark_key(name, number));
-            let Some(written) = mark.and_then(|mark| mark.written) else { continue };
+            let meta = self.stored.metadata.get(&metadata_key(name, number));
+            let Some(written) = meta.and_then(|meta| meta.written) else { continue };
             had_rows = true;
             is_whole &= match changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) {
                 Some(topic) => end_of(&topic.partition(number)?)? > written,
@@ -227,7 +240,7 @@ impl Comparison<'_> {
         }
 
         // A new state with the same input may be meant to replace this one, so it must not start empty.
-        let starts_empty = |new: &Described| {
+        let starts_empty = |new: &StateDescription| {
             new.derived == Derived::Never
                 && !new.meaning.starts_with(PROCESSOR)
                 && !before.iter().any(|old| continues(old, new))
@@ -246,7 +259,7 @@ impl Comparison<'_> {
         }))
     }
 
-    fn can_be_derived(&self, state: &Described) -> Result<bool> {
+    fn can_be_derived(&self, state: &StateDescription) -> Result<bool> {
         for source in state.sources.keys() {
             let Some(topic) = find_topic(self.store, source)? else { return Ok(false) };
             if topic.config().cleanup.compact && state.derived != Derived::FromLastRecords {
@@ -263,7 +276,7 @@ impl Comparison<'_> {
 }
 
 /// Whether the rows of `old` are rows of `new`. A state can get records of further topics.
-fn continues(old: &Described, new: &Described) -> bool {
+fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     (&old.name, &old.meaning) == (&new.name, &new.meaning)
         && old.sources.keys().all(|topic| new.sources.contains_key(topic))
 }
@@ -277,7 +290,7 @@ pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
     plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
 }
 
-fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> Described {
+fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDescription {
     let (topology, steps) = (&plan.topology, steps_before(plan, id));
     let state = &topology.states[id.0];
     let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
@@ -309,10 +322,10 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> Describ
         _ => Derived::FromAllRecords,
     };
     let (name, meaning, partitions) = (state.name.clone(), meaning.join(" "), plan.partitions_of(id));
-    Described { name, meaning, partitions, sources: sources.collect(), derived }
+    StateDescription { name, meaning, partitions, sources: sources.collect(), derived }
 }
 
-fn open_changelog(store: &Store, app: &str, state: &Described, encrypted: bool) -> Result<Topic> {
+fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted: bool) -> Result<Topic> {
     let name = changelog_name(app, &state.name);
     let Some(topic) = find_topic(store, &name)? else {
         let config = TopicConfig::default().partitions(state.partitions).encrypted_if(encrypted);

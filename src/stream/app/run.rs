@@ -10,18 +10,18 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
+use super::context::{AppContext, DroppedRecords};
 use super::engine::Engine;
 use super::inputs::{self, Inputs};
 use super::outbox::Outbox;
 use super::plan::Plan;
 use super::resume::{Resume, Start, steps_before};
-use super::shared::{Dropped, Shared};
 use super::states::States;
 use super::unit::Routes;
-use crate::stream::fault::Done;
+use crate::stream::fault::StepResult;
 use crate::stream::graph::TimerClock;
 use crate::stream::ids::{StateId, TopicId};
-use crate::stream::state::{MemoryStore, SharedState, State};
+use crate::stream::state::{LocalState, MemoryStore, SharedState};
 use crate::stream::task::Task;
 use crate::{Consumer, Error, ErrorKind, Result};
 
@@ -38,57 +38,57 @@ const CHANGES_MAX: usize = 250_000;
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
 
-/// What a run starts with.
-pub(super) struct Prepared {
+/// The plan, the stored progress and the clients with which a run starts.
+pub(super) struct PreparedRun {
     plan: Plan,
     resume: Resume,
     consumer: Consumer,
     outbox: Outbox,
 }
 
-impl Prepared {
-    pub(super) fn new(shared: &Shared, plan: Plan) -> Result<Self> {
-        let outbox = Outbox::new(&shared.store, shared.config.exactly_once)?;
-        let resume = Resume::new(&plan, &shared.store)?;
-        let consumer = inputs::subscribe(shared, &plan, &resume)?;
-        shared.wake_with(consumer.waker());
-        Ok(Prepared { plan, resume, consumer, outbox })
+impl PreparedRun {
+    pub(super) fn new(context: &AppContext, plan: Plan) -> Result<Self> {
+        let outbox = Outbox::new(&context.store, context.config.exactly_once)?;
+        let resume = Resume::new(&plan, &context.store)?;
+        let consumer = inputs::subscribe(context, &plan, &resume)?;
+        context.wake_with(consumer.waker());
+        Ok(PreparedRun { plan, resume, consumer, outbox })
     }
 }
 
-/// What outlasts a run.
+/// The counters that are kept from one run to the next.
 #[derive(Default)]
 struct Committed {
     /// The counts at the last commit. What was dropped after it is counted again by the next run.
-    dropped: Dropped,
+    dropped: DroppedRecords,
     /// How many runs have failed since records were last committed.
     failures: usize,
 }
 
 /// Runs the application until it is stopped or fails.
-pub(super) fn run(shared: &Shared, first: Prepared) {
-    shared.enter();
-    let _ends = Ends(shared);
+pub(super) fn run(context: &AppContext, first: PreparedRun) {
+    context.enter();
+    let _ends = EndGuard(context);
     let (mut first, mut committed) = (Some(first), Committed::default());
-    while !shared.is_stopping() {
-        let again = || Prepared::new(shared, Plan::new(&shared.topology, &shared.store)?);
+    while !context.is_stopping() {
+        let again = || PreparedRun::new(context, Plan::new(&context.topology, &context.store)?);
         let ran = first.take().map_or_else(again, Ok).and_then(|prepared| {
-            shared.hide_tables();
-            let ran = run_once(shared, prepared, &mut committed);
-            ran.map_err(|fault| fault.into_error(shared.name(), Some("its state".to_owned())))
-                .inspect_err(|_| shared.hide_tables())
+            context.hide_tables();
+            let ran = run_once(context, prepared, &mut committed);
+            ran.map_err(|fault| fault.into_error(context.name(), Some("its state".to_owned())))
+                .inspect_err(|_| context.hide_tables())
         });
         let Err(error) = ran else { continue };
-        match PAUSES.get(committed.failures).filter(|_| may_pass(&error)) {
-            Some(pause) if shared.pause(*pause) => committed.failures += 1,
-            _ => return shared.fail(error),
+        match PAUSES.get(committed.failures).filter(|_| is_transient(&error)) {
+            Some(pause) if context.pause(*pause) => committed.failures += 1,
+            _ => return context.fail(error),
         }
-        shared.count(|dropped| *dropped = committed.dropped);
+        context.count(|dropped| *dropped = committed.dropped);
     }
 }
 
 /// Whether a new run may succeed.
-fn may_pass(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     use ErrorKind::{NotAssigned, NotOwner, TopicDeleted, TransactionAborted};
     error.is_retriable()
         || matches!(
@@ -98,30 +98,30 @@ fn may_pass(error: &Error) -> bool {
 }
 
 /// Runs from the last commit until the application is stopped, or until it needs a new plan.
-fn run_once(shared: &Shared, prepared: Prepared, committed: &mut Committed) -> Done {
-    let Prepared { plan, resume, consumer, outbox } = prepared;
-    let Some(mut states) = States::restore(shared, &plan, &resume)? else { return Ok(()) };
-    if resume.starts.contains(&Start::Rebuilt) && !rebuild(shared, &plan, &resume, &mut states)? {
+fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committed) -> StepResult {
+    let PreparedRun { plan, resume, consumer, outbox } = prepared;
+    let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
+    if resume.starts.contains(&Start::Rebuilt) && !rebuild(context, &plan, &resume, &mut states)? {
         return Ok(());
     }
-    let routes = Routes::new(&plan, shared.config.threads, shared.config.skips());
-    let now = shared.clock.now_ms();
+    let routes = Routes::new(&plan, context.config.threads, context.config.skips());
+    let now = context.clock.now_ms();
     let units = routes.units(|part, partition| {
-        let held = |id: StateId| &states.held[id.0][partition.unsigned_abs() as usize];
-        let mut task = new_task(&plan, part, |id| Arc::clone(&held(id).state));
-        plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = held(*id).clock);
+        let entry = |id: StateId| &states.entries[id.0][partition.unsigned_abs() as usize];
+        let mut task = new_task(&plan, part, |id| Arc::clone(&entry(id).state));
+        plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
         plan.topology.start_timers(&mut task, now);
         task
     });
-    let tables = states.held.iter().map(|held| held.iter().map(|held| Arc::clone(&held.state)).collect());
-    shared.show_tables(tables.collect());
-    let inputs = Inputs::resume(shared, &plan, &resume, consumer)?;
+    let tables = states.entries.iter().map(|all| all.iter().map(|entry| Arc::clone(&entry.state)).collect());
+    context.show_tables(tables.collect());
+    let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
-        let engine = Engine::new(shared, &routes, units, Some(outbox));
+        let engine = Engine::new(context, &routes, units, Some(outbox));
         engine.start_threads(scope)?;
-        let committed_at = shared.clock.monotonic();
+        let committed_at = context.clock.monotonic();
         let mut run = Run {
-            shared,
+            context,
             engine,
             inputs,
             states,
@@ -148,15 +148,15 @@ fn new_task(plan: &Plan, part: usize, mut state: impl FnMut(StateId) -> SharedSt
 
 /// Fills new states from the records that were processed before. The other states are computed too, because the new
 /// ones can depend on them, but only in memory. Returns `false` if the application is stopped meanwhile.
-fn rebuild(shared: &Shared, plan: &Plan, resume: &Resume, states: &mut States<'_>) -> Result<bool> {
+fn rebuild(context: &AppContext, plan: &Plan, resume: &Resume, states: &mut States<'_>) -> Result<bool> {
     let is_rebuilt = |id: &StateId| resume.starts[id.0] == Start::Rebuilt;
-    let routes = Routes::new(plan, 1, shared.config.skips());
+    let routes = Routes::new(plan, 1, context.config.skips());
     let units = routes.units(|part, partition| {
         let task = new_task(plan, part, |id| match is_rebuilt(&id) {
-            true => Arc::clone(&states.held[id.0][partition.unsigned_abs() as usize].state),
+            true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
             false => {
                 let name = &plan.topology.states[id.0].name;
-                Arc::new(Mutex::new(State::new(name, Box::new(MemoryStore::default()), false)))
+                Arc::new(Mutex::new(LocalState::new(name, Box::new(MemoryStore::default()), false)))
             }
         });
         task.rebuilding()
@@ -164,18 +164,18 @@ fn rebuild(shared: &Shared, plan: &Plan, resume: &Resume, states: &mut States<'_
     let rebuilt = (0..resume.starts.len()).map(StateId).filter(is_rebuilt);
     let topics: Vec<TopicId> =
         rebuilt.flat_map(|id| plan.topology.sources_of(&steps_before(plan, id))).collect();
-    let (mut inputs, gone) = Inputs::again(shared, plan, resume, &topics)?;
-    shared.count(|dropped| dropped.missed += gone);
-    let mut engine = Engine::new(shared, &routes, units, None);
-    while !shared.is_stopping() && engine.work(&mut inputs)? {}
-    for held in states.held.iter_mut().flatten().filter(|held| is_rebuilt(&held.id)) {
-        held.clock = *engine.task(held.part, held.changelog.number()).clock(held.id);
+    let (mut inputs, gone) = Inputs::again(context, plan, resume, &topics)?;
+    context.count(|dropped| dropped.missed += gone);
+    let mut engine = Engine::new(context, &routes, units, None);
+    while !context.is_stopping() && engine.work(&mut inputs)? {}
+    for entry in states.entries.iter_mut().flatten().filter(|entry| is_rebuilt(&entry.id)) {
+        entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
-    Ok(!shared.is_stopping() && !inputs.have_grown)
+    Ok(!context.is_stopping() && !inputs.have_grown)
 }
 
 struct Run<'a> {
-    shared: &'a Shared,
+    context: &'a AppContext,
     engine: Engine<'a>,
     inputs: Inputs<'a>,
     states: States<'a>,
@@ -187,13 +187,13 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    fn work(&mut self) -> Done {
-        let shared = self.shared;
-        let has_timers = shared.topology.timers.iter().any(|timer| timer.clock == TimerClock::Wall);
+    fn work(&mut self) -> StepResult {
+        let context = self.context;
+        let has_timers = context.topology.timers.iter().any(|timer| timer.clock == TimerClock::Wall);
         // New states and timers, and the positions of new inputs, are stored before anything depends on them.
         self.commit()?;
-        while !shared.is_stopping() && !self.inputs.have_grown {
-            let now = shared.clock.now_ms();
+        while !context.is_stopping() && !self.inputs.have_grown {
+            let now = context.clock.now_ms();
             let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
             self.has_worked |= is_due;
             // Timers that are not due yet notice that the clock was set back.
@@ -202,14 +202,14 @@ impl Run<'_> {
             }
             let is_busy = self.engine.work(&mut self.inputs)?;
             self.has_worked |= is_busy;
-            let is_due =
-                shared.clock.monotonic().saturating_sub(self.committed_at) >= shared.config.commit_interval();
+            let is_due = context.clock.monotonic().saturating_sub(self.committed_at)
+                >= context.config.commit_interval();
             // The results of a transaction need a commit to become visible.
-            if is_due || !is_busy && shared.config.exactly_once || self.states.changed() > CHANGES_MAX {
+            if is_due || !is_busy && context.config.exactly_once || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
             }
             if !is_busy && !self.inputs.have_grown {
-                self.rest(if self.has_worked || has_timers { BUSY } else { IDLE })?;
+                self.wait_for_records(if self.has_worked || has_timers { BUSY } else { IDLE })?;
             }
         }
         self.commit()
@@ -222,23 +222,23 @@ impl Run<'_> {
     }
 
     /// Makes the results visible, and waits for records.
-    fn rest(&mut self, timeout: Duration) -> Result<()> {
+    fn wait_for_records(&mut self, timeout: Duration) -> Result<()> {
         self.engine.outbox.as_ref().map_or(Ok(()), Outbox::flush)?;
-        self.inputs.note_positions()?;
-        if self.shared.rest(self.inputs.positions(), self.next_due()) {
+        self.inputs.update_positions()?;
+        if self.context.set_idle(self.inputs.positions(), self.next_due()) {
             self.inputs.wait(timeout)?;
         }
-        self.shared.wake_up();
+        self.context.wake_up();
         Ok(())
     }
 
-    fn commit(&mut self) -> Done {
+    fn commit(&mut self) -> StepResult {
         self.states.write(&mut self.engine)?;
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
         if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {
-            self.committed_at = self.shared.clock.monotonic();
+            self.committed_at = self.context.clock.monotonic();
         }
-        self.committed.dropped = self.shared.dropped();
+        self.committed.dropped = self.context.dropped();
         if std::mem::take(&mut self.has_worked) {
             self.committed.failures = 0;
         }
@@ -247,9 +247,9 @@ impl Run<'_> {
 }
 
 /// Ends the application when its main thread ends for any reason, a panic included.
-struct Ends<'s>(&'s Shared);
+struct EndGuard<'s>(&'s AppContext);
 
-impl Drop for Ends<'_> {
+impl Drop for EndGuard<'_> {
     fn drop(&mut self) {
         self.0.end();
     }

@@ -4,107 +4,115 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+use super::context::AppContext;
 use super::engine::Engine;
 use super::plan::{Plan, end_of, numbers};
-use super::progress::{self, DESCRIPTION, Mark, RECORD_OVERHEAD, mark_key};
+use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
-use super::shared::Shared;
 use crate::cipher::SUBJECT;
 use crate::stream::clock::Clock;
-use crate::stream::fault::{Done, Fault};
+use crate::stream::fault::{Fault, StepResult};
 use crate::stream::ids::StateId;
-use crate::stream::state::{SharedState, State};
+use crate::stream::state::{LocalState, SharedState};
 use crate::{Offset, Partition, Record, Topic, header};
 
 /// A state of one task.
-pub(super) struct Held {
+pub(super) struct RestoredState {
     pub(super) id: StateId,
     pub(super) part: usize,
     pub(super) state: SharedState,
     /// The clock with which the task starts.
     pub(super) clock: Clock,
     pub(super) changelog: Partition,
-    /// What the last commit has stored besides the rows.
-    mark: Option<Mark>,
+    /// The metadata that the last commit has stored.
+    meta: Option<StateMetadata>,
     /// Whether the store of the rows has some that it was not told to commit.
     is_ahead: bool,
 }
 
 pub(super) struct States<'a> {
-    shared: &'a Shared,
+    context: &'a AppContext,
     plan: &'a Plan,
     progress: Option<Topic>,
     /// By state, and then by partition.
-    pub(super) held: Vec<Vec<Held>>,
-    /// What the first commit changes in the topic of progress: the description, and the marks of states that are gone.
+    pub(super) entries: Vec<Vec<RestoredState>>,
+    /// The changes of the first commit in the topic of progress: the description, and the metadata of states that
+    /// are gone.
     first_changes: Vec<(String, Option<String>)>,
 }
 
 impl<'a> States<'a> {
     /// Returns `None` if the application is stopped meanwhile.
-    pub(super) fn restore(shared: &'a Shared, plan: &'a Plan, resume: &Resume) -> Done<Option<Self>> {
-        let mut unused = resume.marks.clone();
-        let mut held: Vec<Vec<Held>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
+    pub(super) fn restore(
+        context: &'a AppContext,
+        plan: &'a Plan,
+        resume: &Resume,
+    ) -> StepResult<Option<Self>> {
+        let mut unused = resume.metadata.clone();
+        let mut entries: Vec<Vec<RestoredState>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
         for (part, planned) in plan.parts.iter().enumerate() {
             for (id, number) in
                 planned.states.iter().flat_map(|id| numbers(planned.partitions).map(|n| (*id, n)))
             {
                 let name = &plan.topology.states[id.0].name;
-                let store = (shared.config.open_state)(name, number).map_err(|error| {
+                let store = (context.config.open_state)(name, number).map_err(|error| {
                     Box::new(Fault::State { table: name.clone(), why: error.to_string() })
                 })?;
                 let is_kept = resume.starts[id.0] == Start::Changelog;
-                let mut one = Held {
+                let mut one = RestoredState {
                     id,
                     part,
-                    state: Arc::new(Mutex::new(State::new(name, store, true))),
+                    state: Arc::new(Mutex::new(LocalState::new(name, store, true))),
                     clock: Clock::default(),
                     changelog: progress::committed(
-                        &shared.store,
+                        &context.store,
                         plan.name(),
                         &resume.changelogs[id.0],
                         number,
                     )?,
-                    mark: unused.remove(&mark_key(name, number)).filter(|_| is_kept),
+                    meta: unused.remove(&metadata_key(name, number)).filter(|_| is_kept),
                     is_ahead: true,
                 };
-                if !one.restore(shared, plan)? {
+                if !one.restore(context, plan)? {
                     return Ok(None);
                 }
-                held[id.0].push(one);
+                entries[id.0].push(one);
             }
         }
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
         let first_changes = description.chain(unused.into_keys().map(|key| (key, None))).collect();
-        Ok(Some(States { shared, plan, progress: resume.progress.clone(), held, first_changes }))
+        Ok(Some(States { context, plan, progress: resume.progress.clone(), entries, first_changes }))
     }
 
     /// The number of rows that have changed since the last commit.
     pub(super) fn changed(&self) -> usize {
-        self.held.iter().flatten().map(|held| held.state.lock().changed()).sum()
+        self.entries.iter().flatten().map(|entry| entry.state.lock().changed()).sum()
     }
 
     /// Adds everything that has changed to the transaction of the engine. After an error, and if the commit fails,
     /// the states cannot be used any more.
-    pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> Done {
-        let store = &self.shared.store;
+    pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> StepResult {
+        let store = &self.context.store;
         let mut changes = std::mem::take(&mut self.first_changes);
-        for held in self.held.iter_mut().flatten() {
-            let (topic, number) = (held.changelog.topic(), held.changelog.number());
-            let clock = *engine.task(held.part, number).clock(held.id);
-            let mut state = held.state.lock();
-            let (written, deleted) = match held.mark {
-                Some(mark) => (mark.written, mark.deleted),
-                // A changelog that was stored without marks can have rows and deletions anywhere.
-                None => Some(end_of(&held.changelog)?).filter(|end| *end > 0).map(|end| (end - 1, 0)).unzip(),
+        for entry in self.entries.iter_mut().flatten() {
+            let (topic, number) = (entry.changelog.topic(), entry.changelog.number());
+            let clock = *engine.task(entry.part, number).clock(entry.id);
+            let mut state = entry.state.lock();
+            let (written, deleted) = match entry.meta {
+                Some(meta) => (meta.written, meta.deleted),
+                // A changelog that was stored without metadata can have rows and deletions anywhere.
+                None => {
+                    Some(end_of(&entry.changelog)?).filter(|end| *end > 0).map(|end| (end - 1, 0)).unzip()
+                }
             };
-            let mut mark = Mark { clock, top: state.top, sequence: state.sequence, written, deleted };
+            let mut meta =
+                StateMetadata { clock, top: state.top, sequence: state.sequence, written, deleted };
             if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
-                held.is_ahead = true;
-                mark.written = Some(end_of(&held.changelog)?);
+                entry.is_ahead = true;
+                meta.written = Some(end_of(&entry.changelog)?);
                 let (transaction, mut largest) = (outbox.transaction()?, 0);
                 let encrypted =
-                    Some(&self.plan.topology.states[held.id.0]).filter(|_| topic.config().encrypted);
+                    Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().encrypted);
                 state.take_changes(|key, row| {
                     let subject =
                         encrypted.and_then(|spec| spec.record_key(key)).filter(|subject| *subject != key);
@@ -119,16 +127,16 @@ impl<'a> States<'a> {
                     }
                     let record = Record::to(topic).partition(number).key(key).headers(header.as_slice());
                     if row.is_none() {
-                        mark.deleted = mark.written;
+                        meta.deleted = meta.written;
                     }
                     transaction.send(row.map_or(record, |row| record.value(row)))?;
                     Ok(())
                 })?;
             }
-            if held.mark.replace(mark) != Some(mark) {
+            if entry.meta.replace(meta) != Some(meta) {
                 changes.push((
-                    mark_key(&self.plan.topology.states[held.id.0].name, number),
-                    Some(mark.encode()),
+                    metadata_key(&self.plan.topology.states[entry.id.0].name, number),
+                    Some(meta.encode()),
                 ));
             }
         }
@@ -144,19 +152,19 @@ impl<'a> States<'a> {
     }
 
     /// Tells the stores of the rows that these are committed.
-    pub(super) fn committed(&mut self) -> Done {
-        for held in self.held.iter_mut().flatten().filter(|held| held.is_ahead) {
-            held.state.lock().commit(held.changelog.last_stable_offset()?)?;
-            held.is_ahead = false;
+    pub(super) fn committed(&mut self) -> StepResult {
+        for entry in self.entries.iter_mut().flatten().filter(|entry| entry.is_ahead) {
+            entry.state.lock().commit(entry.changelog.last_stable_offset()?)?;
+            entry.is_ahead = false;
         }
         Ok(())
     }
 
     /// Tells the stores that have uncommitted rows that they must not be used again.
     pub(super) fn abandon(&self) {
-        for held in self.held.iter().flatten() {
-            let mut state = held.state.lock();
-            if held.is_ahead || state.changed() > 0 {
+        for entry in self.entries.iter().flatten() {
+            let mut state = entry.state.lock();
+            if entry.is_ahead || state.changed() > 0 {
                 // The application ends with the earlier error. A store that fails here has not committed the rows.
                 let _ = state.commit(0);
             }
@@ -164,13 +172,13 @@ impl<'a> States<'a> {
     }
 }
 
-impl Held {
+impl RestoredState {
     /// Returns `false` if the application is stopped meanwhile.
-    fn restore(&mut self, shared: &Shared, plan: &Plan) -> Done<bool> {
+    fn restore(&mut self, context: &AppContext, plan: &Plan) -> StepResult<bool> {
         let layout = plan.topology.states[self.id.0].layout;
         let mut state = self.state.lock();
         // A store that has missed the deletion of a row cannot catch up, because compaction removes deletions.
-        let after = self.mark.and_then(|mark| mark.deleted).unwrap_or(0);
+        let after = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
         let mut position: Option<Offset> = state.position()?.filter(|at| after < *at && *at <= end);
         loop {
@@ -182,7 +190,7 @@ impl Held {
             for records in
                 self.changelog.scan(position.unwrap_or(0).max(self.changelog.try_log_start_offset()?))
             {
-                if shared.is_stopping() {
+                if context.is_stopping() {
                     return Ok(false);
                 }
                 for record in &records? {
@@ -190,15 +198,15 @@ impl Held {
                 }
             }
             // For the same reason the rows are read again if a compaction ran meanwhile.
-            let has_deletions = self.mark.is_none_or(|mark| mark.deleted.is_some());
+            let has_deletions = self.meta.is_none_or(|meta| meta.deleted.is_some());
             if position.take().is_some() || !has_deletions || self.changelog.size_bytes() == size {
                 break;
             }
         }
-        self.clock = match self.mark {
-            Some(mark) => {
-                (state.top, state.sequence) = (mark.top, mark.sequence);
-                mark.clock
+        self.clock = match self.meta {
+            Some(meta) => {
+                (state.top, state.sequence) = (meta.top, meta.sequence);
+                meta.clock
             }
             None => Clock::of_rows(state.adopt(layout)?),
         };

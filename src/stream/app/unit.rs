@@ -52,7 +52,7 @@ impl Order {
 pub(super) struct Routes<'a> {
     pub(super) plan: &'a Plan,
     /// For each part and partition, the unit and the place of the task in it.
-    places: Vec<Vec<(usize, usize)>>,
+    slots: Vec<Vec<(usize, usize)>>,
     /// The units that can run at the same time. They send only to those of later stages.
     pub(super) stages: Vec<Vec<usize>>,
     /// Whether a record that cannot be processed is left out.
@@ -81,13 +81,13 @@ impl<'a> Routes<'a> {
                 row.iter_mut().zip(&onwards).for_each(|(known, more)| *known |= more);
             }
         }
-        let (mut places, mut stages) = (Vec::<Vec<(usize, usize)>>::new(), vec![Vec::new(); count]);
+        let (mut slots, mut stages) = (Vec::<Vec<(usize, usize)>>::new(), vec![Vec::new(); count]);
         let mut sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
             let circle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
-            let mut shared = circle.and_then(|other| places[other].first()).map(|(unit, _)| *unit);
-            let mut place = |_| {
+            let mut shared = circle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
+            let mut slot = |_| {
                 let unit = shared.unwrap_or_else(|| {
                     stages[stage].push(sizes.len());
                     sizes.push(0);
@@ -97,20 +97,20 @@ impl<'a> Routes<'a> {
                 sizes[unit] += 1;
                 (unit, sizes[unit] - 1)
             };
-            places.push(numbers(part.partitions).map(&mut place).collect());
+            slots.push(numbers(part.partitions).map(&mut slot).collect());
         }
         stages.retain(|units| !units.is_empty());
-        Routes { plan, places, stages, skips }
+        Routes { plan, slots, stages, skips }
     }
 
-    pub(super) fn place(&self, part: usize, partition: i32) -> (usize, usize) {
-        let places = &self.places[part];
-        places[partition.unsigned_abs() as usize % places.len()]
+    pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
+        let slots = &self.slots[part];
+        slots[partition.unsigned_abs() as usize % slots.len()]
     }
 
     /// The place of the task that reads a partition.
     pub(super) fn reader(&self, topic: TopicId, partition: i32) -> (usize, usize) {
-        self.place(
+        self.slot(
             self.plan.topics[topic.0].reader.expect("only topics that are read have messages"),
             partition,
         )
@@ -125,10 +125,10 @@ impl<'a> Routes<'a> {
     pub(super) fn units(&self, mut task: impl FnMut(usize, i32) -> Task) -> Vec<Unit> {
         let mut units: Vec<Unit> = self.stages.iter().flatten().map(|_| Unit::default()).collect();
         let mut number = 0;
-        for (part, places) in self.places.iter().enumerate() {
-            for (partition, (unit, _)) in (0..).zip(places) {
+        for (part, slots) in self.slots.iter().enumerate() {
+            for (partition, (unit, _)) in (0..).zip(slots) {
                 units[*unit].index = *unit;
-                units[*unit].tasks.push(Placed { task: task(part, partition), partition, number });
+                units[*unit].tasks.push(UnitTask { task: task(part, partition), partition, number });
                 number += 1;
             }
         }
@@ -136,7 +136,7 @@ impl<'a> Routes<'a> {
     }
 }
 
-pub(super) struct Placed {
+pub(super) struct UnitTask {
     pub(super) task: Task,
     partition: i32,
     /// Its number among all tasks.
@@ -154,7 +154,7 @@ pub(super) struct Failure {
 #[derive(Default)]
 pub(super) struct Unit {
     pub(super) index: usize,
-    pub(super) tasks: Vec<Placed>,
+    pub(super) tasks: Vec<UnitTask>,
     /// Messages from the input and from other units.
     pub(super) inbox: Messages,
     /// Messages from tasks of this unit. They are made in their order.
@@ -184,8 +184,8 @@ impl Unit {
             let Some(message) = (if is_own { own } else { other }) else { break };
             *(if is_own { &mut next_own } else { &mut next }) += 1;
 
-            let (_, place) = routes.reader(message.topic, message.partition);
-            let (task, topology) = (&mut self.tasks[place].task, &routes.plan.topology);
+            let (_, slot) = routes.reader(message.topic, message.partition);
+            let (task, topology) = (&mut self.tasks[slot].task, &routes.plan.topology);
             let done = topology.process(task, &message).map_err(|fault| (message.is_of_timer, fault));
             let of_record = if message.is_of_timer { 0 } else { task.sent.len() };
             let fire =
@@ -195,7 +195,7 @@ impl Unit {
             }
             self.order.clear();
             self.order.extend_from_slice(message.order);
-            self.route(routes, place, of_record);
+            self.route(routes, slot, of_record);
         }
         self.inbox.clear();
         self.own.clear();
@@ -203,20 +203,20 @@ impl Unit {
 
     /// Fires the timers that follow the wall clock. What they send is processed by [`Unit::run`].
     pub(super) fn fire(&mut self, routes: &Routes<'_>, now: i64) {
-        for place in 0..self.tasks.len() {
-            let Placed { task, number, .. } = &mut self.tasks[place];
+        for slot in 0..self.tasks.len() {
+            let UnitTask { task, number, .. } = &mut self.tasks[slot];
             if let Err(fault) = routes.plan.topology.fire(task, TimerClock::Wall, now) {
                 self.failures.push(Failure { input: 0, is_of_timer: true, fault });
             }
             self.order.clear();
             self.order.extend(Order::of_input(0).into_iter().chain(number.to_be_bytes()));
-            self.route(routes, place, 0);
+            self.route(routes, slot, 0);
         }
     }
 
     /// Takes away what a task has sent. Timers have caused the messages after the first `of_record` ones.
-    fn route(&mut self, routes: &Routes<'_>, place: usize, of_record: usize) {
-        let Placed { task, partition: from, .. } = &mut self.tasks[place];
+    fn route(&mut self, routes: &Routes<'_>, slot: usize, of_record: usize) {
+        let UnitTask { task, partition: from, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
         if !task.sent.is_empty() {
             Order::descend(&mut self.order);

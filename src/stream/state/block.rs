@@ -41,7 +41,7 @@ struct Row {
 
 /// Where a key is, or where it belongs.
 #[derive(Clone, Copy)]
-pub(super) struct Place {
+pub(super) struct Position {
     at: usize,
     /// How much of the key is that of the row before.
     shared: usize,
@@ -105,14 +105,14 @@ impl Block {
     /// Finds a key without putting the keys of other rows together. `shared` is what the key shares with the
     /// last row that is smaller. If the next row shares more with that one, it is smaller too, and if it shares
     /// less, it is greater.
-    pub(super) fn find(&self, key: &[u8]) -> Place {
+    pub(super) fn find(&self, key: &[u8]) -> Position {
         let (mut at, mut shared) = (0, 0);
         while at < self.bytes.len() {
             let row = self.row(at);
             match row.shared.cmp(&shared) {
                 Ordering::Greater => {}
                 Ordering::Less => {
-                    return Place { at, shared, shared_with_next: row.shared, is_there: false };
+                    return Position { at, shared, shared_with_next: row.shared, is_there: false };
                 }
                 Ordering::Equal => {
                     let (rest, wanted) = (self.rest_of_key(row), &key[shared..]);
@@ -121,18 +121,18 @@ impl Block {
                         Ordering::Less => shared += more,
                         order => {
                             let is_there = order == Ordering::Equal;
-                            return Place { at, shared, shared_with_next: shared + more, is_there };
+                            return Position { at, shared, shared_with_next: shared + more, is_there };
                         }
                     }
                 }
             }
             at = row.end;
         }
-        Place { at, shared, shared_with_next: 0, is_there: false }
+        Position { at, shared, shared_with_next: 0, is_there: false }
     }
 
-    pub(super) fn value(&self, place: &Place) -> &[u8] {
-        let row = self.row(place.at);
+    pub(super) fn value(&self, position: &Position) -> &[u8] {
+        let row = self.row(position.at);
         &self.bytes[row.value_at..row.end]
     }
 
@@ -152,37 +152,37 @@ impl Block {
     }
 
     /// Replaces the value of the row at a place.
-    pub(super) fn set_value(&mut self, place: &Place, value: &[u8]) {
-        let row = self.row(place.at);
+    pub(super) fn set_value(&mut self, position: &Position, value: &[u8]) {
+        let row = self.row(position.at);
         if row.end - row.value_at == value.len() {
             return self.bytes[row.value_at..row.end].copy_from_slice(value);
         }
         let mut new = Vec::new();
         write_row(row.shared, self.rest_of_key(row), value, &mut new);
-        self.replace(place.at, row.end, &new);
+        self.replace(position.at, row.end, &new);
     }
 
     /// Adds a row at the place where its key belongs.
-    pub(super) fn insert(&mut self, place: &Place, key: &[u8], value: &[u8], new: &mut Vec<u8>) {
+    pub(super) fn insert(&mut self, position: &Position, key: &[u8], value: &[u8], new: &mut Vec<u8>) {
         new.clear();
-        write_row(place.shared, &key[place.shared..], value, new);
-        let mut end = place.at;
-        if place.at < self.bytes.len() {
-            let next = self.row(place.at);
+        write_row(position.shared, &key[position.shared..], value, new);
+        let mut end = position.at;
+        if position.at < self.bytes.len() {
+            let next = self.row(position.at);
             // The next row can share more with this key than with the one before.
-            let more = place.shared_with_next - next.shared;
+            let more = position.shared_with_next - next.shared;
             if more > 0 {
                 let rest = &self.rest_of_key(next)[more..];
-                write_row(place.shared_with_next, rest, &self.bytes[next.value_at..next.end], new);
+                write_row(position.shared_with_next, rest, &self.bytes[next.value_at..next.end], new);
                 end = next.end;
             }
         }
-        self.replace(place.at, end, new);
+        self.replace(position.at, end, new);
     }
 
     /// Removes the row at a place.
-    pub(super) fn remove(&mut self, place: &Place) {
-        let row = self.row(place.at);
+    pub(super) fn remove(&mut self, position: &Position) {
+        let row = self.row(position.at);
         let (mut new, mut end) = (Vec::new(), row.end);
         if row.end < self.bytes.len() {
             let next = self.row(row.end);
@@ -193,14 +193,14 @@ impl Block {
                 end = next.end;
             }
         }
-        self.replace(place.at, end, &new);
+        self.replace(position.at, end, &new);
     }
 
     /// Calls `visit` with the rows from a place on, until it returns `false`. Returns whether it went to the
     /// end. `key` is a buffer.
     pub(super) fn scan(
         &self,
-        from: &Place,
+        from: &Position,
         key: &mut Vec<u8>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> bool {

@@ -14,7 +14,7 @@ pub(in crate::stream) enum Layout {
     Spans { of: SpansOf, retention: i64 },
 }
 
-/// What the two times of a row mean.
+/// The meaning of the two times of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum SpansOf {
     /// The start of a window of this size, and 0.

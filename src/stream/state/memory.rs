@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 
 use super::StateStore;
-use super::block::{Block, Place, head};
+use super::block::{Block, Position, head};
 use crate::HandlerError;
 
 /// Holds the rows in memory.
@@ -23,7 +23,7 @@ pub(in crate::stream) struct MemoryStore {
 struct Last {
     key: Vec<u8>,
     /// The group, the block, and the place in the block. `None` after a change that moved rows.
-    found: Option<(usize, usize, Place)>,
+    found: Option<(usize, usize, Position)>,
 }
 
 /// The number of blocks at which a group is divided.
@@ -49,20 +49,20 @@ impl StateStore for MemoryStore {
     fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
         let (group, at) = self.find(key);
         let block = &self.groups[group][at];
-        let place = block.find(key);
-        if place.is_there {
-            value.extend_from_slice(block.value(&place));
+        let position = block.find(key);
+        if position.is_there {
+            value.extend_from_slice(block.value(&position));
         }
         let last = &mut *self.last.borrow_mut();
         last.key.clear();
         last.key.extend_from_slice(key);
-        last.found = Some((group, at, place));
-        Ok(place.is_there)
+        last.found = Some((group, at, position));
+        Ok(position.is_there)
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), HandlerError> {
         let last = self.last.get_mut();
-        let (group, at, place) = match last.found.take() {
+        let (group, at, position) = match last.found.take() {
             Some(found) if last.key == key => found,
             _ => {
                 let (group, at) = self.find(key);
@@ -70,9 +70,9 @@ impl StateStore for MemoryStore {
             }
         };
         let block = &mut self.groups[group][at];
-        match place.is_there {
-            true => block.set_value(&place, value),
-            false => block.insert(&place, key, value, &mut self.new),
+        match position.is_there {
+            true => block.set_value(&position, value),
+            false => block.insert(&position, key, value, &mut self.new),
         }
         if let Some(second) = block.split() {
             let blocks = &mut self.groups[group];
@@ -89,11 +89,11 @@ impl StateStore for MemoryStore {
         self.last.get_mut().found = None;
         let (group, at) = self.find(key);
         let block = &mut self.groups[group][at];
-        let place = block.find(key);
-        if !place.is_there {
+        let position = block.find(key);
+        if !position.is_there {
             return Ok(());
         }
-        block.remove(&place);
+        block.remove(&position);
         if block.is_empty() {
             if self.groups[group].len() > 1 {
                 self.groups[group].remove(at);

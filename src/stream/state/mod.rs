@@ -16,7 +16,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::clock::UNKNOWN;
-use super::fault::{Done, Fault};
+use super::fault::{Fault, StepResult};
 use super::ids::StateId;
 use super::serde::Stored;
 use crate::{HandlerError, Offset};
@@ -81,7 +81,7 @@ pub trait StateStore: Send {
     }
 }
 
-pub(super) struct State {
+pub(super) struct LocalState {
     name: Arc<str>,
     rows: Changes,
     /// The greatest time of a row that was ever written. States with windows forget rows by this clock.
@@ -94,17 +94,17 @@ pub(super) struct State {
 
 /// A state that other threads can read while its task runs. It is locked for single rows only, never while a
 /// function of the user runs.
-pub(super) type SharedState = Arc<Mutex<State>>;
+pub(super) type SharedState = Arc<Mutex<LocalState>>;
 
 /// The owner of states, which is a task.
 pub(super) trait StateLookup {
     /// Locks a state.
-    fn state(&self, state: StateId) -> MutexGuard<'_, State>;
+    fn state(&self, state: StateId) -> MutexGuard<'_, LocalState>;
 }
 
-impl State {
+impl LocalState {
     pub(super) fn new(name: &str, store: Box<dyn StateStore>, logged: bool) -> Self {
-        State {
+        LocalState {
             name: name.into(),
             rows: Changes::new(store, logged),
             top: UNKNOWN,
@@ -115,7 +115,7 @@ impl State {
     }
 
     /// Returns the value and the timestamp of the row with this key, if it has not expired.
-    pub(super) fn read<V: Stored>(&mut self, key: &[u8]) -> Done<Option<(V, i64)>> {
+    pub(super) fn read<V: Stored>(&mut self, key: &[u8]) -> StepResult<Option<(V, i64)>> {
         self.set_key(|out| out.extend(key));
         self.get()
     }
@@ -124,8 +124,8 @@ impl State {
     pub(super) fn read_all<V: Stored>(
         &self,
         from: &[u8],
-        mut visit: impl FnMut(&[u8], V, i64) -> Done<bool>,
-    ) -> Done {
+        mut visit: impl FnMut(&[u8], V, i64) -> StepResult<bool>,
+    ) -> StepResult {
         self.scan_from(from, |key, value| {
             // The second rows of a state with two times have no value.
             if value.is_empty() {
@@ -138,8 +138,11 @@ impl State {
 
     /// Calls `write` with the key of each row that has changed since the last call, and with its bytes, or `None`
     /// if it was removed.
-    pub(super) fn take_changes(&mut self, write: impl FnMut(&[u8], Option<&[u8]>) -> Done) -> Done {
-        let State { rows, name, .. } = self;
+    pub(super) fn take_changes(
+        &mut self,
+        write: impl FnMut(&[u8], Option<&[u8]>) -> StepResult,
+    ) -> StepResult {
+        let LocalState { rows, name, .. } = self;
         rows.take(write, |error| fault(name, &error))
     }
 
@@ -149,7 +152,7 @@ impl State {
     }
 
     /// Adds or removes a row as the changelog has it.
-    pub(super) fn restore(&mut self, layout: Layout, key: &[u8], value: Option<&[u8]>) -> Done {
+    pub(super) fn restore(&mut self, layout: Layout, key: &[u8], value: Option<&[u8]>) -> StepResult {
         let Some((top, number, second_row)) = layout.times(key) else {
             return Err(self.fault(&"its changelog has a record that does not belong to it".into()));
         };
@@ -163,7 +166,7 @@ impl State {
     }
 
     /// Learns from the rows how far time had advanced, if that was not stored. Returns the greatest timestamp.
-    pub(super) fn adopt(&mut self, layout: Layout) -> Done<i64> {
+    pub(super) fn adopt(&mut self, layout: Layout) -> StepResult<i64> {
         let (mut top, mut sequence, mut latest) = (self.top, self.sequence, UNKNOWN);
         self.scan_from(&[], |key, value| {
             if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
@@ -176,7 +179,7 @@ impl State {
     }
 
     /// Removes all rows from the store. The changelog stays as it is.
-    pub(super) fn clear(&mut self) -> Done {
+    pub(super) fn clear(&mut self) -> StepResult {
         const KEYS_AT_ONCE: usize = 10_000;
         let mut from = Vec::new();
         loop {
@@ -194,12 +197,12 @@ impl State {
     }
 
     /// The offset up to which the store has the changelog, if it keeps its rows by itself.
-    pub(super) fn position(&mut self) -> Done<Option<Offset>> {
+    pub(super) fn position(&mut self) -> StepResult<Option<Offset>> {
         self.rows.store().position().map_err(|error| self.fault(&error))
     }
 
     /// Tells the store that all its rows are committed, and up to which offset the changelog has them.
-    pub(super) fn commit(&mut self, position: Offset) -> Done {
+    pub(super) fn commit(&mut self, position: Offset) -> StepResult {
         self.rows.store().commit(position).map_err(|error| self.fault(&error))
     }
 
@@ -215,7 +218,7 @@ impl State {
     }
 
     /// Returns the value of the row with the key in the buffer, and its timestamp.
-    fn get<V: Stored>(&mut self) -> Done<Option<(V, i64)>> {
+    fn get<V: Stored>(&mut self) -> StepResult<Option<(V, i64)>> {
         self.value.clear();
         match self.rows.get(&self.key, &mut self.value) {
             Ok(true) => self.decode(&self.value).map(Some),
@@ -225,7 +228,7 @@ impl State {
     }
 
     /// Writes the row with the key in the buffer, or removes it.
-    fn put<V: Stored>(&mut self, value: Option<&V>, time: i64) -> Done {
+    fn put<V: Stored>(&mut self, value: Option<&V>, time: i64) -> StepResult {
         let value = value.map(|value| {
             self.value.clear();
             write_time(time, &mut self.value);
@@ -236,21 +239,21 @@ impl State {
     }
 
     /// Removes a row that has expired.
-    fn remove(&mut self, key: &[u8]) -> Done {
+    fn remove(&mut self, key: &[u8]) -> StepResult {
         self.rows.set(key, None).map_err(|error| self.fault(&error))
     }
 
     /// Writes or removes a row that the changelog does not need to have.
-    fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Done {
+    fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> StepResult {
         self.rows.set_unlogged(key, value).map_err(|error| self.fault(&error))
     }
 
     /// Calls `visit` with the keys and values from the key in the buffer on, until it returns `false`.
-    fn scan(&self, visit: impl FnMut(&[u8], &[u8]) -> Done<bool>) -> Done {
+    fn scan(&self, visit: impl FnMut(&[u8], &[u8]) -> StepResult<bool>) -> StepResult {
         self.scan_from(&self.key, visit)
     }
 
-    fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> Done<bool>) -> Done {
+    fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> StepResult<bool>) -> StepResult {
         let mut failed = Ok(());
         let scanned = self.rows.scan(from, &mut |key, value| {
             visit(key, value).unwrap_or_else(|fault| {
@@ -262,12 +265,12 @@ impl State {
         failed
     }
 
-    fn decode<V: Stored>(&self, value: &[u8]) -> Done<(V, i64)> {
+    fn decode<V: Stored>(&self, value: &[u8]) -> StepResult<(V, i64)> {
         let decoded = read_time(value).and_then(|(time, value)| Ok((V::load(value)?, time)));
         decoded.map_err(|error| self.fault(&error))
     }
 
-    fn key_of<K: Stored>(&self, key: &[u8]) -> Done<K> {
+    fn key_of<K: Stored>(&self, key: &[u8]) -> StepResult<K> {
         K::load(key).map_err(|error| self.fault(&error))
     }
 

@@ -2,8 +2,8 @@
 
 use std::marker::PhantomData;
 
-use super::{State, StateLookup};
-use crate::stream::fault::Done;
+use super::{LocalState, StateLookup};
+use crate::stream::fault::StepResult;
 use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
 
@@ -29,14 +29,14 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         self.state
     }
 
-    pub(in crate::stream) fn get(&self, task: &impl StateLookup, key: &K) -> Done<Option<(V, i64)>> {
+    pub(in crate::stream) fn get(&self, task: &impl StateLookup, key: &K) -> StepResult<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         state.set_key(|out| key.store(out));
         state.get()
     }
 
     /// The value of a row, or `None`.
-    pub(in crate::stream) fn value(&self, task: &impl StateLookup, key: &K) -> Done<Option<V>> {
+    pub(in crate::stream) fn value(&self, task: &impl StateLookup, key: &K) -> StepResult<Option<V>> {
         Ok(self.get(task, key)?.map(|(value, _)| value))
     }
 
@@ -47,14 +47,19 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         key: &K,
         value: &Option<V>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         let mut state = task.state(self.state);
         state.set_key(|out| key.store(out));
         state.put(value.as_ref(), time)
     }
 
     /// Removes all rows whose keys differ from this one at most in the last `length` bytes.
-    pub(in crate::stream) fn remove_similar(&self, task: &impl StateLookup, key: &K, length: usize) -> Done {
+    pub(in crate::stream) fn remove_similar(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        length: usize,
+    ) -> StepResult {
         let state = &mut *task.state(self.state);
         state.set_key(|out| key.store(out));
         let whole = state.key.len();
@@ -76,10 +81,10 @@ impl<K: Stored, V: Stored> Rows<K, V> {
 
     /// Calls `visit` with the rows whose keys begin with these bytes.
     pub(in crate::stream) fn scan_prefix(
-        state: &mut State,
+        state: &mut LocalState,
         prefix: &[u8],
         mut visit: impl FnMut(K, V),
-    ) -> Done {
+    ) -> StepResult {
         state.set_key(|out| out.extend(prefix));
         state.scan(|key, value| {
             let wanted = key.starts_with(prefix);
@@ -92,10 +97,10 @@ impl<K: Stored, V: Stored> Rows<K, V> {
 
     /// Calls `visit` with the rows from `from` on, by the bytes of their keys, until it returns `false`.
     pub(in crate::stream) fn scan_in(
-        state: &mut State,
+        state: &mut LocalState,
         from: Option<&K>,
         mut visit: impl FnMut(K, V, i64) -> bool,
-    ) -> Done {
+    ) -> StepResult {
         state.set_key(|out| from.into_iter().for_each(|from| from.store(out)));
         state.scan(|key, value| {
             let (value, time) = state.decode(value)?;

@@ -6,8 +6,8 @@
 
 use std::marker::PhantomData;
 
-use super::{State, StateLookup};
-use crate::stream::fault::Done;
+use super::{LocalState, StateLookup};
+use crate::stream::fault::StepResult;
 use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
 
@@ -44,7 +44,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         task: &impl StateLookup,
         key: &K,
         span: Span,
-    ) -> Done<Option<(V, i64)>> {
+    ) -> StepResult<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         if span.0 <= state.expired(self.retention) {
             return Ok(None);
@@ -60,7 +60,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         span: Span,
         value: Option<&V>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         let state = &mut *task.state(self.state);
         state.set_key(|out| by_key(out, key, span));
         state.put(value, time)?;
@@ -76,7 +76,13 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     }
 
     /// Adds a row after all others with the same key and time, and returns its number.
-    pub(in crate::stream) fn add(&self, task: &impl StateLookup, key: &K, time: i64, value: &V) -> Done<i64> {
+    pub(in crate::stream) fn add(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        time: i64,
+        value: &V,
+    ) -> StepResult<i64> {
         let number = {
             let state = &mut *task.state(self.state);
             state.sequence += 1;
@@ -93,7 +99,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         key: &K,
         first: i64,
         last: i64,
-    ) -> Done<Vec<(Span, V, i64)>> {
+    ) -> StepResult<Vec<(Span, V, i64)>> {
         let state = &mut *task.state(self.state);
         let first = first.max(state.expired(self.retention) + 1).max(0);
         // Without the newest time as a limit, the scan would go through the rows of longer keys too.
@@ -125,7 +131,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         task: &impl StateLookup,
         first: i64,
         last: i64,
-    ) -> Done<Vec<(Span, K, V, i64)>> {
+    ) -> StepResult<Vec<(Span, K, V, i64)>> {
         let state = &mut *task.state(self.state);
         let visible = if self.removed_by == 1 { state.expired(self.retention) + 1 } else { 0 };
         let found = times(state, first.max(visible).max(0), last)?;
@@ -141,7 +147,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(rows)
     }
 
-    fn expire(&self, state: &mut State) -> Done {
+    fn expire(&self, state: &mut LocalState) -> StepResult {
         let last = state.expired(self.retention).div_euclid(self.removed_by) * self.removed_by - 1;
         if last < 0 {
             return Ok(());
@@ -156,7 +162,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
 }
 
 /// The rows without values whose first time is one of these.
-fn times(state: &mut State, first: i64, last: i64) -> Done<Vec<Vec<u8>>> {
+fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8>>> {
     let mut rows = Vec::new();
     state.set_key(|out| {
         out.push(BY_TIME);

@@ -4,8 +4,8 @@
 
 use std::marker::PhantomData;
 
-use super::{State, StateLookup};
-use crate::stream::fault::Done;
+use super::{LocalState, StateLookup};
+use crate::stream::fault::StepResult;
 use crate::stream::ids::StateId;
 use crate::stream::serde::Stored;
 
@@ -28,7 +28,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         task: &impl StateLookup,
         key: &K,
         start: i64,
-    ) -> Done<Option<(V, i64)>> {
+    ) -> StepResult<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
         if start <= state.expired(self.retention) {
             return Ok(None);
@@ -44,7 +44,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         start: i64,
         value: &Option<V>,
         time: i64,
-    ) -> Done {
+    ) -> StepResult {
         let state = &mut *task.state(self.state);
         set_key(state, key, start);
         state.put(value.as_ref(), time)?;
@@ -62,7 +62,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         task: &impl StateLookup,
         first: i64,
         last: i64,
-    ) -> Done<Vec<(i64, K, V, i64)>> {
+    ) -> StepResult<Vec<(i64, K, V, i64)>> {
         let mut rows = Vec::new();
         let state = &mut *task.state(self.state);
         let first = first.max(state.expired(self.retention) + 1).max(0);
@@ -80,7 +80,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
     }
 }
 
-fn set_key<K: Stored>(state: &mut State, key: &K, start: i64) {
+fn set_key<K: Stored>(state: &mut LocalState, key: &K, start: i64) {
     state.set_key(|out| {
         out.extend(start.to_be_bytes());
         key.store(out);
@@ -93,7 +93,7 @@ fn split(key: &[u8]) -> (i64, &[u8]) {
 }
 
 /// Removes the rows that are no longer visible.
-fn expire(state: &mut State, retention: i64) -> Done {
+fn expire(state: &mut LocalState, retention: i64) -> StepResult {
     let last = state.expired(retention);
     if last < 0 {
         return Ok(());

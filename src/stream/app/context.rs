@@ -1,4 +1,4 @@
-//! What the threads of a running application share with the program.
+//! The data that the threads of a running application share with the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -17,7 +17,7 @@ use crate::workers::DeadLetters;
 use crate::{Clock, Error, ErrorKind, Offset, Result, Store, Waker};
 
 /// How long a thread that waits for the application sleeps before it looks again.
-const LOOK: Duration = Duration::from_millis(10);
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 thread_local! {
     /// The address of the application to which this thread belongs.
@@ -25,10 +25,10 @@ thread_local! {
 }
 
 /// How many records are missing in the results of an application since it was started: see
-/// [`Running::dropped`](super::Running::dropped).
+/// [`RunningApp::dropped`](super::RunningApp::dropped).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Dropped {
+pub struct DroppedRecords {
     /// Records that were skipped or sent to the dead-letter topic by
     /// [`AppConfig::on_error`](super::AppConfig::on_error), and calls of a timer that failed.
     pub failed: u64,
@@ -39,7 +39,7 @@ pub struct Dropped {
     pub missed: u64,
 }
 
-pub(super) struct Shared {
+pub(super) struct AppContext {
     pub(super) topology: Topology,
     pub(super) config: AppConfig,
     pub(super) store: Store,
@@ -49,28 +49,28 @@ pub(super) struct Shared {
     pub(super) status: Arc<Status>,
 }
 
-/// What the program can see of an application. Views keep it, so it does not hold the store.
+/// The tables and the progress of an application. Views keep it, so it does not hold the store.
 #[derive(Default)]
 pub(super) struct Status {
-    now: Mutex<Now>,
+    inner: Mutex<StatusInner>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct Now {
+struct StatusInner {
     /// The states, by their index and their partition. `None` while they are restored, and after the end.
     tables: Option<Arc<[Vec<SharedState>]>>,
     /// How far the application was when it last had nothing to do and had written all results.
-    rest: Option<Rest>,
+    idle: Option<IdlePoint>,
     waker: Option<Waker>,
     /// Whether it waits for records.
     is_asleep: bool,
-    dropped: Dropped,
+    dropped: DroppedRecords,
     failure: Option<Error>,
     has_ended: bool,
 }
 
-struct Rest {
+struct IdlePoint {
     positions: HashMap<(TopicId, i32), Offset>,
     /// When the next timer that follows the wall clock is due.
     due: Option<i64>,
@@ -84,12 +84,12 @@ impl Status {
 
     /// The states of a table, by partition. Waits while they are restored.
     pub(super) fn states(&self, app: &str, id: StateId) -> Result<Vec<SharedState>> {
-        let mut now = self.now.lock();
+        let mut inner = self.inner.lock();
         loop {
-            match &now.tables {
+            match &inner.tables {
                 Some(tables) => return Ok(tables[id.0].clone()),
-                None if now.has_ended => {
-                    return Err(now
+                None if inner.has_ended => {
+                    return Err(inner
                         .failure
                         .clone()
                         .unwrap_or_else(|| ErrorKind::AppStopped { app: app.to_owned() }.into()));
@@ -97,19 +97,19 @@ impl Status {
                 None if self.is_inside() => {
                     return Err(ErrorKind::WouldWaitForItself { call: "View::get" }.into());
                 }
-                None => self.changed.wait(&mut now),
+                None => self.changed.wait(&mut inner),
             }
         }
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Now) -> T) -> T {
-        let done = change(&mut self.now.lock());
+    fn change<T>(&self, change: impl FnOnce(&mut StatusInner) -> T) -> T {
+        let done = change(&mut self.inner.lock());
         self.changed.notify_all();
         done
     }
 }
 
-impl Shared {
+impl AppContext {
     pub(super) fn new(
         topology: Topology,
         config: AppConfig,
@@ -117,7 +117,7 @@ impl Shared {
         dead_letters: Option<DeadLetters>,
     ) -> Self {
         let (clock, store, stopping) = (store.clock(), store.clone(), AtomicBool::new(false));
-        Shared { topology, config, store, clock, dead_letters, stopping, status: Arc::default() }
+        AppContext { topology, config, store, clock, dead_letters, stopping, status: Arc::default() }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -133,7 +133,7 @@ impl Shared {
 
     pub(super) fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
-        self.status.change(|now| now.waker.clone()).iter().for_each(Waker::wake);
+        self.status.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -141,64 +141,65 @@ impl Shared {
     }
 
     pub(super) fn fail(&self, error: Error) {
-        self.status.change(|now| now.failure = Some(error));
+        self.status.change(|inner| inner.failure = Some(error));
     }
 
     pub(super) fn end(&self) {
         if std::thread::panicking() {
             self.hide_tables();
         }
-        self.status.change(|now| now.has_ended = true);
+        self.status.change(|inner| inner.has_ended = true);
     }
 
     pub(super) fn outcome(&self) -> Result<()> {
-        self.status.now.lock().failure.clone().map_or(Ok(()), Err)
+        self.status.inner.lock().failure.clone().map_or(Ok(()), Err)
     }
 
     /// Waits for this time. Returns `false` if the application is stopped before.
     pub(super) fn pause(&self, time: Duration) -> bool {
-        self.status.changed.wait_while_for(&mut self.status.now.lock(), |_| !self.is_stopping(), time);
+        self.status.changed.wait_while_for(&mut self.status.inner.lock(), |_| !self.is_stopping(), time);
         !self.is_stopping()
     }
 
     // ───────── tables and counts
 
     pub(super) fn show_tables(&self, tables: Arc<[Vec<SharedState>]>) {
-        self.status.change(|now| now.tables = Some(tables));
+        self.status.change(|inner| inner.tables = Some(tables));
     }
 
     pub(super) fn hide_tables(&self) {
         // The stores of the rows are the program's, so they are dropped without the lock.
-        drop(self.status.change(|now| (now.tables.take(), now.rest.take())));
+        drop(self.status.change(|inner| (inner.tables.take(), inner.idle.take())));
     }
 
-    pub(super) fn count(&self, count: impl FnOnce(&mut Dropped)) {
-        count(&mut self.status.now.lock().dropped);
+    pub(super) fn count(&self, count: impl FnOnce(&mut DroppedRecords)) {
+        count(&mut self.status.inner.lock().dropped);
     }
 
-    pub(super) fn dropped(&self) -> Dropped {
-        self.status.now.lock().dropped
+    pub(super) fn dropped(&self) -> DroppedRecords {
+        self.status.inner.lock().dropped
     }
 
     // ───────── progress
 
     pub(super) fn wake_with(&self, waker: Waker) {
-        self.status.now.lock().waker = Some(waker);
+        self.status.inner.lock().waker = Some(waker);
     }
 
-    /// Notes that everything before these positions is processed. Returns whether the application may sleep.
-    pub(super) fn rest(
+    /// Records that everything before these positions is processed. Returns whether the application may sleep.
+    pub(super) fn set_idle(
         &self,
         positions: impl Iterator<Item = (TopicId, i32, Offset)>,
         due: Option<i64>,
     ) -> bool {
         let positions = positions.map(|(topic, number, offset)| ((topic, number), offset)).collect();
-        self.status.change(|now| (now.rest, now.is_asleep) = (Some(Rest { positions, due }), true));
+        self.status
+            .change(|inner| (inner.idle, inner.is_asleep) = (Some(IdlePoint { positions, due }), true));
         !self.is_stopping()
     }
 
     pub(super) fn wake_up(&self) {
-        self.status.now.lock().is_asleep = false;
+        self.status.inner.lock().is_asleep = false;
     }
 
     /// Waits until all records of the topics have been processed, with everything that followed from them, and the
@@ -209,31 +210,33 @@ impl Shared {
         loop {
             // The application can write to its own input, so the ends must not have moved while it is asked.
             let ends = self.ends()?;
-            let is_there = |rest: &Rest| {
-                rest.due.is_none_or(|due| due > called_ms)
+            let is_there = |idle: &IdlePoint| {
+                idle.due.is_none_or(|due| due > called_ms)
                     && ends
                         .iter()
-                        .all(|(at, end)| rest.positions.get(at).is_some_and(|position| position >= end))
+                        .all(|(at, end)| idle.positions.get(at).is_some_and(|position| position >= end))
             };
-            let mut now = self.status.now.lock();
-            if now.has_ended {
-                return now.failure.clone().map_or(Ok(false), Err);
+            let mut inner = self.status.inner.lock();
+            if inner.has_ended {
+                return inner.failure.clone().map_or(Ok(false), Err);
             }
-            if now.rest.as_ref().is_some_and(is_there) {
-                drop(now);
+            if inner.idle.as_ref().is_some_and(is_there) {
+                drop(inner);
                 if self.ends()? == ends {
                     return Ok(true);
                 }
-                now = self.status.now.lock();
+                inner = self.status.inner.lock();
             }
             // Neither the end of a transaction nor a timer ends its sleep.
-            if woken_at.is_none_or(|at| at.elapsed() >= LOOK) && std::mem::take(&mut now.is_asleep) {
+            if woken_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
+                && std::mem::take(&mut inner.is_asleep)
+            {
                 woken_at = Some(Instant::now());
-                let waker = now.waker.clone();
-                parking_lot::MutexGuard::unlocked(&mut now, || waker.iter().for_each(Waker::wake));
+                let waker = inner.waker.clone();
+                parking_lot::MutexGuard::unlocked(&mut inner, || waker.iter().for_each(Waker::wake));
             }
             let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
-            self.status.changed.wait_for(&mut now, left.min(LOOK));
+            self.status.changed.wait_for(&mut inner, left.min(CHECK_INTERVAL));
         }
     }
 

@@ -9,19 +9,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::breaker::BreakerState;
+use super::breaker::CircuitBreaker;
 use super::config::PoolConfig;
 use super::exactly_once::ExactlyOnce;
-use super::progress::{InHand, PartitionProgress, PoolProgress};
+use super::progress::{InFlight, PartitionProgress, PoolProgress};
 use super::schedule::{Schedule, Task};
 use crate::sync::{Condvar, Mutex, MutexGuard};
 use crate::workers::DeadLetters;
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Result, TopicPartition, Waker};
 
 /// The longest sleep before the store's clock is read again. The clock may be one that is moved by hand.
-pub(super) const LOOK: Duration = Duration::from_millis(10);
+pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-pub(super) struct Shared {
+pub(super) struct PoolContext {
     pub(super) group: Group,
     pub(super) config: PoolConfig,
     pub(super) clock: Arc<dyn Clock>,
@@ -30,19 +30,19 @@ pub(super) struct Shared {
     pub(super) exactly_once: Option<Arc<ExactlyOnce>>,
     /// Wakes the reader's consumer.
     pub(super) waker: Waker,
-    state: Mutex<State>,
+    state: Mutex<PoolState>,
     /// Worker threads without a record wait here.
     work: Condvar,
     /// Threads that wait for progress of the pool wait here.
     moved: Condvar,
 }
 
-struct State {
+struct PoolState {
     schedule: Schedule,
-    breaker: BreakerState,
-    hands: Vec<Option<Hand>>,
+    breaker: CircuitBreaker,
+    running: Vec<Option<Attempt>>,
     counts: Counts,
-    chance: u64,
+    random: u64,
     stopping: bool,
     failure: Option<Error>,
     last_error: Option<String>,
@@ -62,7 +62,7 @@ struct Counts {
     missed: u64,
 }
 
-struct Hand {
+struct Attempt {
     partition: Option<TopicPartition>,
     offset: Offset,
     since: Duration,
@@ -80,11 +80,11 @@ pub(super) struct Failure {
     pub(super) text: String,
     pub(super) permanent: bool,
     pub(super) panicked: bool,
-    pub(super) next: Next,
+    pub(super) next: NextAction,
 }
 
-/// What happens to a record whose attempt failed.
-pub(super) enum Next {
+/// The next step for a record whose attempt failed.
+pub(super) enum NextAction {
     Retry,
     Skip,
     DeadLettered,
@@ -92,7 +92,7 @@ pub(super) enum Next {
     Stop(Error),
 }
 
-impl Shared {
+impl PoolContext {
     pub(super) fn new(
         group: &Group,
         config: PoolConfig,
@@ -101,19 +101,19 @@ impl Shared {
         exactly_once: Option<Arc<ExactlyOnce>>,
         waker: Waker,
     ) -> Self {
-        let state = State {
+        let state = PoolState {
             schedule: Schedule::new(config.order, config.buffered_records),
-            breaker: BreakerState::new(),
-            hands: (0..config.threads).map(|_| None).collect(),
+            breaker: CircuitBreaker::new(),
+            running: (0..config.threads).map(|_| None).collect(),
             counts: Counts::default(),
-            chance: clock.now_ms() as u64,
+            random: clock.now_ms() as u64,
             stopping: false,
             failure: None,
             last_error: None,
             watchers: 0,
             moves: 0,
         };
-        Shared {
+        PoolContext {
             group: group.clone(),
             config,
             clock,
@@ -135,7 +135,7 @@ impl Shared {
         let mut now = self.clock.monotonic();
         let mut state = self.state.lock();
         if let Some((task, outcome)) = last
-            && self.settle(&mut state, thread, task, outcome, now)
+            && self.apply_outcome(&mut state, thread, task, outcome, now)
         {
             drop(state);
             self.waker.wake();
@@ -150,7 +150,7 @@ impl Shared {
                 let decisive = state.breaker.begin();
                 let (partition, offset) =
                     (state.schedule.name_of(&task).cloned(), task.record.record().offset());
-                state.hands[thread] = Some(Hand { partition, offset, since: now, decisive });
+                state.running[thread] = Some(Attempt { partition, offset, since: now, decisive });
                 return Some(task);
             }
             let due = if allowed { state.schedule.next_due() } else { state.breaker.due() };
@@ -162,8 +162,15 @@ impl Shared {
     }
 
     /// Applies an outcome. Returns `true` if the reader has to be woken.
-    fn settle(&self, state: &mut State, thread: usize, task: Task, outcome: Outcome, now: Duration) -> bool {
-        let decisive = state.hands[thread].take().is_some_and(|hand| hand.decisive);
+    fn apply_outcome(
+        &self,
+        state: &mut PoolState,
+        thread: usize,
+        task: Task,
+        outcome: Outcome,
+        now: Duration,
+    ) -> bool {
+        let decisive = state.running[thread].take().is_some_and(|attempt| attempt.decisive);
         let failed = matches!(outcome, Outcome::Failed(_));
         let wake = match outcome {
             Outcome::Handled => {
@@ -171,7 +178,7 @@ impl Shared {
                 state.breaker.succeeded();
                 state.schedule.finish(&task)
             }
-            Outcome::Failed(failure) => self.settle_failure(state, task, failure, decisive, now),
+            Outcome::Failed(failure) => self.apply_failure(state, task, failure, decisive, now),
         };
         if decisive || failed {
             // The breaker changed, a retry was scheduled, or the pool stops.
@@ -181,9 +188,9 @@ impl Shared {
         wake
     }
 
-    fn settle_failure(
+    fn apply_failure(
         &self,
-        state: &mut State,
+        state: &mut PoolState,
         task: Task,
         failure: Failure,
         decisive: bool,
@@ -197,20 +204,20 @@ impl Shared {
             false => state.breaker.failed(decisive, now, &self.config),
         }
         match failure.next {
-            Next::Retry => {
-                let backoff = self.config.backoff(task.failures.saturating_add(1), state.chance());
+            NextAction::Retry => {
+                let backoff = self.config.backoff(task.failures.saturating_add(1), state.random());
                 state.schedule.retry(task, now + backoff);
                 false
             }
-            Next::Skip => {
+            NextAction::Skip => {
                 state.counts.skipped += 1;
                 state.schedule.finish(&task)
             }
-            Next::DeadLettered => {
+            NextAction::DeadLettered => {
                 state.counts.dead_lettered += 1;
                 state.schedule.finish(&task)
             }
-            Next::Stop(error) => {
+            NextAction::Stop(error) => {
                 state.schedule.put_back(task);
                 state.failure.get_or_insert(error);
                 state.stopping = true;
@@ -225,7 +232,7 @@ impl Shared {
         work(&mut self.state.lock().schedule)
     }
 
-    /// Like [`Shared::schedule`], and wakes the threads that wait for records or for progress.
+    /// Like [`PoolContext::schedule`], and wakes the threads that wait for records or for progress.
     pub(super) fn change<T>(&self, work: impl FnOnce(&mut Schedule) -> T) -> T {
         let mut state = self.state.lock();
         let answer = work(&mut state.schedule);
@@ -239,25 +246,25 @@ impl Shared {
     }
 
     /// Remembers an error that does not stop the pool.
-    pub(super) fn note(&self, error: &Error) {
+    pub(super) fn set_last_error(&self, error: &Error) {
         let text = error.to_string();
         self.state.lock().last_error = Some(text);
     }
 
     /// Counts records that were deleted before the pool read them.
-    pub(super) fn note_gap(&self, gap: &Gap) {
+    pub(super) fn count_gap(&self, gap: &Gap) {
         self.state.lock().counts.missed += gap.count();
     }
 
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
     /// most `timeout` on the store's clock.
-    pub(super) fn quiet(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
+    pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
         let begun = self.clock.monotonic();
         loop {
             let left = timeout.map(|timeout| timeout.saturating_sub(self.clock.monotonic() - begun));
             let mut state = self.state.lock();
-            let in_hand: usize = partitions.iter().map(|name| state.schedule.leave(name)).sum();
-            if in_hand == 0 || left == Some(Duration::ZERO) {
+            let in_flight: usize = partitions.iter().map(|name| state.schedule.leave(name)).sum();
+            if in_flight == 0 || left == Some(Duration::ZERO) {
                 return;
             }
             state.watchers += 1;
@@ -267,10 +274,10 @@ impl Shared {
     }
 
     /// Sleeps until it is woken, or until `left` has passed on the store's clock. It may return earlier.
-    fn sleep(&self, on: &Condvar, state: &mut MutexGuard<'_, State>, left: Option<Duration>) {
+    fn sleep(&self, on: &Condvar, state: &mut MutexGuard<'_, PoolState>, left: Option<Duration>) {
         match left {
             Some(left) => {
-                let _ = on.wait_until(state, Instant::now() + left.min(LOOK));
+                let _ = on.wait_until(state, Instant::now() + left.min(CLOCK_CHECK_INTERVAL));
             }
             None => on.wait(state),
         }
@@ -297,13 +304,13 @@ impl Shared {
     pub(super) fn progress(&self) -> PoolProgress {
         let now = self.clock.monotonic();
         let state = self.state.lock();
-        let hands = state.hands.iter().enumerate().filter_map(|(thread, hand)| {
-            let hand = hand.as_ref()?;
-            let since = now.saturating_sub(hand.since);
-            Some(InHand { thread, partition: hand.partition.clone()?, offset: hand.offset, since })
+        let running = state.running.iter().enumerate().filter_map(|(thread, attempt)| {
+            let attempt = attempt.as_ref()?;
+            let since = now.saturating_sub(attempt.since);
+            Some(InFlight { thread, partition: attempt.partition.clone()?, offset: attempt.offset, since })
         });
         let Counts { handled, failures, panics, skipped, dead_lettered, missed } = state.counts;
-        let (in_hand, views) = (hands.collect(), state.schedule.view());
+        let (in_hand, views) = (running.collect(), state.schedule.view());
         let (breaker, last_error) = (state.breaker.view(), state.last_error.clone());
         drop(state);
         let partitions = views.into_iter().map(|view| PartitionProgress {
@@ -313,7 +320,7 @@ impl Shared {
             done: view.done,
             committed: view.committed,
             buffered: view.open,
-            in_hand: view.in_hand,
+            in_hand: view.in_flight,
             is_paused: view.paused,
         });
         let partitions = partitions.collect();
@@ -376,7 +383,7 @@ impl Shared {
     }
 }
 
-impl State {
+impl PoolState {
     fn moved(&mut self, moved: &Condvar) {
         self.moves += 1;
         if self.watchers > 0 {
@@ -384,16 +391,16 @@ impl State {
         }
     }
 
-    fn stop(&mut self, shared: &Shared) {
+    fn stop(&mut self, context: &PoolContext) {
         self.stopping = true;
-        shared.work.notify_all();
-        self.moved(&shared.moved);
+        context.work.notify_all();
+        self.moved(&context.moved);
     }
 
     /// Returns a pseudorandom number from 0 up to, but not including, 1 (splitmix64).
-    fn chance(&mut self) -> f64 {
-        self.chance = self.chance.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.chance;
+    fn random(&mut self) -> f64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         ((z ^ (z >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
