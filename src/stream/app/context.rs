@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use super::config::AppConfig;
-use super::plan::{end_of, numbers};
+use super::plan::numbers;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
@@ -249,7 +249,7 @@ impl AppContext {
         {
             let topic = self.store.topic(&self.topology.topics[id.0].name)?;
             for number in numbers(topic.partitions()) {
-                ends.push(((id, number), end_of(&topic.partition(number)?)?));
+                ends.push(((id, number), topic.partition(number)?.try_log_end_offset()?));
             }
         }
         Ok(ends)

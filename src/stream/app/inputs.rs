@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::context::AppContext;
-use super::plan::{Plan, end_of, numbers};
+use super::plan::{Plan, numbers};
 use super::resume::{Offsets, Resume};
 use crate::stream::clock::TIME_MAX;
 use crate::stream::ids::TopicId;
@@ -271,7 +271,7 @@ impl<'a> Inputs<'a> {
         let mut are_there = false;
         for input in self.inputs.iter().filter(|input| input.offsets.is_empty()) {
             let partition = input.topic.partition(input.number)?;
-            let end = end_of(&partition)?;
+            let end = partition.try_log_end_offset()?;
             if input.read_to.unwrap_or(0) < end {
                 are_there |= partition.wait_committed(end, None)?;
             }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::stream::graph::{Graph, Topology};
 use crate::stream::ids::{StateId, StepId, TopicId};
-use crate::{ErrorKind, Partition, Result, Store, TimestampType, Topic};
+use crate::{ErrorKind, Result, Store, TimestampType, Topic};
 
 /// The steps that run together, and what they use. There is a task for each partition.
 pub(super) struct SubTopology {
@@ -103,17 +103,10 @@ pub(super) fn numbers(partitions: u32) -> std::ops::Range<i32> {
     0..i32::try_from(partitions).unwrap_or(i32::MAX)
 }
 
-/// The offset after the last record that was written to a partition.
-pub(super) fn end_of(partition: &Partition) -> Result<i64> {
-    // Unlike the end, this offset comes with an error if the partition cannot be opened.
-    let stable = partition.last_stable_offset()?;
-    Ok(partition.try_log_end_offset()?.max(stable))
-}
-
 /// Whether anything was ever written to a topic.
 pub(super) fn is_used(topic: &Topic) -> Result<bool> {
     for number in numbers(topic.partitions()) {
-        if end_of(&topic.partition(number)?)? > 0 {
+        if topic.partition(number)?.try_log_end_offset()? > 0 {
             return Ok(true);
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::plan::{end_of, find_topic};
+use super::plan::find_topic;
 use crate::stream::clock::Clock;
 use crate::{
     Acks, Cleanup, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic, TopicConfig,
@@ -97,7 +97,7 @@ pub(super) fn open(store: &Store, app: &str, encrypted: bool) -> Result<Topic> {
 pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) -> Result<Partition> {
     let partition = topic.partition(number)?.isolation_level(IsolationLevel::ReadCommitted);
     let is_settled = || -> Result<bool> {
-        let end = end_of(&partition)?;
+        let end = partition.try_log_end_offset()?;
         partition.wait_committed(end, None)?;
         Ok(partition.last_stable_offset()? >= end)
     };

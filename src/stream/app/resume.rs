@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::plan::{Plan, changelog_name, end_of, find_topic, is_used, numbers};
+use super::plan::{Plan, changelog_name, find_topic, is_used, numbers};
 use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{Error, ErrorKind, Offset, Result, Store, Topic, TopicConfig};
@@ -157,7 +157,7 @@ impl Comparison<'_> {
             for number in numbers(topic.partitions()) {
                 let partition = topic.partition(number)?;
                 let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
-                has_more |= position < end_of(&partition)?;
+                has_more |= position < partition.try_log_end_offset()?;
             }
             let counts =
                 self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
@@ -219,7 +219,7 @@ impl Comparison<'_> {
             let Some(written) = meta.and_then(|meta| meta.written) else { continue };
             had_rows = true;
             is_whole &= match changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) {
-                Some(topic) => end_of(&topic.partition(number)?)? > written,
+                Some(topic) => topic.partition(number)?.try_log_end_offset()? > written,
                 None => false,
             };
         }

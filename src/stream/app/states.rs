@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use super::context::AppContext;
 use super::engine::Engine;
-use super::plan::{Plan, end_of, numbers};
+use super::plan::{Plan, numbers};
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
 use crate::cipher::SUBJECT;
@@ -101,15 +101,16 @@ impl<'a> States<'a> {
             let (written, deleted) = match entry.meta {
                 Some(meta) => (meta.written, meta.deleted),
                 // A changelog that was stored without metadata can have rows and deletions anywhere.
-                None => {
-                    Some(end_of(&entry.changelog)?).filter(|end| *end > 0).map(|end| (end - 1, 0)).unzip()
-                }
+                None => Some(entry.changelog.try_log_end_offset()?)
+                    .filter(|end| *end > 0)
+                    .map(|end| (end - 1, 0))
+                    .unzip(),
             };
             let mut meta =
                 StateMetadata { clock, top: state.top, sequence: state.sequence, written, deleted };
             if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
                 entry.is_ahead = true;
-                meta.written = Some(end_of(&entry.changelog)?);
+                meta.written = Some(entry.changelog.try_log_end_offset()?);
                 let (transaction, mut largest) = (outbox.transaction()?, 0);
                 let encrypted =
                     Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().encrypted);
