@@ -1,11 +1,11 @@
 //! Aggregates: the state that the events of a stream lead to, and commands that are decided on it.
 
 use std::any::type_name;
-use std::collections::HashMap;
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
 
+use super::cache::TwoGenerationCache;
 use super::snapshot::{Snapshot, Snapshots};
 use super::{Event, Events, Query, RecordedEvent};
 use crate::sync::{Arc, Mutex};
@@ -105,7 +105,7 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 /// It remembers the states that were used last, so that only new events have to be read. Clones share them.
 pub struct Aggregates<A> {
     events: Events,
-    states: Arc<Mutex<States<A>>>,
+    states: Arc<Mutex<TwoGenerationCache<String, CachedAggregate<A>>>>,
     snapshots: Option<Snapshots>,
 }
 
@@ -157,16 +157,16 @@ impl<A: Default> Default for CachedAggregate<A> {
     }
 }
 
-/// The states that were used last, and those that were used before them.
-struct States<A> {
-    young: HashMap<String, CachedAggregate<A>>,
-    old: HashMap<String, CachedAggregate<A>>,
+impl<A> Clone for CachedAggregate<A> {
+    fn clone(&self) -> Self {
+        CachedAggregate { state: self.state.clone(), ..*self }
+    }
 }
 
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
-        let states = States { young: HashMap::new(), old: HashMap::new() };
+        let states = TwoGenerationCache::new(STATES);
         Aggregates { events: self.clone(), states: Arc::new(Mutex::new(states)), snapshots: None }
     }
 }
@@ -259,7 +259,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the state after all committed events: the remembered one, the last snapshot, or none, with the
     /// events after it.
     fn known(&self, stream: &str) -> Result<CachedAggregate<A>> {
-        let remembered = self.states.lock().get(stream);
+        let remembered = self.states.lock().get(stream).cloned();
         let known = match remembered {
             Some(known) => self.follow(stream, known)?,
             None => None,
@@ -310,31 +310,17 @@ impl<A: Aggregate> Aggregates<A> {
             snapshots.save(stream, &Snapshot { version: known.state.version, next: known.next, state });
             known.saved = known.state.version;
         }
-        self.states.lock().put(stream, known);
+        let mut states = self.states.lock();
+        // Another thread may have loaded a newer state.
+        if states.get(stream).is_none_or(|other| other.next <= known.next) {
+            states.insert(stream.to_owned(), known);
+            states.evict(|_| false);
+        }
     }
 
     fn unknown_event(&self, event: &RecordedEvent, why: &(dyn StdError + Send + Sync)) -> Error {
         let (store, kind) = (self.events.name().to_owned(), event.kind().to_owned());
         ErrorKind::UnknownEvent { store, position: event.position(), kind, why: why.to_string() }.into()
-    }
-}
-
-impl<A> States<A> {
-    fn get(&self, stream: &str) -> Option<CachedAggregate<A>> {
-        let known = self.young.get(stream).or_else(|| self.old.get(stream))?;
-        Some(CachedAggregate { state: known.state.clone(), ..*known })
-    }
-
-    /// Remembers a state, unless a newer one is known.
-    fn put(&mut self, stream: &str, known: CachedAggregate<A>) {
-        let is_old = |other: &CachedAggregate<A>| other.next > known.next;
-        if self.young.get(stream).or_else(|| self.old.get(stream)).is_some_and(is_old) {
-            return;
-        }
-        self.young.insert(stream.to_owned(), known);
-        if self.young.len() >= STATES {
-            self.old = std::mem::take(&mut self.young);
-        }
     }
 }
 

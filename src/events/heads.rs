@@ -9,8 +9,9 @@
 //! - `generation` changes whenever something is forgotten. What a thread has looked up in the log is valid as
 //!   long as the generation is the same.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 
+use super::cache::TwoGenerationCache;
 use super::query::{EventFields, Query};
 use crate::Offset;
 use crate::sync::Arc;
@@ -52,9 +53,7 @@ pub(super) struct Heads {
     /// `None` if it is not known.
     pub(super) end: Option<LogEnd>,
     pub(super) generation: u64,
-    /// The streams that were used last, and those before them.
-    young: HashMap<Arc<str>, Head>,
-    old: HashMap<Arc<str>, Head>,
+    streams: TwoGenerationCache<Arc<str>, Head>,
     /// All events from `recent_from` on.
     recent: VecDeque<RecentEvent>,
     recent_from: Offset,
@@ -65,8 +64,7 @@ impl Heads {
         Heads {
             end: None,
             generation: 0,
-            young: HashMap::new(),
-            old: HashMap::new(),
+            streams: TwoGenerationCache::new(STREAMS),
             recent: VecDeque::new(),
             recent_from: 0,
         }
@@ -85,7 +83,7 @@ impl Heads {
     }
 
     pub(super) fn of(&self, stream: &str) -> Option<Head> {
-        self.young.get(stream).or_else(|| self.old.get(stream)).copied()
+        self.streams.get(stream).copied()
     }
 
     /// Whether all events from `position` on are remembered.
@@ -108,14 +106,8 @@ impl Heads {
         events: impl Iterator<Item = RecentEvent>,
     ) {
         self.end = Some(end);
-        self.young.extend(heads);
-        if self.young.len() >= STREAMS {
-            let young = std::mem::take(&mut self.young);
-            let old = std::mem::replace(&mut self.old, young);
-            self.young.extend(old.into_iter().filter(|(_, head)| head.end > committed));
-            // An uncommitted head in `old` is older than one of the same stream that was just moved there.
-            let Heads { young, old, .. } = self;
-            young.retain(|stream, _| !old.contains_key(stream));
+        heads.for_each(|(stream, head)| self.streams.insert(stream, head));
+        if self.streams.evict(|head| head.end > committed) {
             self.generation += 1;
         }
         self.recent.extend(events);

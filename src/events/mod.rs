@@ -31,6 +31,7 @@
 
 mod aggregate;
 mod append;
+mod cache;
 mod commit;
 mod derived;
 mod erase;
