@@ -15,7 +15,7 @@ use super::exactly_once::ExactlyOnce;
 use super::progress::{InFlight, PartitionProgress, PoolProgress};
 use super::schedule::{Schedule, Task};
 use crate::sync::{Condvar, Mutex, MutexGuard};
-use crate::workers::DeadLetters;
+use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Result, TopicPartition, Waker};
 
 /// The longest sleep before the store's clock is read again. The clock may be one that is moved by hand.
@@ -30,6 +30,7 @@ pub(super) struct PoolContext {
     pub(super) exactly_once: Option<Arc<ExactlyOnce>>,
     /// Wakes the reader's consumer.
     pub(super) waker: Waker,
+    signal: StopSignal,
     state: Mutex<PoolState>,
     /// Worker threads without a record wait here.
     work: Condvar,
@@ -43,8 +44,6 @@ struct PoolState {
     running: Vec<Option<Attempt>>,
     counts: Counts,
     random: u64,
-    stopping: bool,
-    failure: Option<Error>,
     last_error: Option<String>,
     /// Number of threads that wait for `moved`, and a counter that increases with every change they may wait
     /// for.
@@ -107,8 +106,6 @@ impl PoolContext {
             running: (0..config.threads).map(|_| None).collect(),
             counts: Counts::default(),
             random: clock.now_ms() as u64,
-            stopping: false,
-            failure: None,
             last_error: None,
             watchers: 0,
             moves: 0,
@@ -120,6 +117,7 @@ impl PoolContext {
             dead_letters,
             exactly_once,
             waker,
+            signal: StopSignal::default(),
             state: Mutex::new(state),
             work: Condvar::new(),
             moved: Condvar::new(),
@@ -142,7 +140,7 @@ impl PoolContext {
             state = self.state.lock();
         }
         loop {
-            if state.stopping {
+            if self.is_stopping() {
                 return None;
             }
             let allowed = state.breaker.allows(now);
@@ -219,8 +217,7 @@ impl PoolContext {
             }
             NextAction::Stop(error) => {
                 state.schedule.put_back(task);
-                state.failure.get_or_insert(error);
-                state.stopping = true;
+                self.signal.set_error(error);
                 true
             }
         }
@@ -239,10 +236,6 @@ impl PoolContext {
         state.moved(&self.moved);
         self.work.notify_all();
         answer
-    }
-
-    pub(super) fn is_stopping(&self) -> bool {
-        self.state.lock().stopping
     }
 
     /// Remembers an error that does not stop the pool.
@@ -284,22 +277,6 @@ impl PoolContext {
     }
 
     // ───────── for the owner of the pool
-
-    pub(super) fn stop(&self) {
-        self.state.lock().stop(self);
-        self.waker.wake();
-    }
-
-    /// Stops the pool with `error`, unless it already has an error.
-    pub(super) fn fail(&self, error: Error) {
-        let mut state = self.state.lock();
-        state.failure.get_or_insert(error);
-        state.stop(self);
-    }
-
-    pub(super) fn outcome(&self) -> Result<()> {
-        self.state.lock().failure.clone().map_or(Ok(()), Err)
-    }
 
     pub(super) fn progress(&self) -> PoolProgress {
         let now = self.clock.monotonic();
@@ -350,8 +327,8 @@ impl PoolContext {
         loop {
             let (views, moves) = {
                 let state = self.state.lock();
-                if state.stopping {
-                    return Err(state.failure.clone().unwrap_or_else(|| ErrorKind::Closed.into()));
+                if self.is_stopping() {
+                    return self.signal.result().and(Err(ErrorKind::Closed.into()));
                 }
                 (state.schedule.view(), state.moves)
             };
@@ -369,7 +346,7 @@ impl PoolContext {
             let mut state = self.state.lock();
             state.watchers += 1;
             let mut in_time = true;
-            while in_time && state.moves == moves && !state.stopping {
+            while in_time && state.moves == moves && !self.is_stopping() {
                 match deadline {
                     Some(deadline) => in_time = !self.moved.wait_until(&mut state, deadline).timed_out(),
                     None => self.moved.wait(&mut state),
@@ -383,18 +360,24 @@ impl PoolContext {
     }
 }
 
+impl Stoppable for PoolContext {
+    fn signal(&self) -> &StopSignal {
+        &self.signal
+    }
+
+    fn wake_all(&self) {
+        // This takes the lock, so no thread is between its look at the signal and its wait.
+        self.change(|_| ());
+        self.waker.wake();
+    }
+}
+
 impl PoolState {
     fn moved(&mut self, moved: &Condvar) {
         self.moves += 1;
         if self.watchers > 0 {
             moved.notify_all();
         }
-    }
-
-    fn stop(&mut self, context: &PoolContext) {
-        self.stopping = true;
-        context.work.notify_all();
-        self.moved(&context.moved);
     }
 
     /// Returns a pseudorandom number from 0 up to, but not including, 1 (splitmix64).

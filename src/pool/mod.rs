@@ -23,10 +23,9 @@ mod worker;
 use std::any::type_name;
 use std::fmt;
 use std::sync::Arc;
-use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use crate::workers::{DeadLetters, HandlerError, OnError};
+use crate::workers::{DeadLetters, HandlerError, OnError, Stoppable, ThreadGroup};
 use crate::{
     Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, RecordRef, Result, Transaction,
 };
@@ -267,7 +266,7 @@ impl Group {
 #[must_use = "a pool that is dropped stops"]
 pub struct WorkerPool {
     context: Arc<PoolContext>,
-    threads: Vec<JoinHandle<()>>,
+    threads: ThreadGroup<PoolContext>,
 }
 
 /// Stops a [`WorkerPool`] from elsewhere, for example from a signal handler, from another thread or from the
@@ -301,24 +300,19 @@ impl WorkerPool {
             _ => None,
         };
         consumer.drive();
-        let (clock, waker, threads) = (group.store().clock(), consumer.waker(), config.threads);
+        let (clock, waker) = (group.store().clock(), consumer.waker());
         let context = Arc::new(PoolContext::new(group, config, clock, dead_letters, exactly_once, waker));
         let reader = Reader::new(&context, consumer);
-        // From here on, dropping the pool stops and joins the threads that were started.
-        let mut pool = WorkerPool { context, threads: Vec::with_capacity(threads + 1) };
-        pool.spawn("logstead-pool".to_owned(), move || reader.run())?;
-        for thread in 0..threads {
-            let (context, handler) = (Arc::clone(&pool.context), Arc::clone(&handler));
-            let work = move || worker::run(&context, thread, &*handler);
-            pool.spawn(format!("logstead-pool-{thread}"), work)?;
+        // From here on, an error stops and joins the threads that were started.
+        let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
+        threads.spawn("logstead-pool", move |_| reader.run())?;
+        for thread in 0..context.config.threads {
+            let handler = Arc::clone(&handler);
+            threads.spawn(&format!("logstead-pool-{thread}"), move |context| {
+                worker::run(context, thread, &*handler)
+            })?;
         }
-        Ok(pool)
-    }
-
-    fn spawn(&mut self, name: String, body: impl FnOnce() + Send + 'static) -> Result<()> {
-        let thread = Builder::new().name(name.clone()).spawn(body);
-        self.threads.push(thread.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
-        Ok(())
+        Ok(WorkerPool { context, threads })
     }
 
     /// Stops the pool: every thread finishes the record that it is handling, then the pool commits what is
@@ -330,9 +324,8 @@ impl WorkerPool {
     /// # Errors
     /// Returns the error that ended the pool, as [`WorkerPool::join`] does, or the error of the last commit.
     /// After a failed commit, the next pool handles the uncommitted records again.
-    pub fn stop(self) -> Result<()> {
-        self.context.stop();
-        self.join()
+    pub fn stop(mut self) -> Result<()> {
+        self.threads.stop_and_join()
     }
 
     /// Waits until the pool ends, because a [`StopHandle`] stopped it or because of an error.
@@ -343,25 +336,7 @@ impl WorkerPool {
     /// - [`ErrorKind::WouldWaitForItself`] if the pool's own handler calls this; the pool stops nevertheless
     /// - any error of reading, of committing, or of writing to the dead-letter topic
     pub fn join(mut self) -> Result<()> {
-        self.join_threads()?;
-        self.context.outcome()
-    }
-
-    fn join_threads(&mut self) -> Result<()> {
-        let own = std::thread::current().id();
-        if self.threads.iter().any(|thread| thread.thread().id() == own) {
-            self.threads.clear();
-            return Err(ErrorKind::WouldWaitForItself { call: "WorkerPool::join" }.into());
-        }
-        let mut panicked = None;
-        for thread in self.threads.drain(..) {
-            panicked = thread.join().err().or(panicked);
-        }
-        // Panics of handlers are caught, so this one is a bug in the pool.
-        match panicked {
-            Some(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
-            _ => Ok(()),
-        }
+        self.threads.join()
     }
 
     /// Returns a handle that can stop this pool from elsewhere.
@@ -393,14 +368,6 @@ impl WorkerPool {
 fn reads_dead_letters(topic: &str) -> Error {
     let why = "the pool would read its own dead-letter topic; leave it out of the subscription";
     ErrorKind::InvalidConfig { name: "on_error", value: topic.to_owned(), why }.into()
-}
-
-impl Drop for WorkerPool {
-    fn drop(&mut self) {
-        self.context.stop();
-        // A drop cannot return an error; `stop` does.
-        let _ = self.join_threads();
-    }
 }
 
 impl fmt::Debug for WorkerPool {

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::{CLOCK_CHECK_INTERVAL, PoolContext};
+use crate::workers::Stoppable;
 use crate::{Consumer, ErrorKind, Offset, RebalanceListener, Records, RecordsIter, Result, TopicPartition};
 
 /// How long a poll waits while there is nothing to do. The waker ends it earlier.
@@ -43,8 +44,6 @@ impl Reader {
     /// Runs until the pool stops. Then it waits for the records that are being handled, commits, and leaves
     /// the group.
     pub(super) fn run(mut self) {
-        let context = Arc::clone(&self.context);
-        let _ends = StopAtEnd(&context);
         if let Err(error) = self.read() {
             self.context.fail(error);
         }
@@ -218,16 +217,6 @@ fn commit_offsets(
         }
     });
     Ok(())
-}
-
-/// Stops the pool when the reader ends for any reason, a panic included. Otherwise the other threads would
-/// wait forever.
-struct StopAtEnd<'s>(&'s PoolContext);
-
-impl Drop for StopAtEnd<'_> {
-    fn drop(&mut self) {
-        self.0.stop();
-    }
 }
 
 struct Listener(Arc<PoolContext>);

@@ -1,9 +1,7 @@
 //! The data that the threads of a running application share with the program.
 
-use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -13,16 +11,11 @@ use super::plan::numbers;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
-use crate::workers::DeadLetters;
-use crate::{Clock, Error, ErrorKind, Offset, Result, Store, Waker};
+use crate::workers::{DeadLetters, StopSignal, Stoppable};
+use crate::{Clock, ErrorKind, Offset, Result, Store, Waker};
 
 /// How long a thread that waits for the application sleeps before it looks again.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-
-thread_local! {
-    /// The address of the application to which this thread belongs.
-    static APP: Cell<usize> = const { Cell::new(0) };
-}
 
 /// How many records are missing in the results of an application since it was started: see
 /// [`RunningApp::dropped`](super::RunningApp::dropped).
@@ -45,13 +38,13 @@ pub(super) struct AppContext {
     pub(super) store: Store,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) dead_letters: Option<DeadLetters>,
-    stopping: AtomicBool,
     pub(super) status: Arc<Status>,
 }
 
 /// The tables and the progress of an application. Views keep it, so it does not hold the store.
 #[derive(Default)]
 pub(super) struct Status {
+    signal: StopSignal,
     inner: Mutex<StatusInner>,
     changed: Condvar,
 }
@@ -66,7 +59,6 @@ struct StatusInner {
     /// Whether it waits for records.
     is_asleep: bool,
     dropped: DroppedRecords,
-    failure: Option<Error>,
     has_ended: bool,
 }
 
@@ -77,11 +69,6 @@ struct IdlePoint {
 }
 
 impl Status {
-    /// Whether the calling thread belongs to the application.
-    pub(super) fn is_inside(&self) -> bool {
-        APP.get() == std::ptr::from_ref(self).addr()
-    }
-
     /// The states of a table, by partition. Waits while they are restored.
     pub(super) fn states(&self, app: &str, id: StateId) -> Result<Vec<SharedState>> {
         let mut inner = self.inner.lock();
@@ -89,12 +76,10 @@ impl Status {
             match &inner.tables {
                 Some(tables) => return Ok(tables[id.0].clone()),
                 None if inner.has_ended => {
-                    return Err(inner
-                        .failure
-                        .clone()
-                        .unwrap_or_else(|| ErrorKind::AppStopped { app: app.to_owned() }.into()));
+                    let stopped = ErrorKind::AppStopped { app: app.to_owned() };
+                    return self.signal.result().and(Err(stopped.into()));
                 }
-                None if self.is_inside() => {
+                None if self.signal.is_own_thread() => {
                     return Err(ErrorKind::WouldWaitForItself { call: "View::get" }.into());
                 }
                 None => self.changed.wait(&mut inner),
@@ -109,6 +94,16 @@ impl Status {
     }
 }
 
+impl Stoppable for AppContext {
+    fn signal(&self) -> &StopSignal {
+        &self.status.signal
+    }
+
+    fn wake_all(&self) {
+        self.status.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
+    }
+}
+
 impl AppContext {
     pub(super) fn new(
         topology: Topology,
@@ -116,43 +111,21 @@ impl AppContext {
         store: &Store,
         dead_letters: Option<DeadLetters>,
     ) -> Self {
-        let (clock, store, stopping) = (store.clock(), store.clone(), AtomicBool::new(false));
-        AppContext { topology, config, store, clock, dead_letters, stopping, status: Arc::default() }
+        let (clock, store) = (store.clock(), store.clone());
+        AppContext { topology, config, store, clock, dead_letters, status: Arc::default() }
     }
 
     pub(super) fn name(&self) -> &str {
         &self.topology.name
     }
 
-    /// Notes that the calling thread belongs to the application.
-    pub(super) fn enter(&self) {
-        APP.set(Arc::as_ptr(&self.status).addr());
-    }
-
     // ───────── the end
-
-    pub(super) fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
-        self.status.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
-    }
-
-    pub(super) fn is_stopping(&self) -> bool {
-        self.stopping.load(Ordering::Relaxed)
-    }
-
-    pub(super) fn fail(&self, error: Error) {
-        self.status.change(|inner| inner.failure = Some(error));
-    }
 
     pub(super) fn end(&self) {
         if std::thread::panicking() {
             self.hide_tables();
         }
         self.status.change(|inner| inner.has_ended = true);
-    }
-
-    pub(super) fn outcome(&self) -> Result<()> {
-        self.status.inner.lock().failure.clone().map_or(Ok(()), Err)
     }
 
     /// Waits for this time. Returns `false` if the application is stopped before.
@@ -218,7 +191,7 @@ impl AppContext {
             };
             let mut inner = self.status.inner.lock();
             if inner.has_ended {
-                return inner.failure.clone().map_or(Ok(false), Err);
+                return self.signal().result().map(|()| false);
             }
             if inner.idle.as_ref().is_some_and(is_there) {
                 drop(inner);

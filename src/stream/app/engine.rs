@@ -16,7 +16,7 @@ use super::unit::{Failure, Order, Routes, Unit};
 use crate::stream::fault::Fault;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
-use crate::workers::FailureReport;
+use crate::workers::{FailureReport, Stoppable};
 use crate::{Error, ErrorKind, HandlerError, Record, Result, header};
 
 /// How long records are processed before the application looks at its timers and whether it has to commit.
@@ -79,7 +79,7 @@ impl<'a> Engine<'a> {
             let (context, routes) = (self.context, self.routes);
             let (waiting, finished) = (self.waiting.1.clone(), self.finished.0.clone());
             let work = move || {
-                context.enter();
+                context.signal().enter();
                 for mut unit in waiting {
                     // Panics of the program's functions are caught earlier, so this one would be a bug.
                     let done = catch_unwind(AssertUnwindSafe(|| unit.run(routes)));

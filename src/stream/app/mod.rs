@@ -18,7 +18,6 @@ mod states;
 mod unit;
 
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -26,8 +25,8 @@ use parking_lot::Mutex;
 use super::builder::Builder;
 use super::serde::Stored;
 use super::view::View;
-use crate::workers::DeadLetters;
-use crate::{Error, ErrorKind, Group, OnError, Result, Store};
+use crate::workers::{DeadLetters, ThreadGroup};
+use crate::{ErrorKind, Group, OnError, Result, Store};
 use context::AppContext;
 use plan::Plan;
 use run::PreparedRun;
@@ -89,15 +88,14 @@ impl Builder {
         let plan = Plan::new(&topology, store)?;
         let dead_letters = dead_letters(&plan, &name.0, &config)?;
         let context = Arc::new(AppContext::new(topology, config, store, dead_letters));
-        let (prepared, own) = (PreparedRun::new(&context, plan)?, Arc::clone(&context));
-        let thread_name = "logstead-stream-0";
-        let spawned = std::thread::Builder::new().name(thread_name.to_owned()).spawn(move || {
+        let prepared = PreparedRun::new(&context, plan)?;
+        let mut threads = ThreadGroup::new(&context, "Running::join");
+        threads.spawn("logstead-stream-0", move |context| {
             // The name stays taken until the last commit, also if nobody waits for this thread.
             let _name = name;
-            run::run(&own, prepared);
-        });
-        let thread = spawned.map_err(|error| Error::io(thread_name.as_ref(), "start thread", &error))?;
-        Ok(RunningApp { context, thread: Some(thread) })
+            run::run(context, prepared);
+        })?;
+        Ok(RunningApp { context, threads })
     }
 }
 
@@ -154,7 +152,8 @@ impl Drop for NameGuard {
 #[must_use = "an application that is dropped stops"]
 pub struct RunningApp {
     context: Arc<AppContext>,
-    thread: Option<JoinHandle<()>>,
+    /// The main thread. It starts and joins the others.
+    threads: ThreadGroup<AppContext>,
 }
 
 impl RunningApp {
@@ -163,9 +162,8 @@ impl RunningApp {
     /// # Errors
     /// Returns the error that ended the application, or that of the last commit. The next start continues from the
     /// last commit that succeeded.
-    pub fn stop(self) -> Result<()> {
-        self.context.stop();
-        self.join()
+    pub fn stop(mut self) -> Result<()> {
+        self.threads.stop_and_join()
     }
 
     /// Waits until the application ends because of an error.
@@ -177,20 +175,7 @@ impl RunningApp {
     /// - any error of reading, writing or committing. If the error may pass, such as a full disk, the application has
     ///   first started again from its last commit three times.
     pub fn join(mut self) -> Result<()> {
-        self.join_thread()?;
-        self.context.outcome()
-    }
-
-    fn join_thread(&mut self) -> Result<()> {
-        let Some(thread) = self.thread.take() else { return Ok(()) };
-        if self.context.status.is_inside() {
-            return Err(ErrorKind::WouldWaitForItself { call: "Running::join" }.into());
-        }
-        // Panics of the program's functions are caught, so this one is a bug.
-        match thread.join() {
-            Err(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
-            _ => Ok(()),
-        }
+        self.threads.join()
     }
 
     /// Waits until the application has processed all records of its topics, has called the timers that are due, and
@@ -226,8 +211,7 @@ impl RunningApp {
 
 impl Drop for RunningApp {
     fn drop(&mut self) {
-        self.context.stop();
-        let _ = self.join_thread();
+        let _ = self.threads.stop_and_join();
         self.context.hide_tables();
     }
 }

@@ -23,6 +23,7 @@ use crate::stream::graph::TimerClock;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::{LocalState, MemoryStore, SharedState};
 use crate::stream::task::Task;
+use crate::workers::Stoppable;
 use crate::{Consumer, Error, ErrorKind, Result};
 
 /// How long a poll waits while there is nothing to do. Records end it earlier, but not the end of a transaction.
@@ -67,7 +68,6 @@ struct Committed {
 
 /// Runs the application until it is stopped or fails.
 pub(super) fn run(context: &AppContext, first: PreparedRun) {
-    context.enter();
     let _ends = EndGuard(context);
     let (mut first, mut committed) = (Some(first), Committed::default());
     while !context.is_stopping() {

@@ -14,6 +14,7 @@ use crate::stream::clock::Clock;
 use crate::stream::fault::{Fault, StepResult};
 use crate::stream::ids::StateId;
 use crate::stream::state::{LocalState, SharedState};
+use crate::workers::Stoppable;
 use crate::{Offset, Partition, Record, Topic, header};
 
 /// A state of one task.

@@ -1,0 +1,136 @@
+//! Threads that start, stop and end together.
+//!
+//! Invariants:
+//! - When one thread ends for any reason, a panic included, all others are told to stop. So none of them waits for
+//!   a thread that is gone.
+//! - The first error is the result of the group.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::thread::{Builder, JoinHandle};
+
+use crate::{Error, ErrorKind, Result};
+
+thread_local! {
+    /// The address of the [`StopSignal`] of the group to which this thread belongs.
+    static GROUP: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Whether the threads of a group are to stop, and the first error.
+#[derive(Default)]
+pub(crate) struct StopSignal {
+    stopping: AtomicBool,
+    error: OnceLock<Error>,
+}
+
+impl StopSignal {
+    /// Like [`Stoppable::fail`], for a caller that wakes the threads itself.
+    pub(crate) fn set_error(&self, error: Error) {
+        let _ = self.error.set(error);
+        self.stopping.store(true, Ordering::Release);
+    }
+
+    /// Returns the first error, if there was one.
+    pub(crate) fn result(&self) -> Result<()> {
+        self.error.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns `true` if the calling thread belongs to the group.
+    pub(crate) fn is_own_thread(&self) -> bool {
+        GROUP.get() == std::ptr::from_ref(self).addr()
+    }
+
+    /// Makes the calling thread a member of the group. [`ThreadGroup::spawn`] does this for its threads.
+    pub(crate) fn enter(&self) {
+        GROUP.set(std::ptr::from_ref(self).addr());
+    }
+}
+
+/// The data that the threads of a group share.
+pub(crate) trait Stoppable: Send + Sync + 'static {
+    fn signal(&self) -> &StopSignal;
+
+    /// Ends the waits of all threads, so that they look at the signal.
+    fn wake_all(&self);
+
+    /// Tells the threads to stop, without waiting for them.
+    fn stop(&self) {
+        self.signal().stopping.store(true, Ordering::Release);
+        self.wake_all();
+    }
+
+    /// Stops the threads with `error`, unless there was an error before.
+    fn fail(&self, error: Error) {
+        self.signal().set_error(error);
+        self.wake_all();
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.signal().stopping.load(Ordering::Acquire)
+    }
+}
+
+/// Owns threads that share a context. Dropping it stops them and waits for them.
+pub(crate) struct ThreadGroup<C: Stoppable> {
+    context: Arc<C>,
+    threads: Vec<JoinHandle<()>>,
+    /// The public method that waits for the threads, for errors.
+    join_call: &'static str,
+}
+
+impl<C: Stoppable> ThreadGroup<C> {
+    pub(crate) fn new(context: &Arc<C>, join_call: &'static str) -> Self {
+        ThreadGroup { context: Arc::clone(context), threads: Vec::new(), join_call }
+    }
+
+    pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
+        let context = Arc::clone(&self.context);
+        let spawned = Builder::new().name(name.to_owned()).spawn(move || {
+            context.signal().enter();
+            let _stop = StopOnDrop(&*context);
+            work(&context);
+        });
+        self.threads.push(spawned.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
+        Ok(())
+    }
+
+    /// Waits until all threads have ended, and returns the first error. If one of them has panicked, this does too.
+    /// A thread of the group gets an error instead of waiting for itself.
+    pub(crate) fn join(&mut self) -> Result<()> {
+        let threads = std::mem::take(&mut self.threads);
+        if self.context.signal().is_own_thread() {
+            return Err(ErrorKind::WouldWaitForItself { call: self.join_call }.into());
+        }
+        let mut panicked = None;
+        for thread in threads {
+            panicked = thread.join().err().or(panicked);
+        }
+        match panicked {
+            Some(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
+            _ => self.context.signal().result(),
+        }
+    }
+
+    pub(crate) fn stop_and_join(&mut self) -> Result<()> {
+        self.context.stop();
+        self.join()
+    }
+}
+
+impl<C: Stoppable> Drop for ThreadGroup<C> {
+    fn drop(&mut self) {
+        // A drop cannot return an error.
+        let _ = self.stop_and_join();
+    }
+}
+
+struct StopOnDrop<'c, C: Stoppable>(&'c C);
+
+impl<C: Stoppable> Drop for StopOnDrop<'_, C> {
+    fn drop(&mut self) {
+        if !self.0.is_stopping() {
+            self.0.stop();
+        }
+    }
+}
