@@ -29,6 +29,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Subscription {
     events: Events,
     query: Query,
+    progress: ProgressGuard,
     consumer: Consumer,
     /// Whether a group keeps the position.
     is_named: bool,
@@ -42,7 +43,6 @@ pub struct Subscription {
     committed: Option<Offset>,
     /// When that was, on the store's clock.
     committed_at: Duration,
-    progress: Progress,
 }
 
 impl Events {
@@ -135,7 +135,7 @@ impl Subscription {
             handled: None,
             committed: None,
             committed_at: events.now(),
-            progress: Progress::default(),
+            progress: ProgressGuard(Progress::default()),
         }
     }
 
@@ -188,7 +188,7 @@ impl Subscription {
 
     /// Returns a handle that tells other threads which events were handled.
     pub fn progress(&self) -> Progress {
-        self.progress.clone()
+        self.progress.0.clone()
     }
 
     /// Returns a handle with which another thread ends the current wait, or the next one.
@@ -200,7 +200,7 @@ impl Subscription {
     fn mark_handled(&mut self) {
         self.handled = self.ready.front().map(RecordedEvent::position).or(self.read_to);
         if let Some(handled) = self.handled {
-            self.progress.reach(handled);
+            self.progress.0.reach(handled);
         }
     }
 
@@ -234,7 +234,6 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         // If this fails, some events are returned again.
         let _ = self.store_position();
-        self.progress.end();
     }
 }
 
@@ -313,9 +312,15 @@ impl Progress {
             self.0.moved.notify_all();
         }
     }
+}
 
-    fn end(&self) {
-        self.0.state.lock().has_ended = true;
-        self.0.moved.notify_all();
+/// Ends the waits for a subscription when it is dropped, even if storing its position panics.
+struct ProgressGuard(Progress);
+
+impl Drop for ProgressGuard {
+    fn drop(&mut self) {
+        let Progress(inner) = &self.0;
+        inner.state.lock().has_ended = true;
+        inner.moved.notify_all();
     }
 }

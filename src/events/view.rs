@@ -14,6 +14,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error as StdError;
 use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use super::{Events, Query, RecordedEvent};
@@ -280,10 +281,16 @@ impl View {
             }
         };
         let end = end.max(view.state.lock().seen);
-        let followed = projector.follow(view, end).map(|()| projector.no_space.take());
+        // The clock and the errors of the user can panic. Other threads wait for the projector, so it must go back.
+        let followed = catch_unwind(AssertUnwindSafe(|| {
+            projector.follow(view, end).map(|()| projector.no_space.take())
+        }));
+        if followed.is_err() {
+            projector.reset();
+        }
         view.state.lock().projector = Some(projector);
         view.moved.notify_all();
-        followed
+        followed.unwrap_or_else(|panic| resume_unwind(panic))
     }
 }
 
@@ -306,6 +313,12 @@ impl ViewInner {
 }
 
 impl Projector {
+    /// Drops the changes that are not stored. The next call continues at the stored position.
+    fn reset(&mut self) {
+        self.cursor = None;
+        self.rows.forget();
+    }
+
     /// Applies the events before `end`.
     fn follow(&mut self, view: &ViewInner, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
@@ -317,8 +330,7 @@ impl Projector {
             self.no_space = None;
             let followed = self.apply_events(view, end);
             if !matches!(followed, Ok(true)) {
-                self.cursor = None;
-                self.rows.forget();
+                self.reset();
             }
             match followed {
                 Ok(false) => {}

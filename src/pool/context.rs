@@ -6,6 +6,7 @@
 //! - Once the pool stops, no thread takes another record. The reader commits when no record is being handled
 //!   any more.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -130,7 +131,17 @@ impl PoolContext {
     /// stops.
     pub(super) fn next(&self, thread: usize, last: Option<(Task, Outcome)>) -> Option<Task> {
         // The clock may be the user's code, so it is read without holding the lock.
-        let mut now = self.clock.monotonic();
+        let mut now = match catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())) {
+            Ok(now) => now,
+            Err(panic) => {
+                // The pool stops, and the reader must not wait for this record. The next pool gets it again.
+                if let Some((task, _)) = last {
+                    self.change(|schedule| schedule.put_back(task));
+                    self.state.lock().running[thread] = None;
+                }
+                resume_unwind(panic)
+            }
+        };
         let mut state = self.state.lock();
         if let Some((task, outcome)) = last
             && self.apply_outcome(&mut state, thread, task, outcome, now)

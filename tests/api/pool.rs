@@ -4,13 +4,14 @@
 //! Each handler waits at a `Gate`. There the test sees which handlers are waiting and decides which one
 //! continues, and with which result. The clock is a manual one.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use logstead::{
-    AutoOffsetReset, Breaker, Cleanup, Consumer, ConsumerConfig, ErrorKind, Group, HandlerError, ManualClock,
+    AutoOffsetReset, Breaker, Cleanup, Clock, Consumer, ConsumerConfig, ErrorKind, Group, HandlerError, ManualClock,
     Offset, OnError, OrderBy, PoolConfig, Record, RecordRef, Result, SimDisk, Store, TimestampType,
     TopicConfig, WorkerPool, header,
 };
@@ -398,6 +399,41 @@ fn an_error_that_panics_ends_the_pool_without_a_hang() {
         assert!(matches!(error.kind(), ErrorKind::HandlerFailed { offset: 0, .. }), "{error}");
         assert_eq!(world.committed().get(&0).copied().unwrap_or(0), 0);
     }
+}
+
+#[test]
+fn a_thread_that_panics_outside_of_the_handler_ends_the_pool_without_a_hang() {
+    thread_local!(static PANICS: Cell<bool> = const { Cell::new(false) });
+
+    #[derive(Debug)]
+    struct PanickingClock;
+
+    impl Clock for PanickingClock {
+        fn now_ms(&self) -> i64 {
+            1_700_000_000_000
+        }
+
+        fn monotonic(&self) -> Duration {
+            assert!(!PANICS.take(), "this panic is a part of the test");
+            Duration::ZERO
+        }
+    }
+
+    let store = Store::options().clock(PanickingClock).disk(&SimDisk::new(1)).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    store.producer().unwrap().send(Record::to("t").value("v")).unwrap().wait().unwrap();
+    let group = store.group("g").from_beginning();
+    let pool = group.run(["t"], 2, |_| {
+        PANICS.set(true);
+        Ok(())
+    });
+    let joining = std::thread::spawn(move || pool.unwrap().join());
+    until("the end of the pool", || joining.is_finished());
+    assert!(joining.join().is_err(), "join passes the panic on");
+
+    let next = group.run(["t"], 1, |_| Ok(())).unwrap();
+    assert!(next.wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(next.progress().handled, 1);
 }
 
 #[test]
