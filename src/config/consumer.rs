@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::duration::parse_iso;
-use super::{AssignmentStrategy, check, each_once, invalid, parse, parse_bool, unknown};
+use super::{AssignmentStrategy, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::sync::Arc;
@@ -91,6 +91,7 @@ impl ConsumerConfig {
     /// `max.poll.records`: the maximum number of records that one `poll` returns. Default 500.
     ///
     /// The limit does not cause repeated reads: the next `poll` continues with what was already fetched.
+    #[doc(alias = "max.poll.records")]
     #[must_use]
     pub fn max_poll_records(mut self, records: usize) -> Self {
         self.max_poll_records = records;
@@ -99,6 +100,7 @@ impl ConsumerConfig {
 
     /// `fetch.min.bytes`: `poll` waits until this much data is available, but at most `fetch.max.wait.ms`.
     /// Default 1.
+    #[doc(alias = "fetch.min.bytes")]
     #[must_use]
     pub fn fetch_min_bytes(mut self, bytes: usize) -> Self {
         self.fetch_min_bytes = bytes;
@@ -106,6 +108,7 @@ impl ConsumerConfig {
     }
 
     /// `fetch.max.wait.ms`: how long `poll` waits for `fetch.min.bytes`. Default 500.
+    #[doc(alias = "fetch.max.wait.ms")]
     #[must_use]
     pub fn fetch_max_wait_ms(mut self, ms: u64) -> Self {
         self.fetch_max_wait_ms = ms;
@@ -115,6 +118,7 @@ impl ConsumerConfig {
     /// `fetch.max.bytes`: approximately how much data one `poll` returns at most. Default 4 MiB.
     ///
     /// Kafka's default is 50 MiB, to save network round trips. Here there are none.
+    #[doc(alias = "fetch.max.bytes")]
     #[must_use]
     pub fn fetch_max_bytes(mut self, bytes: usize) -> Self {
         self.fetch_max_bytes = bytes;
@@ -125,6 +129,7 @@ impl ConsumerConfig {
     /// most. Default 1 MiB.
     ///
     /// A batch that is larger than this is still returned, on its own.
+    #[doc(alias = "max.partition.fetch.bytes")]
     #[must_use]
     pub fn max_partition_fetch_bytes(mut self, bytes: usize) -> Self {
         self.max_partition_fetch_bytes = bytes;
@@ -134,6 +139,7 @@ impl ConsumerConfig {
     /// `check.crcs`: whether the checksum of each batch is verified. Default true.
     ///
     /// Without this check, changed bytes in a record go unnoticed. Lengths and counts are always checked.
+    #[doc(alias = "check.crcs")]
     #[must_use]
     pub fn check_crcs(mut self, check: bool) -> Self {
         self.check_crcs = check;
@@ -142,6 +148,7 @@ impl ConsumerConfig {
 
     /// `isolation.level`: which records of transactions are read. Default
     /// [`IsolationLevel::ReadUncommitted`].
+    #[doc(alias = "isolation.level")]
     #[must_use]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
         self.isolation_level = level;
@@ -155,6 +162,7 @@ impl ConsumerConfig {
     /// the record at a known position was deleted, reading continues at the oldest record, and
     /// [`Consumer::take_gaps`](crate::Consumer::take_gaps) tells what was missed. A value that is set here decides in
     /// both cases.
+    #[doc(alias = "auto.offset.reset")]
     #[must_use]
     pub fn auto_offset_reset(mut self, reset: AutoOffsetReset) -> Self {
         self.auto_offset_reset = Some(reset);
@@ -163,6 +171,7 @@ impl ConsumerConfig {
 
     /// `group.id`: the group to which the consumer belongs. Default none.
     /// [`Group::consumer`](crate::Group::consumer) sets it.
+    #[doc(alias = "group.id")]
     #[must_use]
     pub fn group_id(mut self, id: &str) -> Self {
         self.group_id = Some(id.into());
@@ -174,6 +183,7 @@ impl ConsumerConfig {
     /// When the consumer is gone, its partitions are kept for `session.timeout.ms`. The next consumer with
     /// the same id gets them, and no other partition moves. Only one consumer can use an id at a time: the
     /// last one that joined.
+    #[doc(alias = "group.instance.id")]
     #[must_use]
     pub fn group_instance_id(mut self, id: &str) -> Self {
         self.group_instance_id = Some(id.into());
@@ -182,6 +192,7 @@ impl ConsumerConfig {
 
     /// `client.id`: a name that appears in descriptions and at the beginning of the member id. Default
     /// `consumer-<group>`.
+    #[doc(alias = "client.id")]
     #[must_use]
     pub fn client_id(mut self, id: &str) -> Self {
         self.client_id = Some(id.into());
@@ -193,6 +204,7 @@ impl ConsumerConfig {
     ///
     /// Consumers send no heartbeats, because they end with their process. A consumer that is waiting in
     /// `poll` keeps its partitions.
+    #[doc(alias = "max.poll.interval.ms")]
     #[must_use]
     pub fn max_poll_interval_ms(mut self, ms: u64) -> Self {
         self.max_poll_interval_ms = Some(ms);
@@ -206,6 +218,7 @@ impl ConsumerConfig {
 
     /// `session.timeout.ms`: how long the partitions of a static member are kept after its consumer is gone.
     /// Default 45,000. It has no effect without a `group.instance.id`.
+    #[doc(alias = "session.timeout.ms")]
     #[must_use]
     pub fn session_timeout_ms(mut self, ms: u64) -> Self {
         self.session_timeout_ms = ms;
@@ -218,6 +231,7 @@ impl ConsumerConfig {
     ///
     /// Kafka's default is true. Here another thread may still be working on [`Records`](crate::Records) when
     /// the next `poll` would commit them.
+    #[doc(alias = "enable.auto.commit")]
     #[must_use]
     pub fn enable_auto_commit(mut self, enable: bool) -> Self {
         self.enable_auto_commit = enable;
@@ -225,6 +239,7 @@ impl ConsumerConfig {
     }
 
     /// `auto.commit.interval.ms`: how often [`ConsumerConfig::enable_auto_commit`] commits. Default 5000.
+    #[doc(alias = "auto.commit.interval.ms")]
     #[must_use]
     pub fn auto_commit_interval_ms(mut self, ms: u64) -> Self {
         self.auto_commit_interval_ms = ms;
@@ -237,6 +252,7 @@ impl ConsumerConfig {
     /// A group uses a strategy that all its members have. Among several, the members vote with their
     /// preferences. Kafka's default lists `range` first, for compatibility with older clients in the same
     /// group.
+    #[doc(alias = "partition.assignment.strategy")]
     #[must_use]
     pub fn partition_assignment_strategy(
         mut self,
@@ -244,6 +260,13 @@ impl ConsumerConfig {
     ) -> Self {
         self.assignment_strategies = strategies.into_iter().collect();
         self
+    }
+
+    duration_setters! {
+        fetch_max_wait => fetch_max_wait_ms,
+        max_poll_interval_duration => max_poll_interval_ms,
+        session_timeout => session_timeout_ms,
+        auto_commit_interval => auto_commit_interval_ms,
     }
 
     /// Creates a configuration from properties with Kafka's names. Settings that are not named keep their

@@ -1,6 +1,27 @@
-//! Parses durations in the format of Kafka's settings: ISO 8601, as `java.time.Duration` reads it.
+//! Durations in settings: as a `Duration` instead of milliseconds, and as text in the format of Kafka's settings,
+//! which is ISO 8601 as `java.time.Duration` reads it.
 
 use std::time::Duration;
+
+/// Defines `name(Duration)` for each `name => name_ms`, which takes milliseconds.
+///
+/// One method for both types would break calls whose argument is inferred, such as `linger_ms(text.parse()?)`.
+macro_rules! duration_setters {
+    ($($name:ident => $name_ms:ident,)*) => {$(
+        #[doc = concat!("Like [`", stringify!($name_ms), "`](Self::", stringify!($name_ms), "), with a `Duration`.")]
+        /// It is rounded up to whole milliseconds.
+        #[must_use]
+        pub fn $name(self, duration: std::time::Duration) -> Self {
+            self.$name_ms($crate::config::to_ms(duration))
+        }
+    )*};
+}
+pub(crate) use duration_setters;
+
+/// Rounds up, because 0 often has a meaning of its own. The result is at most Kafka's value for "no limit".
+pub(crate) fn to_ms(duration: Duration) -> u64 {
+    i64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(i64::MAX).unsigned_abs()
+}
 
 const UNITS: [(char, u64); 4] = [('D', 86_400), ('H', 3_600), ('M', 60), ('S', 1)];
 

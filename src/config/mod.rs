@@ -2,6 +2,9 @@
 //!
 //! Each configuration is a value with builder methods. `from_properties` creates it from property names
 //! instead, and rejects unknown names, so that a typo does not silently leave the default.
+//!
+//! Each builder method has the name of its property as a `doc(alias)`. One that ends in `_ms` also has a form that
+//! takes a `Duration` (`duration_setters!`).
 
 mod cleanup;
 mod consumer;
@@ -12,6 +15,7 @@ mod topic;
 
 pub use cleanup::Cleanup;
 pub use consumer::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
+pub(crate) use duration::{duration_setters, to_ms};
 pub use group::AssignmentStrategy;
 pub use producer::{Partitioner, ProducerConfig};
 pub use topic::TopicConfig;

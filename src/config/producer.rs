@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{check, each_once, invalid, parse, parse_bool, unknown};
+use super::{check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::sync::Arc;
@@ -107,6 +107,7 @@ impl ProducerConfig {
     /// `enable.idempotence`: whether each batch carries a producer id and a sequence number. With them the
     /// log detects duplicate and missing batches. Enabled by default with [`Acks::All`], and disabled
     /// otherwise, as in Kafka. Enabling it with another value of `acks` is an error.
+    #[doc(alias = "enable.idempotence")]
     #[must_use]
     pub fn enable_idempotence(mut self, enable: bool) -> Self {
         self.enable_idempotence = Some(enable);
@@ -125,6 +126,7 @@ impl ProducerConfig {
     /// fails with [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [exactly
     /// once](crate::guide::exactly_once) describes what a name guarantees. `transactional.id` is accepted as
     /// another name of this setting.
+    #[doc(alias("producer.name", "transactional.id"))]
     #[must_use]
     pub fn producer_name(mut self, name: &str) -> Self {
         self.name = Some(name.into());
@@ -132,6 +134,7 @@ impl ProducerConfig {
     }
 
     /// `compression.type`: the codec for batches. Default none.
+    #[doc(alias = "compression.type")]
     #[must_use]
     pub fn compression(mut self, compression: Compression) -> Self {
         self.compression = compression;
@@ -139,6 +142,7 @@ impl ProducerConfig {
     }
 
     /// `compression.zstd.level`: from -131,072 to 22. Default 3.
+    #[doc(alias = "compression.zstd.level")]
     #[must_use]
     pub fn zstd_level(mut self, level: i32) -> Self {
         self.levels.zstd = Some(level);
@@ -146,6 +150,7 @@ impl ProducerConfig {
     }
 
     /// `compression.gzip.level`: from 1 to 9, or -1 for the default, which is 6.
+    #[doc(alias = "compression.gzip.level")]
     #[must_use]
     pub fn gzip_level(mut self, level: i32) -> Self {
         self.levels.gzip = Some(level);
@@ -154,6 +159,7 @@ impl ProducerConfig {
 
     /// `compression.lz4.level`: from 1 to 17, as in Kafka. It has no effect, because LZ4 has only one level
     /// here, the fast one.
+    #[doc(alias = "compression.lz4.level")]
     #[must_use]
     pub fn lz4_level(mut self, level: i32) -> Self {
         self.levels.lz4 = Some(level);
@@ -173,6 +179,7 @@ impl ProducerConfig {
     /// most 2 GiB - 1.
     ///
     /// A larger record gets a batch of its own. With 0, every record gets a batch of its own.
+    #[doc(alias = "batch.size")]
     #[must_use]
     pub fn batch_size(mut self, bytes: usize) -> Self {
         self.batch_size = bytes;
@@ -182,6 +189,7 @@ impl ProducerConfig {
     /// `linger.ms`: how long a batch that is not full waits for more records. Default 5, as in Kafka 4.
     ///
     /// Waiting for a delivery, flushing and closing send the batch at once.
+    #[doc(alias = "linger.ms")]
     #[must_use]
     pub fn linger_ms(mut self, ms: u64) -> Self {
         self.linger_ms = ms;
@@ -192,6 +200,7 @@ impl ProducerConfig {
     /// least `batch.size`. Default 8 MiB.
     ///
     /// Kafka's default of 32 MiB allows for network delays. Here a batch waits only for the disk.
+    #[doc(alias = "buffer.memory")]
     #[must_use]
     pub fn buffer_memory(mut self, bytes: usize) -> Self {
         self.buffer_memory = bytes;
@@ -199,6 +208,7 @@ impl ProducerConfig {
     }
 
     /// `max.block.ms`: how long `send` may wait for the disk when the buffer is full. Default 60,000.
+    #[doc(alias = "max.block.ms")]
     #[must_use]
     pub fn max_block_ms(mut self, ms: u64) -> Self {
         self.max_block_ms = ms;
@@ -209,6 +219,7 @@ impl ProducerConfig {
     ///
     /// The topic's `max.message.bytes` applies to the stored batch. So a record can pass this check and be
     /// rejected later, in which case its delivery returns the error.
+    #[doc(alias = "max.request.size")]
     #[must_use]
     pub fn max_request_size(mut self, bytes: usize) -> Self {
         self.max_request_size = bytes;
@@ -217,6 +228,7 @@ impl ProducerConfig {
 
     /// `delivery.timeout.ms`: the longest time that `wait` takes, at least `linger.ms`. Default 120,000. If
     /// `wait` has started a sync itself, it finishes that sync even after this time.
+    #[doc(alias = "delivery.timeout.ms")]
     #[must_use]
     pub fn delivery_timeout_ms(mut self, ms: u64) -> Self {
         self.delivery_timeout_ms = ms;
@@ -226,6 +238,7 @@ impl ProducerConfig {
     /// `transaction.timeout.ms`: how long a transaction may stay open, counted from its first write to a
     /// partition. Then it is aborted, because consumers that read only committed records wait for its end.
     /// Default 60,000, from 1 to 2,147,483,647. The largest value means no limit.
+    #[doc(alias = "transaction.timeout.ms")]
     #[must_use]
     pub fn transaction_timeout_ms(mut self, ms: u64) -> Self {
         self.transaction_timeout_ms = ms;
@@ -243,6 +256,7 @@ impl ProducerConfig {
 
     /// `partitioner.ignore.keys`: whether records with a key are distributed like records without one.
     /// Default false.
+    #[doc(alias = "partitioner.ignore.keys")]
     #[must_use]
     pub fn partitioner_ignore_keys(mut self, ignore: bool) -> Self {
         self.partitioner_ignore_keys = ignore;
@@ -252,10 +266,18 @@ impl ProducerConfig {
     /// `partitioner.class`: chooses partitions for records that do not name one. The default is Kafka's
     /// algorithm: the murmur2 hash of the key decides, and records without a key go to one partition per
     /// batch.
+    #[doc(alias = "partitioner.class")]
     #[must_use]
     pub fn partitioner(mut self, partitioner: impl Partitioner + 'static) -> Self {
         self.partitioner = Some(SharedPartitioner(Arc::new(partitioner)));
         self
+    }
+
+    duration_setters! {
+        linger => linger_ms,
+        max_block => max_block_ms,
+        delivery_timeout => delivery_timeout_ms,
+        transaction_timeout => transaction_timeout_ms,
     }
 
     /// Creates a configuration from properties with Kafka's names. Settings that are not named keep their

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::config::duration_setters;
 use crate::workers::OnError;
 use crate::{ErrorKind, Result};
 
@@ -97,6 +98,7 @@ impl PoolConfig {
 
     /// `retry.backoff.ms`: how long a record waits for its first retry. The wait doubles with each further
     /// retry, and varies at random by up to 20 % (as in Kafka's `ExponentialBackoff`). Default 100.
+    #[doc(alias = "retry.backoff.ms")]
     #[must_use]
     pub fn retry_backoff_ms(mut self, ms: u64) -> Self {
         self.retry_backoff_ms = ms;
@@ -104,6 +106,7 @@ impl PoolConfig {
     }
 
     /// `retry.backoff.max.ms`: the longest wait for a retry, before the random variation. Default 1000.
+    #[doc(alias = "retry.backoff.max.ms")]
     #[must_use]
     pub fn retry_backoff_max_ms(mut self, ms: u64) -> Self {
         self.retry_backoff_max_ms = ms;
@@ -158,6 +161,15 @@ impl PoolConfig {
     pub fn revoke_timeout_ms(mut self, ms: u64) -> Self {
         self.revoke_timeout_ms = ms;
         self
+    }
+
+    duration_setters! {
+        retry_backoff => retry_backoff_ms,
+        retry_backoff_max => retry_backoff_max_ms,
+        breaker_pause => breaker_pause_ms,
+        breaker_pause_max => breaker_pause_max_ms,
+        commit_interval => commit_interval_ms,
+        revoke_timeout => revoke_timeout_ms,
     }
 
     pub(super) fn validate(&self) -> Result<()> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Store;
 use super::upkeep::compaction::CompactorOptions;
 use crate::cipher::SharedKeyring;
+use crate::config::duration_setters;
 use crate::error::{ErrorKind, Result};
 use crate::group::OffsetsRetention;
 use crate::log::keys::RUN_ENTRIES;
@@ -124,6 +125,7 @@ impl StoreOptions {
     /// Default one day, as in Kafka. Only the time counts during which the store is open, and changes of the
     /// wall clock have no effect. Producers that have a name, are open, or have an open transaction do not
     /// expire. Of the closed producers without a name, only the last hundred are remembered.
+    #[doc(alias = "producer.id.expiration.ms")]
     #[must_use]
     pub fn producer_id_expiration_ms(mut self, ms: u64) -> Self {
         self.producer_id_expiration_ms = ms;
@@ -163,10 +165,16 @@ impl StoreOptions {
     /// shorter.
     ///
     /// If this is not set, a partition with a limit in bytes is also checked whenever it closes a segment.
+    #[doc(alias = "log.retention.check.interval.ms")]
     #[must_use]
     pub fn retention_check_interval_ms(mut self, ms: u64) -> Self {
         self.retention_check_interval = Some(Duration::from_millis(ms.max(1)));
         self
+    }
+
+    duration_setters! {
+        producer_id_expiration => producer_id_expiration_ms,
+        retention_check_interval => retention_check_interval_ms,
     }
 
     /// The maximum size of all records in the store, in bytes. Default: no limit.
@@ -227,6 +235,7 @@ impl StoreOptions {
     /// Some offsets never expire: those of worker pools, event subscriptions and stream applications, and those in a
     /// topic that [holds records](crate::TopicConfig::hold_for) for the group. [`Group::delete`](crate::Group::delete)
     /// removes them.
+    #[doc(alias = "offsets.retention.minutes")]
     #[must_use]
     pub fn offsets_retention_minutes(mut self, minutes: impl Into<Option<u64>>) -> Self {
         let ms = |minutes: u64| i64::try_from(minutes.saturating_mul(60_000)).unwrap_or(i64::MAX);

@@ -41,6 +41,7 @@ pub struct Builder {
 impl Builder {
     /// Begins the description of an application. Its name is that of its consumer group, and begins the names
     /// of its internal topics. It is what Kafka calls `application.id`.
+    #[doc(alias = "application.id")]
     pub fn new(name: &str) -> Self {
         Builder { graph: RefCell::new(Graph { name: name.to_owned(), ..Graph::default() }) }
     }

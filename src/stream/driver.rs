@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -14,6 +15,7 @@ use super::serde::{Data, Stored, publish};
 use super::state::{LocalState, MemoryStore, SharedState};
 use super::task::Task;
 use super::view::View;
+use crate::config::to_ms;
 use crate::{ErrorKind, Result};
 
 /// Runs a topology without threads, files or a clock, record by record.
@@ -116,6 +118,14 @@ impl TestDriver {
         self.now = self.now.saturating_add_unsigned(ms);
         let done = self.topology.fire(&mut self.task, TimerClock::Wall, self.now);
         self.finish(done)
+    }
+
+    /// Like [`TestDriver::advance_ms`], with a `Duration`. It is rounded up to whole milliseconds.
+    ///
+    /// # Errors
+    /// Returns the errors of [`TestDriver::advance_ms`].
+    pub fn advance(&mut self, duration: Duration) -> Result<()> {
+        self.advance_ms(to_ms(duration))
     }
 
     fn process(&mut self, message: &Message<'_>) -> StepResult {

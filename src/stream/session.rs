@@ -1,6 +1,7 @@
 //! Aggregations in sessions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::clock::TIME_MAX;
 use super::fault::StepResult;
@@ -12,6 +13,7 @@ use super::state::{Layout, Span, Spans, SpansOf};
 use super::table::{Table, TableNode};
 use super::task::Task;
 use super::windows::{Session, Windowed};
+use crate::config::to_ms;
 
 /// Grouped records that are aggregated in sessions: see [`GroupedStream::by_session`].
 ///
@@ -59,6 +61,11 @@ where
         }
         self.retention = ms;
         self
+    }
+
+    /// Like [`retention_ms`](Self::retention_ms), with a `Duration`. It is rounded up to whole milliseconds.
+    pub fn retention(self, duration: Duration) -> Self {
+        self.retention_ms(to_ms(duration))
     }
 
     /// Emits one result for each session, when it closes, instead of one for each record.

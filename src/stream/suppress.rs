@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::builder::Builder;
 use super::edge::Change;
@@ -15,6 +16,7 @@ use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::Task;
 use super::windows::Windowed;
+use crate::config::to_ms;
 
 /// The bytes of each key in the state, by the time that decides when it leaves, and by its bytes in a topic.
 type Keys = BTreeMap<(i64, Vec<u8>), Vec<u8>>;
@@ -53,6 +55,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     pub fn suppress_for_ms(&self, ms: u64, max_keys: usize) -> Table<'b, K, V> {
         let wait = i64::try_from(ms).unwrap_or(i64::MAX);
         self.suppress(EmitRule { begins: |_, time| time, wait, max_keys, deletions: true })
+    }
+
+    /// Like [`Table::suppress_for_ms`], with a `Duration`. It is rounded up to whole milliseconds.
+    pub fn suppress_for(&self, duration: Duration, max_keys: usize) -> Table<'b, K, V> {
+        self.suppress_for_ms(to_ms(duration), max_keys)
     }
 
     fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {

@@ -1,6 +1,7 @@
 //! Aggregations in tumbling, hopping and sliding windows. The algorithm for the last ones is in `sliding`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::clock::{TIME_MAX, UNKNOWN};
 use super::fault::StepResult;
@@ -14,6 +15,7 @@ use super::table::{Table, TableNode};
 use super::task::Task;
 use super::window_results::Results;
 use super::windows::{TimeWindows, Windowed};
+use crate::config::to_ms;
 
 /// Grouped records that are aggregated in windows: see [`GroupedStream::windowed_by`].
 ///
@@ -66,6 +68,11 @@ where
         }
         self.retention = ms;
         self
+    }
+
+    /// Like [`retention_ms`](Self::retention_ms), with a `Duration`. It is rounded up to whole milliseconds.
+    pub fn retention(self, duration: Duration) -> Self {
+        self.retention_ms(to_ms(duration))
     }
 
     /// Emits one result for each window, when it closes, instead of one for each record.

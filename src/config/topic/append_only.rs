@@ -21,6 +21,7 @@ impl TopicConfig {
     /// assert!(store.delete_records("ledger", 0, -1).is_err());
     /// # Ok::<(), logstead::Error>(())
     /// ```
+    #[doc(alias = "logstead.append.only")]
     #[must_use]
     pub fn append_only(mut self) -> Self {
         self.append_only = true;

@@ -25,6 +25,7 @@ impl TopicConfig {
     /// assert_eq!(topic.partition(0)?.get(0)?.unwrap().record().value(), Some(b"allergic to nuts".as_slice()));
     /// # Ok::<(), logstead::Error>(())
     /// ```
+    #[doc(alias = "logstead.encrypted")]
     #[cfg(feature = "encryption")]
     #[must_use]
     pub fn encrypted(self) -> Self {

@@ -35,6 +35,7 @@ impl TopicConfig {
     /// assert_eq!(topic.last_of("cart-1")?.unwrap().record().value(), Some(b"2 apples".as_slice()));
     /// # Ok::<(), logstead::Error>(())
     /// ```
+    #[doc(alias = "logstead.index.keys")]
     #[must_use]
     pub fn index_keys(mut self, index: bool) -> Self {
         self.index.keys = index;
@@ -43,6 +44,7 @@ impl TopicConfig {
 
     /// `logstead.index.headers`: the names of headers by whose values records can be found, with
     /// [`Partition::of_header`](crate::Partition::of_header). At most 16. Default: none.
+    #[doc(alias = "logstead.index.headers")]
     #[must_use]
     pub fn index_headers<'h>(mut self, names: impl IntoIterator<Item = &'h str>) -> Self {
         self.index.headers = names.into_iter().map(str::to_owned).collect();

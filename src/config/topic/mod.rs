@@ -2,12 +2,13 @@
 
 mod append_only;
 mod encrypted;
+mod getters;
 mod index;
 mod retention;
 
 use std::collections::BTreeSet;
 
-use super::{Cleanup, check, each_once, invalid, parse, parse_bool, unknown};
+use super::{Cleanup, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_HEADER_BYTES, PARTITIONS_MAX, SEGMENT_BYTES_MAX, UNSYNCED_BYTES_MAX,
@@ -18,13 +19,17 @@ pub(crate) use index::IndexedBy;
 pub(crate) use retention::Hold;
 use retention::Retention;
 
-/// The settings of a [`Topic`](crate::Topic).
+/// The settings of a [`Topic`](crate::Topic). Methods with the names of the settings change them, and those that
+/// begin with `get_` read them.
 ///
 /// ```
+/// use std::time::Duration;
 /// use logstead::{Durability, TopicConfig};
 ///
 /// let config = TopicConfig::default().partitions(4).durability(Durability::PageCache);
-/// assert_eq!(config, config.clone());
+/// let config = config.retention(Duration::from_secs(3_600)); // or retention_ms(3_600_000)
+/// assert_eq!(config.get_partitions(), 4);
+/// assert_eq!(config.get_retention(), Some(Duration::from_secs(3_600)));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicConfig {
@@ -188,13 +193,15 @@ impl TopicConfig {
     }
 
     /// `num.partitions`: the number of partitions, from 1 to 10,000. It can be increased later. Default 1.
+    #[doc(alias = "num.partitions")]
     #[must_use]
     pub fn partitions(mut self, partitions: u32) -> Self {
         self.partitions = partitions;
         self.name("num.partitions")
     }
 
-    /// When a record counts as committed. Default [`Durability::Disk`].
+    /// `logstead.durability`: when a record counts as committed. Default [`Durability::Disk`].
+    #[doc(alias = "logstead.durability")]
     #[must_use]
     pub fn durability(mut self, durability: Durability) -> Self {
         self.durability = durability;
@@ -206,6 +213,7 @@ impl TopicConfig {
     /// With the default, segments are smaller where that frees space sooner. Their size then follows from the limits of
     /// the topic and the store, and from what compaction leaves: see [`guide::retention`](crate::guide::retention).
     /// With any other value, segments are filled up to it.
+    #[doc(alias = "segment.bytes")]
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = bytes;
@@ -214,6 +222,7 @@ impl TopicConfig {
 
     /// `segment.ms`: a new segment begins when a record arrives whose timestamp is this much later than that
     /// of the segment's first record. Default 7 days.
+    #[doc(alias = "segment.ms")]
     #[must_use]
     pub fn segment_ms(mut self, ms: u64) -> Self {
         self.segment_ms = ms;
@@ -222,6 +231,7 @@ impl TopicConfig {
 
     /// `segment.jitter.ms`: the maximum random time by which `segment.ms` is shortened for each segment.
     /// Default 0.
+    #[doc(alias = "segment.jitter.ms")]
     #[must_use]
     pub fn segment_jitter_ms(mut self, ms: u64) -> Self {
         self.segment_jitter_ms = ms;
@@ -230,6 +240,7 @@ impl TopicConfig {
 
     /// `segment.index.bytes`: the maximum size of an index file. A new segment begins when the index is full.
     /// Default 10 MiB.
+    #[doc(alias = "segment.index.bytes")]
     #[must_use]
     pub fn segment_index_bytes(mut self, bytes: u64) -> Self {
         self.segment_index_bytes = bytes;
@@ -238,6 +249,7 @@ impl TopicConfig {
 
     /// `index.interval.bytes`: how many bytes of records lie between two index entries, at least. Default
     /// 4096.
+    #[doc(alias = "index.interval.bytes")]
     #[must_use]
     pub fn index_interval_bytes(mut self, bytes: u64) -> Self {
         self.index_interval_bytes = bytes;
@@ -246,6 +258,7 @@ impl TopicConfig {
 
     /// `max.message.bytes`: the maximum size of a batch, compressed if compression is used. Default
     /// 1,048,588, less than 2 GiB.
+    #[doc(alias = "max.message.bytes")]
     #[must_use]
     pub fn max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
@@ -256,6 +269,7 @@ impl TopicConfig {
     /// 1000.
     ///
     /// Kafka does not sync by default, because it relies on replication. This crate relies on the disk.
+    #[doc(alias = "flush.ms")]
     #[must_use]
     pub fn flush_ms(mut self, ms: u64) -> Self {
         self.flush_ms = ms;
@@ -267,6 +281,7 @@ impl TopicConfig {
     ///
     /// With [`TimestampType::LogAppendTime`] every record gets the time at which it is appended, and the
     /// sender's timestamp is ignored.
+    #[doc(alias = "message.timestamp.type")]
     #[must_use]
     pub fn timestamp_type(mut self, timestamp_type: TimestampType) -> Self {
         self.timestamp_type = timestamp_type;
@@ -276,6 +291,7 @@ impl TopicConfig {
     /// `cleanup.policy`: how old records are removed. Default [`Cleanup::DELETE`].
     ///
     /// A topic with compaction accepts only records that have a key, as in Kafka.
+    #[doc(alias = "cleanup.policy")]
     #[must_use]
     pub fn cleanup_policy(mut self, cleanup: Cleanup) -> Self {
         self.cleanup = cleanup;
@@ -285,6 +301,7 @@ impl TopicConfig {
     /// `min.cleanable.dirty.ratio`: a log is compacted when the part of its closed segments that was never
     /// compacted exceeds this share. Default 0.5, which means that at most half of the log consists of
     /// replaced records.
+    #[doc(alias = "min.cleanable.dirty.ratio")]
     #[must_use]
     pub fn min_cleanable_dirty_ratio(mut self, ratio: f64) -> Self {
         self.min_cleanable_dirty_ratio = Ratio(ratio);
@@ -292,6 +309,7 @@ impl TopicConfig {
     }
 
     /// `min.compaction.lag.ms`: records that are younger than this are not compacted. Default 0.
+    #[doc(alias = "min.compaction.lag.ms")]
     #[must_use]
     pub fn min_compaction_lag_ms(mut self, ms: u64) -> Self {
         self.min_compaction_lag_ms = ms;
@@ -300,6 +318,7 @@ impl TopicConfig {
 
     /// `max.compaction.lag.ms`: a log with uncompacted records older than this is compacted regardless of the
     /// ratio. This also limits `segment.ms`, because only closed segments are compacted. Default: no limit.
+    #[doc(alias = "max.compaction.lag.ms")]
     #[must_use]
     pub fn max_compaction_lag_ms(mut self, ms: u64) -> Self {
         self.max_compaction_lag_ms = ms;
@@ -309,10 +328,22 @@ impl TopicConfig {
     /// `delete.retention.ms`: how long a tombstone (a record without a value) is kept after the first
     /// compaction that processes it. In this time, consumers that started earlier can see it. Default one
     /// day.
+    #[doc(alias = "delete.retention.ms")]
     #[must_use]
     pub fn delete_retention_ms(mut self, ms: u64) -> Self {
         self.delete_retention_ms = ms;
         self.name("delete.retention.ms")
+    }
+
+    duration_setters! {
+        segment_duration => segment_ms,
+        segment_jitter => segment_jitter_ms,
+        flush_interval => flush_ms,
+        min_compaction_lag => min_compaction_lag_ms,
+        max_compaction_lag => max_compaction_lag_ms,
+        delete_retention => delete_retention_ms,
+        timestamp_before_max => timestamp_before_max_ms,
+        timestamp_after_max => timestamp_after_max_ms,
     }
 
     /// Returns `segment.ms`, limited by `max.compaction.lag.ms` in a topic with compaction.
@@ -415,6 +446,7 @@ impl TopicConfig {
 
     /// `message.timestamp.before.max.ms`: records whose timestamps are older than this are rejected. Default:
     /// no limit.
+    #[doc(alias = "message.timestamp.before.max.ms")]
     #[must_use]
     pub fn timestamp_before_max_ms(mut self, ms: u64) -> Self {
         self.timestamp_before_max_ms = ms;
@@ -424,6 +456,7 @@ impl TopicConfig {
     /// `message.timestamp.after.max.ms`: records whose timestamps are further in the future than this are
     /// rejected. Default: no limit, as in Kafka before version 4.0. Since then Kafka's default is one hour,
     /// so that wrong clocks do not keep records from expiring.
+    #[doc(alias = "message.timestamp.after.max.ms")]
     #[must_use]
     pub fn timestamp_after_max_ms(mut self, ms: u64) -> Self {
         self.timestamp_after_max_ms = ms;
@@ -433,6 +466,7 @@ impl TopicConfig {
     /// `compression.type`: the codec of this topic's batches, whatever the producers' settings are. By
     /// default (`producer`) each producer decides, so a log can contain batches of several codecs, and
     /// `Partition::append` does not compress.
+    #[doc(alias = "compression.type")]
     #[must_use]
     pub fn compression(mut self, compression: Compression) -> Self {
         self.compression = Some(compression);

@@ -1,7 +1,9 @@
 //! The settings of retention: how long a topic keeps its records.
 
+use std::time::Duration;
+
 use super::TopicConfig;
-use crate::config::{check, invalid, parse};
+use crate::config::{check, duration_setters, invalid, parse, to_ms};
 use crate::error::Result;
 use crate::types::TopicName;
 
@@ -51,14 +53,22 @@ impl TopicConfig {
     /// how the age is determined.
     ///
     /// [`guide::retention`]: crate::guide::retention
+    #[doc(alias = "retention.ms")]
     #[must_use]
     pub fn retention_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
         self.retention.ms = ms.into();
         self.name(MS)
     }
 
+    /// Like [`TopicConfig::retention_ms`], with a `Duration`. It is rounded up to whole milliseconds.
+    #[must_use]
+    pub fn retention(self, duration: impl Into<Option<Duration>>) -> Self {
+        self.retention_ms(duration.into().map(to_ms))
+    }
+
     /// `retention.bytes`: the oldest segments of a partition are deleted as long as at least this much
     /// remains. `None`, or -1 as a property, means no limit. Default `None`.
+    #[doc(alias = "retention.bytes")]
     #[must_use]
     pub fn retention_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
         self.retention.bytes = bytes.into();
@@ -68,6 +78,7 @@ impl TopicConfig {
     /// `file.delete.delay.ms`: how long the files of a deleted segment are kept under another name (with
     /// Kafka's suffix `.deleted`). Default 0, because readers in this process can finish reading deleted
     /// files. Kafka's default is 60,000. Set a delay if other programs, such as a backup, read the files.
+    #[doc(alias = "file.delete.delay.ms")]
     #[must_use]
     pub fn file_delete_delay_ms(mut self, ms: u64) -> Self {
         self.retention.file_delete_delay_ms = ms;
@@ -81,6 +92,7 @@ impl TopicConfig {
     /// A group that has never committed an offset has read nothing. The offsets of these groups in the topic do not
     /// expire.
     /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
+    #[doc(alias = "logstead.hold.groups")]
     #[must_use]
     pub fn hold_for<'g>(mut self, groups: impl IntoIterator<Item = &'g str>) -> Self {
         self.retention.hold.groups = groups.into_iter().map(str::to_owned).collect();
@@ -89,6 +101,7 @@ impl TopicConfig {
 
     /// `logstead.hold.max.bytes`: how much of the end of each partition is kept for the groups at most.
     /// Default: no limit.
+    #[doc(alias = "logstead.hold.max.bytes")]
     #[must_use]
     pub fn hold_max_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
         self.retention.hold.max_bytes = bytes.into();
@@ -97,10 +110,21 @@ impl TopicConfig {
 
     /// `logstead.hold.max.ms`: a segment whose newest record is older than this is not kept for the groups.
     /// Default: no limit.
+    #[doc(alias = "logstead.hold.max.ms")]
     #[must_use]
     pub fn hold_max_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
         self.retention.hold.max_ms = ms.into();
         self.name(HOLD_MAX_MS)
+    }
+
+    /// Like [`TopicConfig::hold_max_ms`], with a `Duration`. It is rounded up to whole milliseconds.
+    #[must_use]
+    pub fn hold_max(self, duration: impl Into<Option<Duration>>) -> Self {
+        self.hold_max_ms(duration.into().map(to_ms))
+    }
+
+    duration_setters! {
+        file_delete_delay => file_delete_delay_ms,
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::config::duration_setters;
 use crate::stream::state::{MemoryStore, StateStore};
 use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
 
@@ -44,6 +45,7 @@ impl Default for AppConfig {
 impl AppConfig {
     /// The number of threads, at least 1. More threads than partitions are of no use. The results are the same
     /// with any number. Default 1.
+    #[doc(alias = "num.stream.threads")]
     #[must_use]
     pub fn threads(mut self, threads: usize) -> Self {
         self.threads = threads;
@@ -55,6 +57,7 @@ impl AppConfig {
     /// [`exactly_once`](AppConfig::exactly_once).
     ///
     /// After a crash, the records since the last commit are processed again.
+    #[doc(alias = "commit.interval.ms")]
     #[must_use]
     pub fn commit_interval_ms(mut self, ms: u64) -> Self {
         self.commit_interval_ms = Some(ms);
@@ -68,13 +71,14 @@ impl AppConfig {
     /// Consumers of the results need [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted).
     /// They see the results after the commit. A [`state_store`](AppConfig::state_store) that keeps its rows must
     /// lose what it has not committed when the program ends.
+    #[doc(alias = "processing.guarantee")]
     #[must_use]
     pub fn exactly_once(mut self, exactly_once: bool) -> Self {
         self.exactly_once = exactly_once;
         self
     }
 
-    pub(super) fn commit_interval(&self) -> Duration {
+    pub(super) fn get_commit_interval(&self) -> Duration {
         let default = if self.exactly_once { 100 } else { 30_000 };
         Duration::from_millis(self.commit_interval_ms.unwrap_or(default))
     }
@@ -112,6 +116,11 @@ impl AppConfig {
     pub fn max_future_ms(mut self, ms: u64) -> Self {
         self.max_future_ms = Some(ms);
         self
+    }
+
+    duration_setters! {
+        commit_interval => commit_interval_ms,
+        max_future => max_future_ms,
     }
 
     pub(super) fn latest_timestamp(&self, now_ms: i64) -> i64 {

@@ -118,7 +118,7 @@ impl<'a> Engine<'a> {
         let threads = self.threads();
         if threads == 1 {
             // With one record in each round, the application can commit or stop after any record.
-            let slice = SLICE.min(context.config.commit_interval());
+            let slice = SLICE.min(context.config.get_commit_interval());
             for done in 0..RECORDS_MAX {
                 if self.round(inputs, 1)? == 0 {
                     return Ok(done > 0);

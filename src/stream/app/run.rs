@@ -203,7 +203,7 @@ impl Run<'_> {
             let is_busy = self.engine.work(&mut self.inputs)?;
             self.has_worked |= is_busy;
             let is_due = context.clock.monotonic().saturating_sub(self.committed_at)
-                >= context.config.commit_interval();
+                >= context.config.get_commit_interval();
             // The results of a transaction need a commit to become visible.
             if is_due || !is_busy && context.config.exactly_once || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
