@@ -52,6 +52,11 @@
 //! checks the batch and decompresses it once. The returned [`Records`] own this memory, and each
 //! [`RecordRef`] borrows from it.
 //!
+//! # Where to find what
+//!
+//! This page lists the types that most programs need. The others are in modules by subject. Settings have the names of
+//! Kafka's properties, so a search for `linger.ms` finds [`ProducerConfig::linger_ms`].
+//!
 //! # Guides
 //!
 //! - [`guide::stores`]: topics, files, readers in other processes, and backups
@@ -101,7 +106,7 @@ mod keys;
 mod limits;
 mod log;
 mod metrics;
-mod pool;
+pub mod pool;
 mod producer;
 mod record;
 mod segment;
@@ -117,38 +122,117 @@ mod types;
 mod workers;
 
 pub use config::{
-    AssignmentStrategy, AutoOffsetReset, Cleanup, ConsumerConfig, IsolationLevel, Partitioner,
-    ProducerConfig, TopicConfig,
+    AutoOffsetReset, Cleanup as CleanupPolicy, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig,
 };
-pub use consumer::{Batches, Consumer, Gap, RebalanceListener, Waker};
-pub use error::{Error, ErrorKind, HeldSpace, Result};
-pub use group::{
-    Assignor, Group, GroupDescription, GroupLag, GroupMetadata, GroupSpec, GroupState, MemberDescription,
-    MemberSpec, OffsetAndMetadata, OffsetMove, PartitionIndex, PartitionLag, ResetPlan, ResetTo, TopicSpec,
-};
-pub use log::keys::OfKey;
-pub use log::{
-    AgedBy, BatchRef, CompactionReport, Fate, Finding, GroupPositions, PartitionReport, RecordRef, Records,
-    RecordsIter, RecoveryEvent, SharedRecord, VerifyReport,
-};
-pub use metrics::{SyncTimes, Traffic};
-pub use pool::{
-    BreakerState, BreakerState as Breaker, InFlight, InFlight as InHand, OrderBy, PartitionProgress,
-    PoolConfig, PoolProgress, StopHandle, StopHandle as Stopper, WorkerPool,
-};
-pub use producer::{Delivery, Producer, Receipt, Writer};
-pub use record::{ControlType, Header, HeaderIter, Headers, header};
+pub use consumer::Consumer;
+pub use error::{Error, ErrorKind, Result};
+pub use group::Group;
+pub use log::{RecordRef, Records};
+pub use producer::{Delivery, Producer, Receipt};
+pub use record::{Header, Headers, header};
+pub use store::{Store, StoreOptions, Transaction};
+pub use topic::{Partition, Record, Topic};
+pub use types::{Acks, Compression, Durability, Offset, TopicPartition};
+
+// The items of these modules can also be imported from the root, where they were first.
 #[cfg(feature = "testing")]
-pub use storage::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
-pub use store::{
-    Checkpoint, Figures, Maintained, Maintenance, OpenTransaction, PartitionRetention, PartitionStats,
-    ProducerDescription, RecoveryReport, RetentionReport, RetentionRun, SegmentRetention, Stats, Store,
-    StoreOptions, TopicStats, Transaction, TransactionDescription, TransactionState, Transfer,
+#[doc(hidden)]
+pub use testing::*;
+#[doc(hidden)]
+pub use {
+    admin::*, assignor::*, clock::*, groups::*, pool::*, reading::*, retention::*, stats::*, writing::*,
 };
-pub use time::{Clock, ManualClock, SystemClock};
-pub use topic::{BatchReceipt, Partition, Record, Scan, To, Topic};
-pub use types::{Acks, Compression, Durability, Offset, ReadOnly, TimestampType, TopicPartition};
-pub use workers::{HandlerError, OnError};
+
+// The earlier names of types.
+#[doc(hidden)]
+pub use {
+    AgeBasis as AgedBy, BreakerState as Breaker, CleanupPolicy as Cleanup, InFlight as InHand,
+    KeyRecords as OfKey, MaintenanceReport as Maintained, PartitionMetrics as Figures,
+    ReadVisibility as ReadOnly, RetentionDecision as Fate, StopHandle as Stopper, TopicRef as To,
+    TransferReport as Transfer,
+};
+
+/// Running a store: recovery, verification, maintenance, checkpoints, open transactions, and the exchange of topics
+/// with a broker.
+///
+/// Methods of [`Store`] return these types. See [`guide::stores`] and [`guide::kafka`].
+pub mod admin {
+    pub use crate::log::{Finding, PartitionReport, RecoveryEvent, VerifyReport};
+    pub use crate::store::{
+        Checkpoint, Maintained as MaintenanceReport, Maintenance, OpenTransaction, ProducerDescription,
+        RecoveryReport, TransactionDescription, TransactionState, Transfer as TransferReport,
+    };
+}
+
+/// How a consumer group assigns partitions to its members.
+///
+/// Choose one of Kafka's strategies with [`ConsumerConfig::partition_assignment_strategy`], or pass your own
+/// [`Assignor`](assignor::Assignor) to [`Group::assignor`].
+pub mod assignor {
+    pub use crate::config::AssignmentStrategy;
+    pub use crate::group::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
+}
+
+/// The source of time of a store, which [`StoreOptions::clock`] sets. Tests use a clock that they move themselves.
+pub mod clock {
+    pub use crate::time::{Clock, ManualClock, SystemClock};
+}
+
+/// The members, offsets and lag of a consumer [`Group`], its rebalances, and resets of its offsets.
+///
+/// See [`guide::groups`].
+pub mod groups {
+    pub use crate::consumer::RebalanceListener;
+    pub use crate::group::{
+        GroupDescription, GroupLag, GroupMetadata, GroupState, MemberDescription, OffsetAndMetadata,
+        OffsetMove, PartitionLag, ResetPlan, ResetTo,
+    };
+}
+
+/// Iterators over records and batches, owned records, and other types for reading with a [`Consumer`] or from a
+/// [`Partition`].
+pub mod reading {
+    pub use crate::consumer::{Batches, Gap, Waker};
+    pub use crate::log::keys::OfKey as KeyRecords;
+    pub use crate::log::{BatchRef, RecordsIter, SharedRecord};
+    pub use crate::record::{ControlType, HeaderIter};
+    pub use crate::topic::Scan;
+    pub use crate::types::ReadOnly as ReadVisibility;
+}
+
+/// Reports of retention and compaction: which segments are deleted, and why the others are kept.
+///
+/// The settings are in [`TopicConfig`]. See [`guide::retention`] and [`guide::compaction`].
+pub mod retention {
+    pub use crate::error::HeldSpace;
+    pub use crate::log::{AgedBy as AgeBasis, CompactionReport, Fate as RetentionDecision, GroupPositions};
+    pub use crate::store::{PartitionRetention, RetentionReport, RetentionRun, SegmentRetention};
+}
+
+/// The sizes, counters and sync times that [`Store::stats`] returns.
+///
+/// See [`guide::metrics`].
+pub mod stats {
+    pub use crate::metrics::{SyncTimes, Traffic};
+    pub use crate::store::{Figures as PartitionMetrics, PartitionStats, Stats, TopicStats};
+}
+
+/// A simulated disk with crashes and injected errors, for tests of programs that use this crate.
+///
+/// Pass it to [`StoreOptions::disk`]. It needs the feature `testing`.
+#[cfg(feature = "testing")]
+pub mod testing {
+    pub use crate::storage::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
+}
+
+/// Custom partitioners, a faster writer for one partition, and other types for writing with a [`Producer`] or to a
+/// [`Partition`].
+pub mod writing {
+    pub use crate::config::Partitioner;
+    pub use crate::producer::Writer;
+    pub use crate::topic::{BatchReceipt, To as TopicRef};
+    pub use crate::types::TimestampType;
+}
 
 /// Guides to topics that concern several types.
 pub mod guide {
@@ -226,5 +310,5 @@ const _: () = {
     shared::<ResetPlan>();
     sent::<Consumer>();
     sent::<Delivery>();
-    sent::<OfKey>();
+    sent::<KeyRecords>();
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Found, Key, KeyId, Keyring, KeyringError};
+use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 
 /// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue
 /// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
@@ -37,9 +37,9 @@ impl<K: Keyring> Keyring for LostKeys<K> {
         self.keyring.key_for(topic, record_key)
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         Ok(match self.keyring.find(id)? {
-            Found::Unknown if self.lost.contains(&id) => Found::Erased,
+            KeyLookup::Unknown if self.lost.contains(&id) => KeyLookup::Erased,
             found => found,
         })
     }

@@ -9,7 +9,11 @@ mod lost;
 mod passphrase;
 mod subjects;
 
-pub use crate::cipher::{Found, Key, KeyId, Keyring, KeyringError};
+pub use crate::cipher::{Found as KeyLookup, Key, KeyId, Keyring, KeyringError};
 pub use lost::LostKeys;
 pub use passphrase::PassphraseKey;
 pub use subjects::SubjectKeys;
+
+// The earlier name.
+#[doc(hidden)]
+pub use KeyLookup as Found;

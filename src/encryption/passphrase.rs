@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use super::{Found, Key, KeyId, Keyring, KeyringError};
+use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{Cost, Wrapped};
 use crate::error::each;
 use crate::sync::{Arc, OnceLock};
@@ -163,9 +163,9 @@ impl Keyring for PassphraseKey {
         self.unlocked().cloned()
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         let mut keys = std::iter::once(self.unlocked()?).chain(&self.older);
-        Ok(keys.find(|key| key.id() == id).cloned().map_or(Found::Unknown, Found::Key))
+        Ok(keys.find(|key| key.id() == id).cloned().map_or(KeyLookup::Unknown, KeyLookup::Key))
     }
 }
 

@@ -14,7 +14,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use super::{Found, Key, KeyId, Keyring, KeyringError};
+use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{fingerprint, random};
 use crate::sync::{Arc, Mutex, Rank, RwLock};
 use crate::{Acks, Cleanup, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig};
@@ -369,7 +369,7 @@ impl Keyring for SubjectKeys {
         }
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         self.inner.refresh_if_stale()?;
         let known = || self.inner.known.read().ids.get(&id).cloned();
         let found = match known() {
@@ -381,9 +381,9 @@ impl Keyring for SubjectKeys {
             }
         };
         Ok(match found {
-            Some(KeyStatus::Kept(key)) => Found::Key(key),
-            Some(KeyStatus::Deleted(_)) => Found::Erased,
-            None => Found::Unknown,
+            Some(KeyStatus::Kept(key)) => KeyLookup::Key(key),
+            Some(KeyStatus::Deleted(_)) => KeyLookup::Erased,
+            None => KeyLookup::Unknown,
         })
     }
 

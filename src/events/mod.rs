@@ -24,10 +24,6 @@
 //! assert_eq!(events.version("account-1")?, 3);
 //! # Ok::<(), logstead::Error>(())
 //! ```
-//!
-//! This module is built on the public API of the crate. From the inside it uses a cheaper way to share records, the
-//! erasure of records, the number of a log, which changes when the log is recovered, and the means to keep the user's
-//! code from running under a lock.
 
 mod aggregate;
 mod append;

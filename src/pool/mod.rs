@@ -1,13 +1,11 @@
 //! Worker pools: threads that handle the records of a consumer group in order and commit the offsets of what
 //! is done.
 //!
-//! This module is built on the public API: a program could do the same with a [`Consumer`](crate::Consumer)
-//! of its group and threads of its own. From inside the crate it uses only the store's clock and a cheaper
-//! way to share records.
-//!
-//! The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls
-//! the handler. Then the record is done, is retried, or is given up (`dead_letter`). `reader` commits the
-//! lowest offset that is not done.
+//! [`Group::run`] starts a [`WorkerPool`], and [`PoolConfig`] has its settings. See
+//! [`guide::worker_pool`](crate::guide::worker_pool).
+
+// The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls the
+// handler. Then the record is done, is retried, or is given up. `reader` commits the lowest offset that is not done.
 
 mod breaker;
 mod config;
@@ -25,11 +23,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::workers::{DeadLetters, HandlerError, OnError, Stoppable, ThreadGroup};
+use crate::workers::{DeadLetters, Stoppable, ThreadGroup};
 use crate::{
     Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, RecordRef, Result, Transaction,
 };
 
+pub use crate::workers::{HandlerError, OnError};
 pub use breaker::BreakerState;
 pub use config::{OrderBy, PoolConfig};
 use context::PoolContext;

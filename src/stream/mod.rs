@@ -31,9 +31,6 @@
 //!
 //! Records that need another partition go through an internal topic, which exists only in memory. It divides the
 //! topology into parts, and each part has a task for each partition (`graph`, `app::plan`).
-//!
-//! This module uses the public API of the crate. From inside it uses only the store's clock, the dead letters of
-//! worker pools, Kafka's hash of keys, and the settings for groups and transactions that never time out.
 
 mod app;
 mod builder;

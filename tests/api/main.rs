@@ -26,6 +26,7 @@ mod foreign;
 mod groups;
 mod keys;
 mod last_handle;
+mod names;
 mod open_transactions;
 mod own_clock;
 mod pool;

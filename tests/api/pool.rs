@@ -11,9 +11,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use logstead::{
-    AutoOffsetReset, Breaker, Cleanup, Clock, Consumer, ConsumerConfig, ErrorKind, Group, HandlerError, ManualClock,
-    Offset, OnError, OrderBy, PoolConfig, Record, RecordRef, Result, SimDisk, Store, TimestampType,
-    TopicConfig, WorkerPool, header,
+    AutoOffsetReset, Breaker, Cleanup, Clock, Consumer, ConsumerConfig, ErrorKind, Group, HandlerError,
+    ManualClock, Offset, OnError, OrderBy, PoolConfig, Record, RecordRef, Result, SimDisk, Store,
+    TimestampType, TopicConfig, WorkerPool, header,
 };
 
 use crate::common::{Random, seed};

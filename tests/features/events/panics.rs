@@ -32,7 +32,8 @@ impl Clock for PanickingClock {
 }
 
 fn open() -> Events {
-    let store = Store::options().clock(PanickingClock::default()).disk(&SimDisk::new(1)).open("/data").unwrap();
+    let store =
+        Store::options().clock(PanickingClock::default()).disk(&SimDisk::new(1)).open("/data").unwrap();
     Events::open(&store, "events").unwrap()
 }
 
@@ -41,7 +42,10 @@ fn append(events: &Events) {
 }
 
 /// Runs `call` on another thread, and fails if it hangs. Returns `None` if it has panicked.
-fn on_thread<T: Send + 'static>(readings: Option<usize>, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+fn on_thread<T: Send + 'static>(
+    readings: Option<usize>,
+    call: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         READINGS_LEFT.set(readings);
