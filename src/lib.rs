@@ -155,7 +155,7 @@ pub use {
 /// Running a store: recovery, verification, maintenance, checkpoints, open transactions, and the exchange of topics
 /// with a broker.
 ///
-/// Methods of [`Store`] return these types. See [`guide::stores`] and [`guide::kafka`].
+/// These types belong to methods of [`Store`] and [`StoreOptions`]. See [`guide::stores`] and [`guide::kafka`].
 pub mod admin {
     pub use crate::log::{Finding, PartitionReport, RecoveryEvent, VerifyReport};
     pub use crate::store::{
@@ -167,7 +167,7 @@ pub mod admin {
 /// How a consumer group assigns partitions to its members.
 ///
 /// Choose one of Kafka's strategies with [`ConsumerConfig::partition_assignment_strategy`], or pass your own
-/// [`Assignor`](assignor::Assignor) to [`Group::assignor`].
+/// [`Assignor`] to [`Group::assignor`].
 pub mod assignor {
     pub use crate::config::AssignmentStrategy;
     pub use crate::group::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};

@@ -181,7 +181,7 @@ impl SubjectKeys {
         inner.partition.log()?.check_keyring()?;
         // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
         // left to the next call.
-        if !inner.is_read_only() && topic.config().segment_bytes > SEGMENT_BYTES {
+        if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
             let _ = store.alter_topic(TOPIC, topic.config().segment_bytes(SEGMENT_BYTES));
         }
         let _ = inner.erase_left();
@@ -278,7 +278,7 @@ impl SubjectKeysInner {
     fn empty_large_segments(&self) -> Result<()> {
         let (end, topic) =
             (self.partition.log()?.end_of_segments_above(2 * SEGMENT_BYTES), self.partition.topic());
-        if end == 0 || topic.config().segment_bytes > SEGMENT_BYTES {
+        if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }
         let is_there = |(_, offset): &&(Key, Offset)| *offset < end;

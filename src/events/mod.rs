@@ -103,8 +103,9 @@ impl Events {
     /// store, and the errors of [`Events::open`].
     pub fn open_with(store: &Store, name: &str, config: TopicConfig) -> Result<Events> {
         // The index may have more headers than are needed here.
-        let existing = store.topic(name).map(|topic| topic.config().index.headers).unwrap_or_default();
-        let headers = existing.iter().chain(&config.index.headers).map(String::as_str);
+        let existing =
+            store.topic(name).map(|topic| topic.config().get_index_headers().to_vec()).unwrap_or_default();
+        let headers = existing.iter().chain(config.get_index_headers()).map(String::as_str);
         let headers: Vec<&str> = headers.chain([event::TAG]).collect();
         let kinds_are_indexed = headers.contains(&event::KIND);
         let config = config.clone().append_only().partitions(1).index_keys(true).index_headers(headers);
@@ -122,7 +123,7 @@ impl Events {
 
     /// Whether the events are encrypted, and what follows from them must be, too.
     fn is_encrypted(&self) -> bool {
-        self.inner.topic.config().encrypted
+        self.inner.topic.config().get_encrypted()
     }
 
     /// Returns the version of a stream, which is the number of its events. It is 0 if the stream does not exist.

@@ -95,7 +95,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
     for topic in events.inner.store.topics() {
         let has_snapshots =
             topic.name().strip_prefix(&all).is_some_and(|name| name.is_empty() || name.starts_with('.'));
-        if !has_snapshots || topic.config().cleanup != Cleanup::COMPACT {
+        if !has_snapshots || topic.config().get_cleanup_policy() != Cleanup::COMPACT {
             continue;
         }
         let mut partition = topic.partition(0)?;

@@ -173,7 +173,7 @@ impl Events {
                 let config = config.durability(Durability::PageCache).delete_retention_ms(0);
                 store.open_topic(&name, config.encrypted_if(self.is_encrypted()))
             }
-            Ok(topic) if self.is_encrypted() && !topic.config().encrypted => {
+            Ok(topic) if self.is_encrypted() && !topic.config().get_encrypted() => {
                 let why =
                     "it is not encrypted, but the event store is; delete it, and the view is built again";
                 Err(ErrorKind::InvalidTopic { topic: name, why }.into())

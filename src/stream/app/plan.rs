@@ -126,7 +126,7 @@ fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool
     let is_loop = |sink| topology.sources_of(&topology.upstream(sink, |_| true)).contains(&topic);
     topology.sinks(topic).next().is_some()
         && !topology.sinks(topic).any(is_loop)
-        && stored.config().timestamp_type == TimestampType::CreateTime
+        && stored.config().get_timestamp_type() == TimestampType::CreateTime
 }
 
 /// The number of partitions with which the states of a part were stored.

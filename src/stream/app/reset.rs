@@ -65,6 +65,6 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
     if others.is_empty() {
         return Ok(());
     }
-    let encrypted = others.iter().any(|topic| topic.config().encrypted);
+    let encrypted = others.iter().any(|topic| topic.config().get_encrypted());
     Description::default().write(store, &progress::open(store, name, encrypted)?)
 }

@@ -53,7 +53,7 @@ impl Resume {
         let offsets = store.group(app).committed()?.into_iter();
         let offsets = offsets.map(|(at, told)| ((at.topic.to_string(), at.partition), told.offset)).collect();
         let comparison = Comparison { plan, store, offsets, stored: Progress::read(store, app)? };
-        let encrypted = plan.inputs().any(|(_, topic)| topic.config().encrypted);
+        let encrypted = plan.inputs().any(|(_, topic)| topic.config().get_encrypted());
         let (leftovers, drained) = comparison.leftovers()?;
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
@@ -138,7 +138,7 @@ impl Comparison<'_> {
     }
 
     fn check_encrypted(&self, state: &StateDescription) -> Result<()> {
-        let Some(plain) = self.changelog(state)?.filter(|topic| !topic.config().encrypted) else {
+        let Some(plain) = self.changelog(state)?.filter(|topic| !topic.config().get_encrypted()) else {
             return Ok(());
         };
         let why = "it is not encrypted, and the application reads an encrypted topic; delete it, or give the \

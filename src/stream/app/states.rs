@@ -114,7 +114,7 @@ impl<'a> States<'a> {
                 meta.written = Some(entry.changelog.try_log_end_offset()?);
                 let (transaction, mut largest) = (outbox.transaction()?, 0);
                 let encrypted =
-                    Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().encrypted);
+                    Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().get_encrypted());
                 state.take_changes(|key, row| {
                     let subject =
                         encrypted.and_then(|spec| spec.record_key(key)).filter(|subject| *subject != key);
