@@ -102,7 +102,7 @@ mod group;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod inspect;
-mod keys;
+mod key_index;
 mod limits;
 mod log;
 mod metrics;

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[(u8, &[&str])] = &[
     (0, &["error", "limits", "types", "config", "time", "sync", "metrics"]),
     (1, &["record", "storage"]),
-    (2, &["segment", "keys", "cipher"]),
+    (2, &["segment", "key_index", "cipher"]),
     (3, &["log"]),
     (4, &["topic"]),
     (5, &["group", "txn"]),

@@ -9,16 +9,14 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::position::Assigned;
 use super::{Consumer, RebalanceListener};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{Assignor, Group, GroupCell, Groups, Handed, Handover, Joining, Named, Seat, Signal};
-use crate::log::Bell;
-use crate::sync::{Arc, Ordering};
+use crate::sync::{Arc, Bell, Ordering};
 use crate::topic::Topics;
 use crate::types::{TopicName, TopicPartition};
-
-use super::position::Assigned;
 
 /// A rule of the user's that selects topics by name.
 type Pattern = Arc<dyn Fn(&str) -> bool + Send + Sync>;

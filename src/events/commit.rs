@@ -19,8 +19,7 @@ use super::event::{KIND, TAG, VERSION};
 use super::heads::{Head, Heads, LogEnd, RecentEvent};
 use super::{Event, Events, RecordedEvent};
 use crate::cipher::Prepared;
-use crate::log::callback;
-use crate::sync::{Arc, MutexGuard};
+use crate::sync::{Arc, MutexGuard, callback};
 use crate::time::Still;
 use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, header};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Bytes;
-use crate::keys::{Head, Mark, Run};
+use crate::key_index::{Head, Mark, Run};
 use crate::storage::SimDisk;
 use crate::sync::Arc;
 

@@ -23,8 +23,7 @@ use std::time::Duration;
 
 use super::assignor::Assignor;
 use super::slots::{Look, MemberNo, Place, Slots};
-use crate::log::{Bell, callback};
-use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Ordering};
+use crate::sync::{Arc, AtomicBool, AtomicI64, Bell, Mutex, Ordering, callback};
 
 /// Wakes a sleeping member, and tells it that the group needs it to poll.
 #[derive(Debug, Default)]

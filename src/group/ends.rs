@@ -20,8 +20,8 @@ use super::offsets::{Change, Written};
 use super::replay::GroupOffsets;
 use super::{Groups, OFFSETS_TOPIC};
 use crate::error::{ErrorKind, Result, each};
-use crate::log::{OpenedLog, PartitionReport, RecoveryEvent, callback};
-use crate::sync::Arc;
+use crate::log::{OpenedLog, PartitionReport, RecoveryEvent};
+use crate::sync::{Arc, callback};
 use crate::types::Offset;
 
 /// A committed offset that was beyond the end of its partition.

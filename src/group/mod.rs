@@ -20,6 +20,7 @@ mod describe;
 mod ends;
 mod expiry;
 mod handle;
+mod maintenance;
 mod offsets;
 mod replay;
 mod reset;
@@ -28,7 +29,6 @@ mod target;
 #[cfg(test)]
 mod tests;
 mod transaction;
-mod upkeep;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -71,7 +71,7 @@ pub(crate) struct Groups {
     replays: Mutex<BTreeMap<i32, Arc<Mutex<replay::Replay>>>>,
     make_topic: OnceLock<MakeTopic>,
     retention: OffsetsRetention,
-    upkeep: Mutex<upkeep::Upkeep>,
+    upkeep: Mutex<maintenance::Upkeep>,
 }
 
 /// The state of one group. It is created on first use and removed when it is no longer needed.
@@ -124,7 +124,7 @@ impl Groups {
             replays: Mutex::default(),
             make_topic: OnceLock::new(),
             retention,
-            upkeep: Mutex::ranked(Rank::GroupUpkeep, upkeep::Upkeep::new(context.clock.monotonic())),
+            upkeep: Mutex::ranked(Rank::GroupUpkeep, maintenance::Upkeep::new(context.clock.monotonic())),
         }
     }
 

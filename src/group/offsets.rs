@@ -21,10 +21,10 @@ use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, OFFSETS_TOPIC, Seat};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_BATCH_BYTES};
-use crate::log::{GroupPositions, Identity, Log, callback};
+use crate::log::{GroupPositions, Identity, Log};
 use crate::record::fields::partition_of;
 use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
-use crate::sync::{Arc, Mutex, Rank, Weak};
+use crate::sync::{Arc, Mutex, Rank, Weak, callback};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
 

@@ -11,8 +11,8 @@ use std::fmt;
 use super::offsets::{By, append, encode, writing};
 use super::{GroupCell, Groups, OffsetAndMetadata, Seat};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Identity, Log, callback};
-use crate::sync::Arc;
+use crate::log::{Identity, Log};
+use crate::sync::{Arc, callback};
 use crate::types::Offset;
 
 /// The membership of a consumer in its group, for

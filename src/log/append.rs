@@ -4,13 +4,13 @@ use super::producers::state::goes_on;
 use super::producers::{First, refusal};
 use super::roll::{RollCheck, should_roll};
 use super::sizes::RollLimits;
-use super::{Context, Log, Tail, callback};
+use super::{Context, Log, Tail};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::Segment;
-use crate::sync::{Arc, MutexGuard, Ordering};
+use crate::sync::{Arc, MutexGuard, Ordering, callback};
 use crate::types::Offset;
 
 /// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.

@@ -18,40 +18,31 @@
 
 mod alter;
 mod append;
-mod at_rest;
-mod bell;
-pub(crate) mod callback;
-mod clock;
-pub(crate) mod committed;
+pub(crate) mod checkpoint;
 pub(crate) mod compact;
-mod completions;
-mod context;
-pub(crate) mod copy;
 pub(crate) mod encryption;
 mod ends;
-mod figures;
-mod flush;
-mod follow;
-mod helpers;
-pub(crate) mod keys;
+pub(crate) mod env;
+pub(crate) mod flush;
+mod follower;
+pub(crate) mod key_index;
 mod maxima;
 pub(crate) mod offset_files;
 mod open;
 pub(crate) mod origin;
-mod outcomes;
 pub(crate) mod producers;
 mod read;
 mod records;
 pub(crate) mod recovery;
 pub(crate) mod retention;
 mod roll;
-mod rounds;
 mod segments;
 mod settings;
 mod sizes;
+mod stats;
 #[cfg(test)]
 mod tests;
-mod unsynced;
+mod unopened;
 mod verify;
 
 use std::path::Path;
@@ -62,38 +53,34 @@ use crate::metrics::{SyncCounter, TrafficCounter};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fill, Segment, SegmentConfig};
 use crate::storage::File;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Bells, Condvar, Mutex, OnceLock, Ordering};
 use crate::time::Still;
 use crate::types::{Durability, Offset, TopicName};
-
 use ends::Ends;
+use flush::unsynced::Unsynced;
 use producers::Producers;
 use segments::Segments;
 use settings::Settings;
-use unsynced::Unsynced;
 
-pub(crate) use at_rest::AtRest;
-pub(crate) use bell::{Bell, Bells};
-pub(crate) use clock::UserClock;
+pub(crate) use checkpoint::{Moment, Noted};
 pub use compact::CompactionReport;
-pub(crate) use completions::Completion;
-pub(crate) use context::{Context, OFFSET_FILES_INTERVAL, Wake};
-pub(crate) use copy::{Moment, Noted};
-pub(crate) use figures::LogFigures;
-pub(crate) use follow::lookout::Lookout;
-pub(crate) use helpers::{Help, Helpers};
-pub(crate) use keys::{IndexMemory, Wanted};
-pub(crate) use outcomes::{Decided, Decision, Decisions, show, show_commits, stable_ends};
+pub(crate) use env::opened::OpenedLog;
+pub(crate) use env::{Context, OFFSET_FILES_INTERVAL};
+pub(crate) use flush::completions::Completion;
+pub(crate) use flush::multi_log::Goal;
+pub(crate) use follower::watcher::Lookout;
+pub(crate) use key_index::{IndexMemory, Wanted};
 pub(crate) use producers::Markers;
 pub(crate) use producers::names::Identity;
+pub(crate) use producers::stable_offset::{Decided, Decision, Decisions, show, show_commits, stable_ends};
 pub(crate) use read::{Place, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
-pub use recovery::judge::{PartitionReport, RecoveryEvent};
+pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
-pub(crate) use recovery::opened::OpenedLog;
-pub(crate) use retention::front::{Gone, Move};
+pub(crate) use retention::log_start::{Gone, Move};
 pub use retention::{AgedBy, Fate, GroupPositions};
-pub(crate) use rounds::Goal;
+pub(crate) use stats::LogFigures;
+pub(crate) use unopened::AtRest;
 pub(crate) use verify::findings::readable;
 pub use verify::findings::{Finding, VerifyReport};
 pub(crate) use verify::{Claims, verify};
@@ -128,7 +115,7 @@ pub(crate) struct Log {
     missed: AtomicU64,
     syncs: SyncCounter,
     unsynced: Unsynced,
-    flush: flush::Flush,
+    flush: flush::group_commit::Flush,
     /// The file `logstead-committed`, in a `Disk` topic, if it could be opened.
     committed_file: OnceLock<Arc<dyn File>>,
     failure: OnceLock<Error>,
@@ -136,7 +123,7 @@ pub(crate) struct Log {
     /// Set if the log was closed without complete index files, because the disk was full.
     lacks_index: AtomicBool,
     /// Only in a read-only store. Others may have ten thousand logs, so it is boxed.
-    follow: Option<Box<follow::Follow>>,
+    follow: Option<Box<follower::Follow>>,
     pub(crate) producers: Producers,
     pub(crate) compaction: compact::State,
     pub(crate) bells: Arc<Bells>,
@@ -146,7 +133,7 @@ pub(crate) struct Log {
     /// Only in encrypted topics. Others may have ten thousand logs, so it is boxed.
     encryption: Option<Box<encryption::Encryption>>,
     /// Created by the first search. Others may have ten thousand logs, so it is boxed.
-    keys: OnceLock<Box<keys::Keys>>,
+    keys: OnceLock<Box<key_index::Keys>>,
 }
 
 /// The end of the log, where records are appended.

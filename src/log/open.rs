@@ -3,19 +3,19 @@
 use super::append::jittered_segment_ms;
 use super::encryption::Encryption;
 use super::ends::Ends;
-use super::flush::Flush;
-use super::follow::{Follow, while_moving};
+use super::flush::group_commit::Flush;
+use super::flush::unsynced::Unsynced;
+use super::follower::{Follow, while_moving};
 use super::producers::Producers;
 use super::records::Source;
 use super::recovery::open::{OpenHints, Opening};
 use super::segments::Segments;
 use super::settings::Settings;
-use super::unsynced::Unsynced;
-use super::{Bells, Context, Log, RecoveryEvent, Tail, compact};
+use super::{Context, Log, RecoveryEvent, Tail, compact};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::metrics::{SyncCounter, TrafficCounter};
-use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Rank};
+use crate::sync::{Arc, AtomicBool, Bells, Condvar, Mutex, OnceLock, Rank};
 use crate::types::{Durability, Offset, TopicName};
 
 impl Log {

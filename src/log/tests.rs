@@ -6,13 +6,12 @@
 
 mod compaction;
 
-use super::unsynced::UnsyncedLogs;
+use super::flush::unsynced::UnsyncedLogs;
 use super::*;
 use crate::config::TopicConfig;
 use crate::record::{BatchBuilder, Compression, Sealed, TimestampType};
 use crate::storage::{Disk, EntryKind, Open, SimDisk, Storage, read_small};
-use crate::time::Clock;
-use crate::time::ManualClock;
+use crate::time::{Clock, ManualClock};
 use crate::types::ReadOnly;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -47,7 +46,7 @@ impl Bench {
             read_only: false,
             in_memory: false,
             threads: 1,
-            helpers: super::Helpers::new(1),
+            helpers: crate::sync::Helpers::new(1),
             rounds: Default::default(),
             outcomes: Default::default(),
             shows: ReadOnly::Committed,
@@ -57,11 +56,11 @@ impl Bench {
             unheard: Mutex::default(),
             pins: Default::default(),
             unsynced: UnsyncedLogs::default(),
-            wake: Wake::default(),
+            wake: Default::default(),
             producer_names: Arc::default(),
             producer_id_expiration_ms: 86_400_000,
             upkeep: Default::default(),
-            index_memory: Arc::new(crate::log::keys::IndexMemory::new(0, 100)),
+            index_memory: Arc::new(crate::log::key_index::IndexMemory::new(0, 100)),
             keyring: Default::default(),
         }
     }
@@ -1143,44 +1142,4 @@ fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
     log.unsynced.forget_listed();
     log.note_unsynced();
     assert_eq!(Arc::strong_count(&log), 1);
-}
-
-#[test]
-fn a_maintenance_thread_is_woken_for_earlier_work_and_if_its_clock_differs() {
-    let at = Duration::from_secs;
-    let woken = |until: Duration, now, due| {
-        let wake = Wake::default();
-        wake.until.store(super::context::micros(until), Ordering::SeqCst);
-        wake.wake_by(at(now), at(due));
-        wake.until.load(Ordering::SeqCst) == 0
-    };
-    assert!(woken(at(20), 10, 19));
-    assert!(!woken(at(20), 10, 20) && !woken(at(20), 10, 30));
-    assert!(woken(at(20), 20, 30), "by the clock of who comes it should be awake");
-
-    let wake = Wake::default();
-    wake.wake_by(at(1), at(1));
-    wake.fall_asleep();
-    wake.wake_by(at(10), at(9_999));
-    // The bell was rung, so the sleep ends at once.
-    wake.sleep(at(10), at(3_600));
-    assert_eq!(wake.until.load(Ordering::SeqCst), 0);
-}
-
-#[test]
-fn a_maintenance_thread_that_was_woken_for_later_work_looks_again_without_being_woken() {
-    let wake = Wake::default();
-    std::thread::scope(|scope| {
-        scope.spawn(|| {
-            for _ in 0..2 {
-                wake.fall_asleep();
-                wake.sleep(Duration::from_secs(10), Duration::from_secs(3_600));
-            }
-        });
-        while [0, u64::MAX].contains(&wake.until.load(Ordering::SeqCst)) {
-            std::thread::yield_now();
-        }
-        // Only the first sleep is interrupted. The second ends by itself.
-        wake.wake_by(Duration::from_secs(10), Duration::from_millis(10_001));
-    });
 }

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use super::Shared;
 use super::delivery::Delivery;
-use super::lane::{Incoming, Lane};
+use super::queue::{Incoming, Lane};
 use super::resume::Spread;
 use crate::error::{ErrorKind, Result};
 use crate::sync::{Arc, Rank, RwLock};

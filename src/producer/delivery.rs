@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use super::hook::Hook;
 use super::tasks::Tasks;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Completion, Log, callback};
+use crate::log::{Completion, Log};
 use crate::record::{BatchHeader, TimestampType};
-use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, callback};
 use crate::topic::BatchReceipt;
 use crate::types::{Acks, Durability, Offset};
 

@@ -17,11 +17,11 @@ use std::time::Instant;
 
 use super::appended::Appended;
 use super::delivery::{BatchCell, Refused, Route};
-use super::lane::{Lane, Left, OpenBatch, Owner, State};
+use super::queue::{Lane, Left, OpenBatch, Owner, State};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Completion, Log, callback};
+use crate::log::{Completion, Log};
 use crate::record::Sealed;
-use crate::sync::{Arc, MutexGuard};
+use crate::sync::{Arc, MutexGuard, callback};
 use crate::topic::appender::{Appender, concerns_one};
 use crate::types::{Acks, Durability, Offset};
 

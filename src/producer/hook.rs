@@ -9,8 +9,7 @@
 use std::fmt;
 
 use crate::error::{ErrorKind, Result};
-use crate::log::callback;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, callback};
 use crate::topic::BatchReceipt;
 
 type Function = dyn Fn(&Result<BatchReceipt>) + Send + Sync;

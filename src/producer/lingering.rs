@@ -11,9 +11,9 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use super::Shared;
-use super::lane::Lane;
+use super::queue::Lane;
 use crate::sync::{Arc, Mutex, Ordering};
-use crate::topic::alive::Alive;
+use crate::topic::weak_list::Alive;
 
 /// The producers of a store that have lanes with waiting batches.
 #[derive(Debug, Default)]

@@ -9,8 +9,8 @@ mod by_topic;
 mod delivery;
 mod drain;
 mod hook;
-mod lane;
 mod lingering;
+mod queue;
 mod resume;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
@@ -29,20 +29,20 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
-use crate::log::{Goal, Identity, Log, callback};
+use crate::log::{Goal, Identity, Log};
 use crate::record::BatchBuilder;
-use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, callback};
 use crate::time::Clock;
-use crate::topic::alive::Alive;
 use crate::topic::partitioner::partition_of;
+use crate::topic::weak_list::Alive;
 use crate::topic::{BatchReceipt, Record, To, TopicInner, Topics};
 use crate::txn::Slot;
 use crate::types::{Acks, Offset};
-
 use by_topic::ByTopic;
-pub use delivery::{Delivery, Receipt};
 use hook::HookSlot;
-use lane::{Incoming, Lane};
+use queue::{Incoming, Lane};
+
+pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
 pub(crate) use resume::{FILE_NAME as SPREAD, keep_spread, read_spread};
 pub(crate) use session::Session;

@@ -2,8 +2,7 @@
 
 use std::task::Waker;
 
-use crate::log::callback;
-use crate::sync::{AtomicBool, Mutex, Ordering};
+use crate::sync::{AtomicBool, Mutex, Ordering, callback};
 
 /// The tasks that await records of a batch.
 #[derive(Debug, Default)]

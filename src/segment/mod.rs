@@ -9,13 +9,13 @@
 //! - The index files of a sealed segment are exact: there are no zeros at their end, and the last time entry
 //!   is the record with the largest timestamp.
 
-mod ahead;
 mod batches;
-mod copy;
+mod checkpoint;
 mod digest;
 mod index;
 pub(crate) mod name;
 pub(crate) mod offset_index;
+mod preallocation;
 mod read;
 mod scan;
 #[cfg(test)]
@@ -33,19 +33,19 @@ use crate::record::{BatchHeader, Invalid, unpack, verify_crc};
 use crate::storage::{File, Map, Open, Storage};
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, OnceLock, Ordering, Rank, RwLock};
 use crate::types::Offset;
-
-use ahead::Ahead;
-pub(crate) use batches::{Batches, Found, Knows, Range as OffsetRange};
-pub(crate) use copy::IndexBytes;
 use digest::Digest;
+use index::{Growing, Index};
+use preallocation::Ahead;
+use read::LogMap;
+use txn_index::{Aborted, Findings};
+
+pub(crate) use batches::{Batches, Found, Knows, Range as OffsetRange};
+pub(crate) use checkpoint::IndexBytes;
 pub(crate) use digest::{DigestDraft, Digested, reader as digest_reader};
 pub(crate) use index::{Fill, IndexDraft};
-use index::{Growing, Index};
-use read::LogMap;
 pub(crate) use read::{CheckedBatch, RecordStart};
 pub(crate) use scan::{Scan, Step};
 pub(crate) use txn_index::AbortedTxn;
-use txn_index::{Aborted, Findings};
 pub(crate) use verify::{Disagreement, IndexCheck};
 
 #[derive(Clone, Copy, Debug)]

@@ -23,7 +23,7 @@ pub(crate) enum Step {
         position: u64,
         header: BatchHeader,
     },
-    /// Nothing follows the last batch, or only zeros up to the end of the file (see `segment::ahead`).
+    /// Nothing follows the last batch, or only zeros up to the end of the file (see `segment::preallocation`).
     End,
     /// There is no valid batch at `position`.
     Bad {

@@ -20,13 +20,13 @@ mod access;
 mod atomic;
 mod claim;
 mod disk;
-mod frozen;
 mod ledger;
 mod lock;
 mod mmap;
 mod pool;
 mod record_lock;
 mod region;
+mod snapshot;
 // The faults and crash states are for tests. Without the feature `testing`, only `in_memory` is used.
 #[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub))]
 mod sim;
@@ -46,12 +46,12 @@ pub(crate) use atomic::{
     check_sum, copy_range, detach, read_small, replace, replace_summed, with_sum, write_new,
 };
 pub(crate) use disk::Disk;
-pub(crate) use frozen::{Frozen, FrozenFile, Kept};
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
 pub(crate) use region::Region;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
+pub(crate) use snapshot::{Frozen, FrozenFile, Kept};
 pub(crate) use watch::{Changes, Watch};
 
 #[derive(Clone, Debug, PartialEq, Eq)]

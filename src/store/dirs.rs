@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::meta;
-use crate::keys::range_of;
+use crate::key_index::range_of;
+use crate::log::compact;
+use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, RECOVERY_POINTS, read_offsets};
-use crate::log::{committed, compact};
 use crate::segment::name::SegmentFile;
 use crate::storage::{Entry, EntryKind, Storage, read_small};
 use crate::sync::OnceLock;
@@ -50,7 +51,7 @@ pub(super) fn is_of_partition(file: &Entry) -> bool {
     let name = file.name.as_str();
     SegmentFile::parse(name).is_some()
         || range_of(name).is_some()
-        || [METADATA, LEADER_EPOCHS, committed::FILE_NAME, compact::FILE_NAME].contains(&name)
+        || [METADATA, LEADER_EPOCHS, committed_file::FILE_NAME, compact::FILE_NAME].contains(&name)
 }
 
 /// Returns `true` if a directory with these files is neither empty nor a partition.

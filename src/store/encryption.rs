@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use super::Store;
 use crate::cipher::KeyId;
 use crate::error::{ErrorKind, Result, each};
-use crate::log::callback;
 use crate::log::encryption::topic_keys;
-use crate::sync::Arc;
+use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 
 /// How the names of the internal topics of stream applications end. They do not tell which topics these read.

@@ -10,7 +10,7 @@
 use super::dirs::partition_dirs;
 use super::{RecoveryReport, Shared, open};
 use crate::error::Result;
-use crate::log::copy::is_unfinished;
+use crate::log::checkpoint::is_unfinished;
 use crate::sync::{Arc, Ordering};
 use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::TopicName;

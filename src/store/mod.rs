@@ -6,15 +6,16 @@
 //! - The offset files never claim more than what is synced.
 
 mod broker;
-mod copy;
+mod checkpoint;
 mod dirs;
 #[cfg(feature = "encryption")]
 mod encryption;
-#[cfg(feature = "metrics")]
-mod export;
 mod follow;
 mod groups;
+mod maintenance;
 mod meta;
+#[cfg(feature = "metrics")]
+mod metrics_export;
 mod open;
 mod options;
 mod partitions;
@@ -24,7 +25,6 @@ mod schedules;
 mod stats;
 mod topics;
 mod transactions;
-mod upkeep;
 mod verify;
 
 use std::any::Any;
@@ -39,29 +39,29 @@ use crate::group::Groups;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
 };
-use crate::log::{Context, Helpers, IndexMemory, Lookout, PartitionReport, RecoveryEvent, callback};
+use crate::log::{Context, IndexMemory, Lookout, PartitionReport, RecoveryEvent};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, Shared as ProducerShared};
 use crate::storage::{LockGuard, replace};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, Helpers, Mutex, Ordering, Rank, callback};
 use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
 use crate::txn::{Coordinator, Ended};
+use maintenance::Threads;
+use maintenance::compaction::Compactor;
+use maintenance::index::Indexer;
+use maintenance::retention::{self, Cleaner};
 
 pub use broker::{OpenTransaction, Transfer};
-pub use copy::Checkpoint;
+pub use checkpoint::Checkpoint;
+pub use maintenance::Maintained;
+pub use maintenance::explain::{PartitionRetention, RetentionReport, SegmentRetention};
+pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
 pub use stats::{Figures, PartitionStats, Stats, TopicStats};
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
-pub use upkeep::Maintained;
-use upkeep::clean::Cleaner;
-pub use upkeep::clean::RetentionRun;
-use upkeep::compaction::Compactor;
-pub use upkeep::explain::{PartitionRetention, RetentionReport, SegmentRetention};
-use upkeep::index::Indexer;
-use upkeep::{Threads, clean};
 
 /// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
 /// found in partitions that are opened later.
@@ -143,7 +143,7 @@ struct Shared {
     /// When partitions last forgot expired producers, on the monotonic clock.
     expired_at: Mutex<std::time::Duration>,
     #[cfg(feature = "metrics")]
-    exported: Mutex<export::Exported>,
+    exported: Mutex<metrics_export::Exported>,
     closed: AtomicBool,
 }
 
@@ -303,7 +303,7 @@ impl Store {
         if read_only {
             follow::begin(&shared);
         } else {
-            clean::begin(&shared, options.group_positions.clone(), options.max_store_bytes);
+            retention::begin(&shared, options.group_positions.clone(), options.max_store_bytes);
         }
         if !read_only && !shared.report.clean {
             // On a full disk the store opens nevertheless. The files are written again later.

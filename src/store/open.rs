@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::copy::marker::{self, Marker};
+use super::checkpoint::marker::{self, Marker};
 use super::dirs::{self, Found, parse_dir, partition_dirs};
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, meta};

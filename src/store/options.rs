@@ -5,15 +5,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::Store;
-use super::upkeep::compaction::CompactorOptions;
+use super::maintenance::compaction::CompactorOptions;
 use crate::cipher::SharedKeyring;
 use crate::config::duration_setters;
 use crate::error::{ErrorKind, Result};
 use crate::group::OffsetsRetention;
-use crate::log::keys::RUN_ENTRIES;
-use crate::log::{GroupPositions, UserClock};
+use crate::log::GroupPositions;
+use crate::log::key_index::RUN_ENTRIES;
 use crate::storage::{Disk, SimDisk, Storage};
-use crate::sync::Arc;
+use crate::sync::{Arc, UserClock};
 use crate::time::{Clock, SystemClock};
 use crate::types::ReadOnly;
 

@@ -5,10 +5,10 @@ use std::collections::HashMap;
 use super::{Shared, Store};
 use crate::config::ProducerConfig;
 use crate::error::Result;
-use crate::log::{Identity, callback};
+use crate::log::Identity;
 use crate::producer::{Producer, Shared as ProducerShared};
-use crate::sync::Arc;
-use crate::topic::alive::Alive;
+use crate::sync::{Arc, callback};
+use crate::topic::weak_list::Alive;
 
 /// How often partitions forget expired producers (Kafka's `producer.id.expiration.check.interval.ms`).
 pub(super) const EXPIRATION_INTERVAL: std::time::Duration = std::time::Duration::from_secs(600);

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::copy::marker::{self, Marker};
+use super::checkpoint::marker::{self, Marker};
 use super::dirs::{Found, METADATA, parse_dir, partition_dirs};
 use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog, list_root};
 use super::{Store, StoreOptions, meta};

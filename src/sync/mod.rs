@@ -4,18 +4,27 @@
 //! reports those that end in a deadlock: see `src/store/schedules.rs`. Debug builds check the order in which
 //! a thread takes locks: see [`Rank`].
 
+pub(crate) mod callback;
 mod locks;
+mod notify;
 mod order;
 mod parallel;
+mod thread_pool;
+mod timer;
 #[cfg(logstead_shuttle)]
 mod under_shuttle;
+mod user_clock;
 
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
+pub(crate) use notify::{Bell, Bells};
 pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;
 pub(crate) use parallel::{Round, helpers, in_parallel};
 pub(crate) use std::sync::{Arc, Weak};
+pub(crate) use thread_pool::{Help, Helpers};
+pub(crate) use timer::Wake;
+pub(crate) use user_clock::UserClock;
 
 #[cfg(not(logstead_shuttle))]
 pub(crate) use std::sync::OnceLock;

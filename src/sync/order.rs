@@ -7,14 +7,14 @@
 /// that stand below it. Locks without a rank of their own stand near the end, and a thread takes one of them
 /// at a time.
 ///
-/// The right to sync a log (`log::flush::Lead`) is no lock and is not checked. A thread may wait for it while
+/// The right to sync a log (`log::flush::group_commit::Lead`) is no lock and is not checked. A thread may wait for it while
 /// it holds locks down to [`Rank::FileNames`]. The thread that has it takes only locks below that one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// What an event store knows of its streams, while it appends: `events::heads`.
     #[cfg(feature = "events")]
     EventHeads,
-    /// The metrics that were exported last: `store::export`.
+    /// The metrics that were exported last: `store::metrics_export`.
     #[cfg(feature = "metrics")]
     Exported,
     /// The keys of the subjects of a store, while one is made or deleted: `encryption::subjects`.
@@ -43,9 +43,9 @@ pub(crate) enum Rank {
     /// The file names of closed segments, while they are removed or given to other files: `log::Log`.
     /// Retention locks those of several logs.
     FileNames,
-    /// The maintenance of the indexes by keys and headers: `store::upkeep::index`.
+    /// The maintenance of the indexes by keys and headers: `store::maintenance::index`.
     Indexer,
-    /// The index of a log by keys and headers, while its files are merged: `log::keys`.
+    /// The index of a log by keys and headers, while its files are merged: `log::key_index`.
     KeyMerge,
     /// The same index, while it is changed otherwise.
     KeyIndex,
@@ -53,11 +53,11 @@ pub(crate) enum Rank {
     Replay,
     /// The decisions of the writer that a read-only store has read: `txn::follow`.
     Followed,
-    /// The moment at which the outcomes of transactions are shown: `log::outcomes`.
+    /// The moment at which the outcomes of transactions are shown: `log::producers::stable_offset`.
     Outcomes,
-    /// What a log in a read-only store knows of its writer: `log::follow`.
+    /// What a log in a read-only store knows of its writer: `log::follower`.
     Follow,
-    /// The batches of a producer for a partition: `producer::lane`.
+    /// The batches of a producer for a partition: `producer::queue`.
     Lane,
     /// The right to encrypt the next records of a log: `log::encryption`.
     Encryption,
@@ -65,7 +65,7 @@ pub(crate) enum Rank {
     LogEnd,
     /// The producers that have written to a log: `log::producers`.
     LogProducers,
-    /// What is left to do when offsets expire or logs lose records: `group::upkeep`.
+    /// What is left to do when offsets expire or logs lose records: `group::maintenance`.
     GroupUpkeep,
     /// The members of a group: `group::coordinator`.
     Coordinator,
@@ -75,11 +75,11 @@ pub(crate) enum Rank {
     ProducerNames,
     /// The files with the recovery points and starts of logs: `store::Shared`.
     OffsetFiles,
-    /// The logs that are watched for waiting readers: `log::follow::lookout`.
+    /// The logs that are watched for waiting readers: `log::follower::watcher`.
     Lookout,
-    /// The logs of a store that have unsynced data: `log::unsynced`.
+    /// The logs of a store that have unsynced data: `log::flush::unsynced`.
     UnsyncedLogs,
-    /// The segments that were read last in a read-only store: `log::follow`.
+    /// The segments that were read last in a read-only store: `log::follower`.
     RecentSegments,
     /// The segments of a log: `log::segments`.
     Segments,
@@ -89,9 +89,9 @@ pub(crate) enum Rank {
     SegmentMap,
     /// The lanes of a producer with batches that wait for `linger.ms`: `producer::lingering`.
     Lingering,
-    /// What retention does next: `store::upkeep::clean`.
+    /// What retention does next: `store::maintenance::retention`.
     Cleaner,
-    /// The threads that sync and compact: `store::upkeep`.
+    /// The threads that sync and compact: `store::maintenance`.
     FlushThreads,
     /// The directories that a disk has locked: `storage::writer`.
     DirLocks,
@@ -101,7 +101,7 @@ pub(crate) enum Rank {
     Descriptor,
     /// The lock files of the process: `storage::lock`.
     LockFiles,
-    /// The entries of an index by key: `log::keys`.
+    /// The entries of an index by key: `log::key_index`.
     KeyEntries,
     /// Every lock that is made without a rank.
     Other,

@@ -4,7 +4,7 @@ use std::ops::RangeBounds;
 
 use super::{Partition, Topic, partitioner};
 use crate::error::Result;
-use crate::log::keys::OfKey;
+use crate::log::key_index::OfKey;
 use crate::log::{SharedRecord, Wanted};
 use crate::types::{Offset, offset_range};
 

@@ -6,17 +6,17 @@
 //! - A log is opened by one thread at a time. Other threads that need it wait.
 //! - Partitions are added and never removed, so a number stays valid until the topic is deleted.
 
-pub(crate) mod alive;
 pub(crate) mod appender;
 pub(crate) mod catalog;
 pub(crate) mod checks;
-mod figures;
 mod find;
 mod partition;
 pub(crate) mod partitioner;
 mod record;
 mod registry;
+mod stats;
 pub(crate) mod table;
+pub(crate) mod weak_list;
 
 use std::any::Any;
 use std::fmt;
@@ -24,20 +24,21 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{AtRest, Bells, Context, Log, OpenHints, PartitionReport, RecoveryEvent, callback};
+use crate::log::{AtRest, Context, Log, OpenHints, PartitionReport, RecoveryEvent};
 use crate::metrics::span;
 use crate::storage::read_small;
-use crate::sync::{Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Weak};
+use crate::sync::{
+    Arc, AtomicBool, AtomicU32, AtomicUsize, Bells, OnceLock, Ordering, Rank, RwLock, Weak, callback,
+};
 use crate::time::Clock;
 use crate::types::TopicName;
-
 use catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use table::Table;
 
-pub(crate) use figures::Found;
 pub use partition::{BatchReceipt, Partition, Scan};
 pub use record::{Record, To};
 pub(crate) use registry::Topics;
+pub(crate) use stats::Found;
 
 #[derive(Debug)]
 enum State {

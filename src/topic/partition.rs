@@ -7,9 +7,9 @@ use super::appender::Appender;
 use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Log, ReadOptions, Records, SharedRecord, callback};
+use crate::log::{Log, ReadOptions, Records, SharedRecord};
 use crate::record::{BatchBuilder, Compression};
-use crate::sync::Arc;
+use crate::sync::{Arc, callback};
 use crate::types::{Acks, Durability, Offset};
 
 /// The result of appending a batch.

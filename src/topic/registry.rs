@@ -5,8 +5,7 @@ use std::fmt;
 
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
-use crate::log::Bells;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, RwLock};
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Bells, Mutex, OnceLock, Ordering, RwLock};
 
 /// Checks whether another process has created or deleted a topic.
 type LookForTopic = Box<dyn Fn(&str) -> Result<()> + Send + Sync>;

@@ -18,9 +18,9 @@ use std::time::Duration;
 use super::codec::{StateValue, Status, by_topic};
 use super::states::{Reread, States};
 use crate::error::{Error, ErrorKind, Result, each};
-use crate::log::{Identity, Log, callback};
+use crate::log::{Identity, Log};
 use crate::record::ControlType;
-use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::topic::Topics;
 use crate::types::Offset;
 

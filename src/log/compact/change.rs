@@ -19,8 +19,8 @@ use super::{CompactOptions, Pass, Stopped};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
-use crate::log::{Log, callback};
-use crate::sync::Arc;
+use crate::log::Log;
+use crate::sync::{Arc, callback};
 use crate::types::Offset;
 
 /// What happens to the records of closed segments.

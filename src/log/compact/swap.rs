@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 
-use super::super::recovery::judge::RecoveryEvent;
 use crate::error::{ErrorKind, Result};
+use crate::log::recovery::classify::RecoveryEvent;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Scan, Step};

@@ -12,10 +12,11 @@
 //!   opened, snapshots beyond its end are removed, durably.
 
 mod aborted;
-mod copy;
+mod checkpoint;
 mod markers;
 pub(crate) mod names;
 pub(crate) mod snapshot;
+pub(super) mod stable_offset;
 pub(crate) mod state;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::judge::RecoveryEvent;
+use super::classify::RecoveryEvent;
 use super::open::Opening;
 use crate::error::Result;
 use crate::log::{compact, origin};

@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::committed::{self, Committed, Stop, is_outlived};
 use crate::log::compact::{self, Cleaned};
+use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
+use crate::log::recovery::classify::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
 use crate::log::recovery::compacted::Compacted;
-use crate::log::recovery::judge::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
 use crate::log::{Context, Log};
 use crate::metrics::Pins;
 use crate::record::Invalid;
@@ -118,7 +118,7 @@ impl<'c> Opening<'c> {
         let slot = match Committed::read(context.storage.as_ref(), &dir) {
             Err(error) if error.is_unreadable() && !context.read_only => {
                 // A block that cannot be read cannot be changed in place either.
-                context.storage.open(&dir.join(committed::FILE_NAME), Open::Truncate)?;
+                context.storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
                 None
             }
             slot => slot?.filter(|_| hints.contiguous),
@@ -185,7 +185,7 @@ impl<'c> Opening<'c> {
         self.note_losses(&found.0)?;
         if self.is_outlived && !is_outlived(self.context.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
-            self.in_flux = Some(committed::FILE_NAME.to_owned());
+            self.in_flux = Some(committed_file::FILE_NAME.to_owned());
         }
         Ok(found)
     }
@@ -204,7 +204,7 @@ impl<'c> Opening<'c> {
         } else {
             // Compacted segments were synced, whatever the offset file says.
             let compacted = found.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last);
-            // A segment that ends exactly there may still have zeros after its data (`segment::ahead`).
+            // A segment that ends exactly there may still have zeros after its data (`segment::preallocation`).
             found.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted)
         };
         let mut segments: Vec<Arc<Segment>> = Vec::with_capacity(found.len());
@@ -617,7 +617,7 @@ impl<'c> Opening<'c> {
     /// The error for readers while segments are being exchanged. If this crate is exchanging them, that ends
     /// soon, and the reader tries again.
     pub(in crate::log) fn in_motion(&self, name: &str) -> Error {
-        match [compact::FILE_NAME, committed::FILE_NAME].contains(&name) {
+        match [compact::FILE_NAME, committed_file::FILE_NAME].contains(&name) {
             true => Error::io(&self.dir.join(name), "read", &std::io::ErrorKind::NotFound.into()),
             false => self.interrupted(name),
         }

@@ -22,7 +22,7 @@ use std::path::Path;
 
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text, read_epochs, read_offsets};
-use crate::log::recovery::judge::RecoveryEvent;
+use crate::log::recovery::classify::RecoveryEvent;
 use crate::log::recovery::open::Opening;
 use crate::segment::{Segment, name};
 use crate::storage::{Storage, check_sum, read_small, replace, with_sum};

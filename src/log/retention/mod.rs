@@ -7,8 +7,7 @@
 //! - The decision and the explanation come from the same rule.
 //! - A hold keeps more than the limits do, never less, and nothing beyond its own bounds.
 
-pub(super) mod front;
-pub(crate) mod space;
+pub(super) mod log_start;
 
 use std::fmt;
 

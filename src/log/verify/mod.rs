@@ -6,17 +6,17 @@
 //! - Memory is limited to one batch, its decompressed records and one index, whatever the log's size.
 
 pub(super) mod findings;
-mod keys;
+mod key_index;
 mod transactions;
 
 use std::ops::Range;
 use std::path::Path;
 
-use super::committed::{Committed, Stop};
 use super::compact::{self, Cleaned};
+use super::flush::committed_file::{Committed, Stop};
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::origin;
-use super::recovery::judge::{Verdict, judge, last_whole};
+use super::recovery::classify::{Verdict, judge, last_whole};
 use super::recovery::start::{below, confirmed};
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
@@ -142,7 +142,7 @@ pub(crate) fn verify(
     };
     verifying.report.partitions += 1;
     if verifying.claims.clean {
-        keys::verify(storage, dir, verifying.report)?;
+        key_index::verify(storage, dir, verifying.report)?;
     }
     verifying.start(&logs);
     if let (Some(stop), Some(&(base, len))) = (stop, logs.last())

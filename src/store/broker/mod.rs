@@ -6,8 +6,8 @@
 //! - Every batch is checked before it is copied. Anything that a broker's recovery would cut off is an error.
 //! - The source of the copy is not changed.
 
-mod hand;
-mod take;
+mod export;
+mod import;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -1,0 +1,279 @@
+//! The state of logs at one moment, for copying them while they change; and the marker that says that a store is
+//! a copy.
+//!
+//! Invariants:
+//! - A [`Moment`] is committed, and durable in its log too. So neither a crash nor a recovery removes anything that a
+//!   copy has.
+//! - It does not change: all segments but the last are closed, and the last one only grows after `position`. Segments
+//!   that retention or compaction remove later stay readable.
+//! - In a read-only store, only a log that [`Log::open_still`] has opened is copied, because its files do not
+//!   change.
+
+use std::path::Path;
+
+use super::compact::Cleaned;
+use super::flush::committed_file::Committed;
+use super::offset_files::{LEADER_EPOCHS, read_epochs};
+use super::producers::state::ProducerState;
+use super::recovery::start::{below, epochs_from};
+use super::{Context, Log};
+use crate::error::{Error, ErrorKind, Result};
+use crate::segment::{AbortedTxn, Fault, Segment};
+use crate::storage::{Storage, check_sum, read_small};
+use crate::sync::{Arc, MutexGuard, callback};
+use crate::types::Offset;
+
+/// The file in the root of a store that marks it as a checkpoint of another one.
+pub(crate) const MARKER: &str = "logstead-checkpoint";
+
+/// The second line of the marker while the directory cannot be used as a store.
+pub(crate) const INCOMPLETE: &str = "incomplete";
+
+/// Returns whether the checkpoint in a directory is complete, or `None` if it is not a checkpoint.
+pub(super) fn is_finished(storage: &dyn Storage, root: &Path) -> Result<Option<bool>> {
+    match read_small(storage, &root.join(MARKER)) {
+        Ok(bytes) => {
+            let is_finished = |bytes: Vec<u8>| {
+                check_sum(&bytes).map_or(true, |text| text.lines().nth(1) != Some(INCOMPLETE))
+            };
+            Ok(bytes.map(is_finished))
+        }
+        // A damaged marker does not say that it is incomplete.
+        Err(error) if error.is_corrupt() => Ok(Some(true)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns true if the store is a checkpoint that cannot be used until a refresh, which may have been
+/// interrupted, is completed.
+pub(crate) fn is_unfinished(context: &Context) -> bool {
+    matches!(is_finished(context.storage.as_ref(), &context.root), Ok(Some(false)))
+}
+
+/// The error for using an incomplete checkpoint.
+#[cold]
+pub(super) fn unfinished(root: &Path) -> Error {
+    let why = "the checkpoint in it is not finished; wait for Store::checkpoint, call it again if it was \
+               interrupted, or delete the directory"
+        .to_owned();
+    ErrorKind::NotAStore { path: root.to_owned(), why }.into()
+}
+
+/// A log as it was at one moment.
+#[derive(Debug)]
+pub(crate) struct Moment {
+    log: Arc<Log>,
+    /// The closed segments, which belong to it completely.
+    pub(crate) sealed: Vec<Arc<Segment>>,
+    /// The last segment. Only its first `position` bytes belong to it.
+    pub(crate) last: Arc<Segment>,
+    pub(crate) position: u64,
+    /// One past the last offset.
+    pub(crate) end: Offset,
+    /// The first offset.
+    pub(crate) log_start: Offset,
+    pub(crate) cleaned: Cleaned,
+    /// The leader epochs from the start on. There are none if a broker's file is missing or damaged.
+    pub(crate) epochs: Vec<(i32, Offset)>,
+    /// A snapshot of the producers at the end.
+    pub(crate) snapshot: Vec<u8>,
+}
+
+/// What was noted of a log. It becomes a [`Moment`] when it is synced.
+#[derive(Debug)]
+pub(crate) struct Noted {
+    log: Arc<Log>,
+    segments: Vec<Arc<Segment>>,
+    position: u64,
+    end: Offset,
+    log_start: Offset,
+    cleaned: Cleaned,
+    /// Read before the rest, when the log may have had an earlier start.
+    epochs: Vec<(i32, Offset)>,
+    /// The producers at `end`, or at an earlier offset from which the segments have all batches.
+    producers: Result<ProducerState>,
+}
+
+impl Noted {
+    /// Notes what takes time, so that [`Noted::at_one_instant`] has only the changes to add.
+    pub(crate) fn begin(log: &Arc<Log>) -> Result<Noted> {
+        let epochs = match read_epochs(log.context.storage.as_ref(), &log.dir.join(LEADER_EPOCHS)) {
+            Err(error) if error.is_corrupt() => Vec::new(),
+            epochs => epochs?,
+        };
+        let segments = log.segments.all();
+        Ok(Noted {
+            log: Arc::clone(log),
+            position: segments.last().map_or(0, |last| last.written()),
+            segments,
+            end: log.high_watermark(),
+            log_start: log.log_start(),
+            cleaned: log.compaction.cleaned(),
+            epochs,
+            producers: Ok(log.producers.state()?),
+        })
+    }
+
+    /// Notes the state that a kill of the process would leave of these logs, which belong to a writable store.
+    /// Appends wait meanwhile. Only one thread of a store may call this with several logs at a time.
+    pub(crate) fn at_one_instant(mut all: Vec<&mut Noted>) {
+        let logs: Vec<Arc<Log>> = all.iter().map(|noted| Arc::clone(&noted.log)).collect();
+        // No other thread waits for the end of one log while it holds that of another.
+        let tails: Vec<_> = logs.iter().map(|log| log.tail.lock_apart()).collect();
+        // Freeing a segment can close a file, so that happens after the ends are unlocked.
+        let mut outdated = Vec::new();
+        for ((noted, log), tail) in all.iter_mut().zip(&logs).zip(&tails) {
+            let is_last =
+                |last: Arc<Segment>| noted.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
+            if !(log.segments.last().is_some_and(is_last) && log.segments.hold(&noted.segments)) {
+                outdated.push(std::mem::replace(&mut noted.segments, log.segments.all()));
+            }
+            // A roll changes the list before it changes the active segment of the tail.
+            noted.position = noted.segments.last().map_or(0, |last| last.written());
+            noted.end = tail.next_offset;
+            // Retention and compaction change these before they change the list.
+            (noted.log_start, noted.cleaned) = (log.log_start(), log.compaction.cleaned());
+            let whole_from = noted.log_start.max(noted.cleaned.sparse_below);
+            if noted.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
+                noted.producers = log.producers.state();
+            }
+        }
+        drop(tails);
+    }
+
+    /// Commits and syncs what was noted, whatever the durability. Otherwise a power cut could remove records that a
+    /// copy has, and other records would get their offsets.
+    pub(crate) fn finish(self) -> Result<Moment> {
+        let Noted { log, mut segments, position, end, log_start, cleaned, epochs, producers } = self;
+        if !log.context.read_only && (log.recovery_point() < end || log.high_watermark() < end) {
+            log.sync_all()?;
+        }
+        let snapshot = {
+            let _still = log.hold_clock();
+            let _names = log.keep_file_names()?;
+            log.producers.snapshot_after(producers?, &segments, end)?
+        };
+        if log.contiguous {
+            // Retention was about to remove these.
+            segments.drain(..below(log_start, segments.iter().map(|segment| segment.base())));
+        }
+        let mut epochs = epochs_from(&epochs, log_start);
+        if log.contiguous {
+            match epochs.first_mut() {
+                // Retention writes the file before it moves the start.
+                Some((_, begin)) => *begin = log_start,
+                None => epochs.push((log.leader_epoch, log_start)),
+            }
+        }
+        let last = segments.pop().ok_or(ErrorKind::Closed)?;
+        Ok(Moment { log, sealed: segments, last, position, end, log_start, cleaned, epochs, snapshot })
+    }
+}
+
+impl Moment {
+    /// Returns the disk from which the files of the partition are read.
+    pub(crate) fn storage(&self) -> &dyn Storage {
+        self.log.context.storage.as_ref()
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.log.context.read_only
+    }
+
+    /// Keeps the files of the log from being renamed, replaced or removed until the guard is dropped.
+    pub(crate) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
+        self.log.keep_file_names()
+    }
+
+    /// Returns true if the files with the names of this segment are still its own.
+    pub(crate) fn has_name(&self, segment: &Arc<Segment>) -> bool {
+        self.log.segments.hold(std::slice::from_ref(segment))
+    }
+
+    /// Returns true if the log still has all records that it had at this moment.
+    pub(crate) fn is_still_in_log(&self) -> bool {
+        self.log.log_start() <= self.log_start && self.log.compaction.cleaned() == self.cleaned
+    }
+
+    /// Returns the transactions that were aborted in one of the segments.
+    pub(crate) fn aborted(&self, segment: &Segment) -> Result<Vec<AbortedTxn>> {
+        let mut aborted = segment.aborted()?;
+        aborted.retain(|txn| txn.last_offset < self.end);
+        Ok(aborted)
+    }
+
+    /// Makes [`Moment::aborted`] agree with the batches of a segment, if the log still has it.
+    pub(crate) fn correct_aborted(&self, segment: &Segment) -> Result<()> {
+        let base = segment.base();
+        match self.log.segments.of(base) {
+            Some(now) if std::ptr::eq(now.segment.as_ref(), segment) => {
+                self.log.producers.ends_in(base..base + 1).map(drop)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the content of `logstead-committed` for a log that ends here, unless a broker has made the log. A copy
+    /// has it whatever the durability: if its directory is restored into a store, it shows where the log ends.
+    pub(crate) fn committed(&self) -> Option<Vec<u8>> {
+        let position = u32::try_from(self.position).unwrap_or(u32::MAX);
+        let committed = Committed { segment_base: self.last.base(), position, end_offset: self.end };
+        self.log.contiguous.then(|| committed.encode().to_vec())
+    }
+
+    /// Returns the error that says why the partition cannot be copied.
+    #[cold]
+    pub(crate) fn damaged(&self, why: String) -> Error {
+        self.log.damaged_for_copy(why)
+    }
+}
+
+impl Log {
+    /// Commits and syncs everything that was written before the call, and returns it.
+    pub(crate) fn moment(self: &Arc<Self>) -> Result<Moment> {
+        callback::check_outside("copying a partition")?;
+        let mut noted = Noted::begin(self)?;
+        if !self.context.read_only {
+            let _still = self.hold_clock();
+            Noted::at_one_instant(vec![&mut noted]);
+        }
+        noted.finish()
+    }
+
+    /// Returns what a log of a read-only store had when it ended at `end`. Returns `None` if records from there on
+    /// were deleted or compacted since, because then the earlier ones are not what they were.
+    pub(crate) fn moment_at(self: &Arc<Self>, end: Offset) -> Result<Option<Moment>> {
+        let mut noted = Noted::begin(self)?;
+        if end >= noted.end {
+            return noted.finish().map(Some);
+        }
+        noted.segments.retain(|segment| segment.base() <= end);
+        let Cleaned { sparse_below, needed_to, .. } = noted.cleaned;
+        let is_as_then =
+            |last: &&Arc<Segment>| noted.log_start <= end && needed_to <= end && sparse_below <= last.base();
+        let Some(last) = noted.segments.last().filter(is_as_then) else { return Ok(None) };
+        noted.position = match last.find(end) {
+            Ok(landing) => landing.map_or(last.written(), |landing| landing.position),
+            Err(Fault::Disk(error)) => return Err(error),
+            Err(Fault::Bytes { position, why }) => {
+                let why = format!("{} is damaged at byte {position}: {why}", last.path().display());
+                return Err(self.damaged_for_copy(why));
+            }
+        };
+        (noted.end, noted.producers) = (end, self.producers.state_at(end));
+        noted.finish().map(Some)
+    }
+
+    /// Returns an error if the log has failed or was closed: another log may use its files then.
+    fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
+        let names = self.file_names.lock();
+        if !self.context.read_only {
+            self.check_writable()?;
+        }
+        Ok(names)
+    }
+
+    fn damaged_for_copy(&self, why: String) -> Error {
+        ErrorKind::Damaged { topic: self.topic.to_string(), partition: self.partition, why }.into()
+    }
+}

@@ -1,0 +1,302 @@
+//! The file `logstead-committed`: 24 bytes that say how far a `Disk` topic's partition is durable.
+//!
+//! It is written in place after each group sync, but synced only when the log is closed. If it is whole,
+//! everything below its end was durable; otherwise nothing is assumed. Readers in other processes use it as
+//! the high watermark.
+//!
+//! An orderly stop adds 36 bytes, whatever the topic's durability: where the log ended, and a checksum of the
+//! header of its last batch. They count only while the store is marked as closed in order.
+//!
+//! A checkpoint has the 24 bytes for topics of every durability. In a `PageCache` topic, the first open for
+//! writing clears them.
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::Log;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Fault, Segment};
+use crate::storage::{EntryKind, File, Open, Storage, read_small};
+use crate::types::Offset;
+
+pub(crate) const FILE_NAME: &str = "logstead-committed";
+
+/// The end of the committed part: a segment, a position in it, and the next offset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Committed {
+    pub(crate) segment_base: Offset,
+    pub(crate) position: u32,
+    pub(crate) end_offset: Offset,
+}
+
+/// What the file tells a reader in another process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Slot {
+    Absent,
+    /// All zeros: the writer publishes no committed end.
+    Empty,
+    At(Committed),
+    /// The checksum is wrong: the file is damaged, or its writer stopped in the middle of a write.
+    Unreadable,
+}
+
+/// How often the file is read if its checksum is wrong, because a writer may be changing it.
+const ATTEMPTS: usize = 100;
+
+impl Slot {
+    pub(crate) fn read(file: &dyn File) -> Result<Slot> {
+        let mut bytes = [0; Committed::BYTES];
+        for _ in 0..ATTEMPTS {
+            let read = file.read_at(&mut bytes, 0)?;
+            let bytes = bytes.get(..read).unwrap_or_default();
+            if bytes.iter().all(|byte| *byte == 0) {
+                return Ok(Slot::Empty);
+            }
+            if let Some(committed) = Committed::decode(bytes) {
+                return Ok(Slot::At(committed));
+            }
+            std::hint::spin_loop();
+        }
+        Ok(Slot::Unreadable)
+    }
+}
+
+impl Committed {
+    pub(crate) const BYTES: usize = 24;
+
+    pub(crate) fn encode(&self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..8].copy_from_slice(&self.segment_base.to_be_bytes());
+        bytes[8..12].copy_from_slice(&self.position.to_be_bytes());
+        bytes[12..20].copy_from_slice(&self.end_offset.to_be_bytes());
+        let sum = crc32fast::hash(&bytes[..20]);
+        bytes[20..].copy_from_slice(&sum.to_be_bytes());
+        bytes
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Committed> {
+        let bytes: &[u8; Self::BYTES] = bytes.try_into().ok()?;
+        let sum = u32::from_be_bytes(bytes[20..].try_into().ok()?);
+        let committed = Committed {
+            segment_base: Offset::from_be_bytes(bytes[..8].try_into().ok()?),
+            position: u32::from_be_bytes(bytes[8..12].try_into().ok()?),
+            end_offset: Offset::from_be_bytes(bytes[12..20].try_into().ok()?),
+        };
+        (sum == crc32fast::hash(&bytes[..20])
+            && 0 <= committed.segment_base
+            && committed.segment_base <= committed.end_offset)
+            .then_some(committed)
+    }
+
+    /// Reads the committed end from a partition's directory. Returns `None` if the file proves nothing.
+    pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Committed>> {
+        match storage.open(&dir.join(FILE_NAME), Open::Read) {
+            Ok(file) => match Slot::read(file.as_ref())? {
+                Slot::At(committed) => Ok(Some(committed)),
+                Slot::Absent | Slot::Empty | Slot::Unreadable => Ok(None),
+            },
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Returns true if the machine has restarted since the file was last written. It was not synced, so it may lack the
+/// last commits. All bytes of the log that can be read now are on the device.
+pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<bool> {
+    match storage.open(&dir.join(FILE_NAME), Open::Read) {
+        Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?)),
+        Err(error) if error.is_not_found() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads the whole file while another process may be writing it. Returns `None` if it does not exist.
+pub(in crate::log) fn read_settled(storage: &dyn Storage, dir: &Path) -> Result<Option<Vec<u8>>> {
+    let path = dir.join(FILE_NAME);
+    let is_settled = |bytes: &[u8]| {
+        let slot = bytes.get(..Committed::BYTES).unwrap_or(bytes);
+        slot.iter().all(|byte| *byte == 0) || Committed::decode(slot).is_some()
+    };
+    let mut bytes = read_small(storage, &path)?;
+    for _ in 0..ATTEMPTS {
+        if bytes.as_deref().is_none_or(is_settled) {
+            break;
+        }
+        bytes = read_small(storage, &path)?;
+    }
+    Ok(bytes)
+}
+
+/// How a log ended when its store was closed in order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stop {
+    pub(crate) end: Committed,
+    /// The position of the last batch, or `u32::MAX` if it is not known.
+    last: u32,
+    /// The CRC-32 of that batch's header.
+    sum: u32,
+}
+
+impl Stop {
+    const BYTES: usize = Committed::BYTES + 12;
+
+    fn encode(&self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..24].copy_from_slice(&self.end.encode());
+        bytes[24..28].copy_from_slice(&self.last.to_be_bytes());
+        bytes[28..32].copy_from_slice(&self.sum.to_be_bytes());
+        let sum = crc32fast::hash(&bytes[..32]);
+        bytes[32..].copy_from_slice(&sum.to_be_bytes());
+        bytes
+    }
+
+    fn decode(bytes: &[u8; Self::BYTES]) -> Option<Stop> {
+        let number = |at: usize| Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
+        let stop = Stop { end: Committed::decode(&bytes[..24])?, last: number(24)?, sum: number(28)? };
+        (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
+    }
+
+    /// Reads what the last orderly stop has written. An older version of this crate or a broker may have
+    /// appended since. So it counts only if the store's recovery point agrees, or if the last segment is
+    /// unchanged, as after the whole directory was restored from an older copy.
+    pub(crate) fn read(
+        storage: &dyn Storage,
+        dir: &Path,
+        slot: Option<Committed>,
+        recovery_point: Option<Offset>,
+    ) -> Result<Option<Stop>> {
+        let mut bytes = [0; Self::BYTES];
+        match storage.open(&dir.join(FILE_NAME), Open::Read) {
+            Ok(file) => drop(file.read_at(&mut bytes, Committed::BYTES as u64)?),
+            Err(error) if error.is_not_found() => {}
+            Err(error) => return Err(error),
+        }
+        let Some(stop) = Stop::decode(&bytes).filter(|stop| slot.is_none_or(|slot| slot == stop.end)) else {
+            return Ok(None);
+        };
+        let agrees = recovery_point.is_none_or(|point| point == stop.end.end_offset);
+        Ok((agrees || stop.is_of(storage, dir)?).then_some(stop))
+    }
+
+    /// Returns true if the last segment in the directory is the one of this stop, unchanged.
+    fn is_of(&self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
+        let entries = match storage.list(dir) {
+            Err(error) if error.is_not_found() => return Ok(false),
+            entries => entries?,
+        };
+        let logs = entries.iter().filter(|entry| entry.kind == EntryKind::File).filter_map(|entry| {
+            match SegmentFile::parse(&entry.name) {
+                Some(SegmentFile::Log(base)) => Some((base, entry.len)),
+                _ => None,
+            }
+        });
+        let is_proven = self.last != u32::MAX || self.end.position == 0;
+        match logs.max() {
+            Some((base, len))
+                if is_proven && (base, len) == (self.end.segment_base, self.end.position.into()) =>
+            {
+                let file = storage.open(&dir.join(name::log(base)), Open::Read)?;
+                Ok(self.compare(base, len, file.as_ref())?.is_none())
+            }
+            _ => Ok(false),
+        }
+    }
+
+    /// Compares the last segment, which has this base and length, with the one of the stop. Returns the
+    /// position and the description of the first difference.
+    pub(crate) fn compare(&self, base: Offset, len: u64, file: &dyn File) -> Result<Option<(u64, String)>> {
+        let Committed { segment_base, position, end_offset } = self.end;
+        if (base, len) != (segment_base, u64::from(position)) {
+            let why = format!(
+                "the file was replaced or changed since the store was closed: then segment {segment_base} had \
+                 {position} bytes and ended at offset {end_offset}"
+            );
+            return Ok(Some((0, why)));
+        }
+        if self.last == u32::MAX || header_sum(file, self.last)? == self.sum {
+            return Ok(None);
+        }
+        let why = "the header of the last batch has changed since the store was closed: it is damaged, or the \
+                   file was replaced";
+        Ok(Some((u64::from(self.last), why.to_owned())))
+    }
+}
+
+fn header_sum(file: &dyn File, position: u32) -> Result<u32> {
+    let mut header = [0; BATCH_HEADER_BYTES];
+    let read = file.read_at(&mut header, position.into())?;
+    Ok(crc32fast::hash(header.get(..read).unwrap_or_default()))
+}
+
+impl Log {
+    /// Opens the file. Errors are ignored: without it recovery only reads more, and a full disk must not keep
+    /// a log from opening.
+    pub(in crate::log) fn open_committed_file(&self) {
+        let path = self.dir.join(FILE_NAME);
+        let file = match self.context.storage.open(&path, Open::Write) {
+            Err(error) if error.is_not_found() => self.context.storage.open(&path, Open::New),
+            other => other,
+        };
+        if let Ok(file) = file {
+            // If it was already set, it is the same file.
+            let _ = self.committed_file.set(file);
+        }
+    }
+
+    /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.
+    pub(in crate::log) fn note_stop(&self, active: &Segment) -> Result<()> {
+        if !self.contiguous {
+            return Ok(());
+        }
+        if self.committed_file.get().is_none() {
+            self.open_committed_file();
+        }
+        let (Some(word), Ok(position)) = (self.committed_file.get(), u32::try_from(active.written())) else {
+            return Ok(());
+        };
+        let end = Committed { segment_base: active.base(), position, end_offset: self.log_end() };
+        let last = match active.find(end.end_offset - 1) {
+            Ok(last) => last.and_then(|last| u32::try_from(last.position).ok()),
+            Err(Fault::Bytes { .. }) => None,
+            Err(Fault::Disk(error)) => return Err(error),
+        };
+        let sum = last.map_or(Ok(0), |last| header_sum(active.file(Open::Read)?.as_ref(), last))?;
+        let stop = Stop { end, last: last.unwrap_or(u32::MAX), sum };
+        word.write_hint(&stop.encode(), Committed::BYTES as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stop_round_trips_and_every_flipped_bit_is_detected() {
+        let end = Committed { segment_base: 40, position: 4_158, end_offset: 1_047 };
+        let stop = Stop { end, last: 4_000, sum: 7 };
+        let bytes = stop.encode();
+        assert_eq!(Stop::decode(&bytes), Some(stop));
+        for bit in 0..Stop::BYTES * 8 {
+            let mut flipped = bytes;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Stop::decode(&flipped), None, "bit {bit}");
+        }
+        assert_eq!(Stop::decode(&[0; Stop::BYTES]), None);
+    }
+
+    #[test]
+    fn a_committed_end_round_trips_and_every_flipped_bit_is_detected() {
+        let slot = Committed { segment_base: 40, position: 4_158, end_offset: 1_047 };
+        let bytes = slot.encode();
+        assert_eq!(Committed::decode(&bytes), Some(slot));
+        for bit in 0..Committed::BYTES * 8 {
+            let mut flipped = bytes;
+            flipped[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(Committed::decode(&flipped), None, "bit {bit}");
+        }
+        assert_eq!(Committed::decode(&bytes[..23]), None);
+        assert_eq!(Committed::decode(&[0; Committed::BYTES]), None);
+    }
+}

@@ -1,0 +1,88 @@
+//! Callbacks for records that are committed, or can no longer be.
+
+use std::collections::VecDeque;
+
+use crate::error::Result;
+use crate::log::Log;
+use crate::sync::{Arc, AtomicUsize, Mutex, Ordering, callback};
+use crate::types::{Durability, Offset};
+
+/// Called once, with no lock held, when its records are committed or can no longer be.
+pub(crate) trait Completion: Send + Sync {
+    fn complete(&self, outcome: Result<Durability>);
+}
+
+#[derive(Default)]
+pub(in crate::log) struct Completions {
+    queue: Mutex<Queue>,
+    len: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Queue {
+    waiting: VecDeque<(Offset, Arc<dyn Completion>)>,
+    /// Whether a thread is calling completions.
+    running: bool,
+}
+
+impl Queue {
+    /// Removes and returns the first completion, if the outcome for its records is known.
+    fn next(&mut self, log: &Log) -> Option<(Arc<dyn Completion>, Result<Durability>)> {
+        let end = self.waiting.front()?.0;
+        let committed = log.high_watermark() >= end;
+        let outcome = match log.failure() {
+            _ if committed => Ok(log.durability(end)),
+            Some(failure) => Err(failure.clone()),
+            None => return None,
+        };
+        self.waiting.pop_front().map(|(_, completion)| (completion, outcome))
+    }
+}
+
+impl Log {
+    /// Calls `completion` when everything below `end` is committed or the log has failed. This may be at
+    /// once.
+    pub(crate) fn when_committed(self: &Arc<Self>, end: Offset, completion: Arc<dyn Completion>) {
+        let completions = &self.flush.completions;
+        {
+            let mut queue = completions.queue.lock();
+            queue.waiting.push_back((end, completion));
+            completions.len.store(queue.waiting.len(), Ordering::SeqCst);
+        }
+        self.run_completions();
+    }
+
+    /// Calls the completions whose outcome is known. If this thread has a [`callback::Hold`], this happens
+    /// when it ends.
+    pub(crate) fn run_completions(self: &Arc<Self>) {
+        // No completion is missed: the high watermark was moved before this, and a thread that adds a
+        // completion reads it afterwards.
+        if self.flush.completions.len.load(Ordering::SeqCst) > 0 {
+            callback::tell(Arc::clone(self) as Arc<dyn callback::Listener>);
+        }
+    }
+}
+
+impl callback::Listener for Log {
+    /// Calls completions in order, on one thread at a time, including those that are added meanwhile.
+    fn notify(&self) {
+        let completions = &self.flush.completions;
+        let mut queue = completions.queue.lock();
+        if std::mem::replace(&mut queue.running, true) {
+            return;
+        }
+        // A thread that closes the log waits until this one is done.
+        let _busy = callback::Busy::begin();
+        // The queue is locked during the comparison, so a thread that moves the high watermark later also
+        // gets here later.
+        while let Some((completion, outcome)) = queue.next(self) {
+            completions.len.store(queue.waiting.len(), Ordering::SeqCst);
+            drop(queue);
+            completion.complete(outcome);
+            // The completion may own a delivery hook, so it is dropped while the queue is unlocked.
+            drop(completion);
+            queue = completions.queue.lock();
+        }
+        queue.running = false;
+    }
+}

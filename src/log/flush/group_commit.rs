@@ -1,0 +1,308 @@
+//! Group commit: one thread at a time, the leader, syncs a log for all threads that wait. Meanwhile it holds
+//! no lock that an append needs.
+//!
+//! The leader notes the end of the log, syncs, moves the high watermark to that end and wakes the other
+//! threads. One of them leads next. It waits a moment for the others to append again ([`Lead::gather`]), so
+//! its sync covers all of them.
+
+use std::time::{Duration, Instant};
+
+use super::committed_file::Committed;
+use super::completions::Completions;
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::Log;
+use crate::segment::Segment;
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
+use crate::types::Offset;
+
+/// A leader waits no longer than this for other threads to append.
+const GATHER_MAX: Duration = Duration::from_millis(1);
+
+/// Whether a thread leads a sync, and who waits for it.
+#[derive(Default)]
+pub(in crate::log) struct Flush {
+    leading: AtomicBool,
+    /// How often a thread has become the leader.
+    leads: AtomicU64,
+    /// Locked by threads that begin to wait for the leader, and by those that wake them.
+    waiting: Mutex<()>,
+    waiters: AtomicUsize,
+    /// How many threads the last leader has woken.
+    woken: AtomicUsize,
+    /// How long the last sync took, in microseconds.
+    sync_micros: AtomicU64,
+    done: Condvar,
+    /// The functions to call when the high watermark reaches an offset.
+    pub(in crate::log) completions: Completions,
+}
+
+impl std::fmt::Debug for Flush {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Flush").field("leading", &self.leading).finish_non_exhaustive()
+    }
+}
+
+impl Flush {
+    fn try_lead(&self) -> bool {
+        let leads = !self.leading.swap(true, Ordering::SeqCst);
+        self.leads.fetch_add(leads.into(), Ordering::Relaxed);
+        leads
+    }
+
+    fn end_lead(&self) {
+        self.leading.store(false, Ordering::SeqCst);
+        // A thread adds itself to `waiters` before it checks `leading`, so none is missed.
+        let waiters = self.waiters.load(Ordering::SeqCst);
+        self.woken.store(waiters, Ordering::Relaxed);
+        if waiters > 0 {
+            self.wake_all();
+        }
+    }
+
+    /// Wakes all threads that wait for the leader.
+    pub(in crate::log) fn wake_all(&self) {
+        // Without the lock, a thread that is about to sleep would miss this.
+        let _waiting = self.waiting.lock();
+        self.done.notify_all();
+    }
+
+    /// Waits until the leader is done or [`Flush::wake_all`] is called. Returns at once if there is no
+    /// leader, and false if the time was up.
+    fn wait(&self, deadline: Option<Instant>) -> bool {
+        let mut waiting = self.waiting.lock();
+        self.waiters.fetch_add(1, Ordering::SeqCst);
+        let in_time = match (self.leading.load(Ordering::SeqCst), deadline) {
+            (false, _) => true,
+            (true, None) => {
+                self.done.wait(&mut waiting);
+                true
+            }
+            (true, Some(deadline)) => !self.done.wait_until(&mut waiting, deadline).timed_out(),
+        };
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
+        in_time
+    }
+}
+
+/// The right to sync a log, which one thread has at a time. Dropping it lets another thread have it.
+#[derive(Debug)]
+pub(crate) struct Lead<'l> {
+    log: &'l Arc<Log>,
+    _busy: callback::Busy,
+}
+
+impl Drop for Lead<'_> {
+    fn drop(&mut self) {
+        self.log.flush.end_lead();
+        self.log.run_completions();
+    }
+}
+
+impl Lead<'_> {
+    /// Gives the threads that the last leader has woken time to append again, so that the next sync covers
+    /// all of them and not only the first. This takes no longer than a quarter of a sync.
+    pub(crate) fn gather(&self) {
+        let flush = &self.log.flush;
+        let expected = flush.woken.load(Ordering::Relaxed);
+        if expected < 2 || cfg!(logstead_shuttle) {
+            return;
+        }
+        let limit = Duration::from_micros(flush.sync_micros.load(Ordering::Relaxed) / 4).min(GATHER_MAX);
+        let began = Instant::now();
+        while flush.waiters.load(Ordering::Relaxed) < expected && began.elapsed() < limit {
+            std::thread::yield_now();
+        }
+    }
+
+    /// Commits everything that was written before the call.
+    pub(crate) fn commit(self) -> Result<()> {
+        self.log.sync(self.log.settings.on_disk()).map(drop)
+    }
+}
+
+impl Log {
+    /// Makes this thread the leader, unless there is one.
+    pub(crate) fn try_lead(self: &Arc<Self>) -> Option<Lead<'_>> {
+        self.flush.try_lead().then(|| Lead { log: self, _busy: callback::Busy::begin() })
+    }
+
+    pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Lead<'_>> {
+        loop {
+            match self.try_lead() {
+                Some(lead) => return Some(lead),
+                None if self.flush.wait(deadline) => {}
+                None => return None,
+            }
+        }
+    }
+
+    /// Identifies the current sync, or the last one.
+    pub(crate) fn last_lead(&self) -> u64 {
+        self.flush.leads.load(Ordering::Relaxed)
+    }
+
+    /// Waits until the leader is done. Returns at once if there is none, and false if the time was up.
+    pub(crate) fn wait_for_leader(&self, deadline: Option<Instant>) -> bool {
+        self.flush.wait(deadline)
+    }
+
+    /// Waits until everything below `end` is committed, and syncs if no other thread does. Returns false if
+    /// the time was up first.
+    pub(crate) fn wait_committed(self: &Arc<Self>, end: Offset, deadline: Option<Instant>) -> Result<bool> {
+        while self.high_watermark() < end {
+            if let Some(failure) = self.failure() {
+                return Err(failure.clone());
+            }
+            callback::check_outside("waiting for a commit")?;
+            match self.try_lead() {
+                Some(lead) => {
+                    lead.gather();
+                    lead.commit()?;
+                }
+                None if self.wait_for_leader(deadline) => {}
+                None => return Ok(self.high_watermark() >= end),
+            }
+        }
+        Ok(true)
+    }
+
+    /// Called when an append finds too many unsynced bytes. Leads a sync, or waits for the thread that leads
+    /// one. The caller must hold nothing that a leader waits for. Returns false if the time was up.
+    pub(crate) fn let_sync_go_first(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
+        callback::check_outside("an append that has to wait for a sync")?;
+        let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
+        // Another thread may have synced in the meantime, so that there is room again.
+        if self.unsynced.bytes() <= self.config().flush_bytes {
+            return Ok(true);
+        }
+        match self.sync(true) {
+            Err(error) if self.failure().is_none() => Err(error),
+            // If the log failed, the next append returns the error.
+            _ => Ok(true),
+        }
+    }
+
+    /// Does the sync that is due in a `Disk` topic after `flush.ms`, and in a `PageCache` topic after a
+    /// segment was sealed. Does nothing if another thread syncs.
+    pub(crate) fn sync_due(self: &Arc<Self>) -> Result<()> {
+        self.try_lead().map_or(Ok(()), Lead::commit)
+    }
+
+    /// Syncs everything, also in a `PageCache` topic. No other thread can sync before the returned value is
+    /// dropped.
+    pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<Lead<'_>> {
+        let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        self.sync(true)?;
+        Ok(lead)
+    }
+
+    /// Syncs the sealed segments, and the active one if `active_too` is set. Then moves the recovery point
+    /// and the high watermark. Only the leader may call this. Returns the end that the log had when the sync
+    /// began: the active segment, the position in it, and the next offset.
+    pub(in crate::log) fn sync(&self, active_too: bool) -> Result<(Arc<Segment>, u64, Offset)> {
+        if let Some(failure) = self.failure() {
+            return Err(failure.clone());
+        }
+        let ((active, position, end), covered) = self.unsynced.begin(|| {
+            let tail = self.tail.lock();
+            if active_too || !self.settings.on_disk() {
+                self.unsynced.cover_bytes();
+            }
+            (Arc::clone(&tail.active), tail.active.written(), tail.next_offset)
+        });
+        let also = (active_too && active.is_dirty()).then_some(&active);
+        let work = also.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
+        let began = work.then(Instant::now);
+        if let Err(error) = covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync()) {
+            if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
+                return Err(self.sync_failed(&error));
+            }
+            self.unsynced.put_back(covered);
+            return Err(error);
+        }
+        if let Some(began) = began {
+            let took = began.elapsed();
+            self.flush.sync_micros.store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
+            self.syncs.add(took);
+        }
+        // Errors do not matter here: a missing index is rebuilt, and that of the active segment is only a
+        // hint.
+        for segment in &covered.sealed {
+            segment.close_index();
+            self.unsynced.remove_unfinished(segment);
+        }
+        also.into_iter().for_each(|active| drop(active.flush_index(false)));
+        // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
+        let commits = active_too && self.settings.on_disk();
+        if commits {
+            self.note_committed(&active, position, end);
+        }
+        // Set after the file was written. So a transaction is decided only when readers in other processes know all
+        // of its records.
+        let proven = if active_too { end } else { active.base() };
+        if self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel) < proven {
+            self.context.ask_for_offset_files();
+        }
+        self.unsynced.end();
+        if commits {
+            for segment in &covered.sealed {
+                segment.show(segment.written());
+            }
+            active.show(position);
+            self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
+            self.bells.ring();
+        }
+        Ok((active, position, end))
+    }
+
+    /// Poisons the log, and cuts off what is not committed. On some versions of Linux, reading a block fails after
+    /// writing it has failed, and then the log could not be opened again. Recovery must not cut such a block, because
+    /// it does not know exactly where the committed records end.
+    #[cold]
+    fn sync_failed(&self, error: &Error) -> Error {
+        let poisoned = self.fail(error);
+        // After other errors, the files may belong to another program.
+        if matches!(error.kind(), ErrorKind::Io { .. }) {
+            // Waits for a running append. Later ones see the failure.
+            drop(self.tail.lock());
+            for segment in self.segments.all() {
+                // If this fails, recovery checks these bytes as it does after a crash.
+                let _ = segment.cut_uncommitted();
+            }
+        }
+        self.tell_failure();
+        poisoned
+    }
+
+    /// Syncs and writes `logstead-committed`. From now on that file tells readers in other processes what is
+    /// committed.
+    pub(in crate::log) fn begin_to_tell(self: &Arc<Self>) {
+        let Some(_lead) = self.lead_until(None) else { return };
+        // If the sync fails, the next append returns the error.
+        if let Ok((active, position, end)) = self.sync(true) {
+            self.note_committed(&active, position, end);
+        }
+    }
+
+    /// Clears `logstead-committed`. From now on readers in other processes return everything that is written.
+    pub(in crate::log) fn cease_to_tell(self: &Arc<Self>) {
+        // Waits for the current leader, because it may be about to write the file.
+        let Some(_lead) = self.lead_until(None) else { return };
+        if let Some(file) = self.committed_file.get() {
+            // If this fails, these readers see no new records until the next open.
+            let _ = file.write_hint(&[0; Committed::BYTES], 0);
+            // If a power cut after the next orderly stop brought the old content back, it would be taken for
+            // valid.
+            let _ = file.sync_data();
+        }
+    }
+
+    /// Writes the committed end to `logstead-committed`.
+    pub(in crate::log) fn note_committed(&self, active: &Segment, position: u64, end_offset: Offset) {
+        let Some(file) = self.committed_file.get() else { return };
+        let position = u32::try_from(position).unwrap_or(u32::MAX);
+        let slot = Committed { segment_base: active.base(), position, end_offset };
+        // If this fails, recovery reads more but loses nothing.
+        let _ = file.write_hint(&slot.encode(), 0);
+    }
+}

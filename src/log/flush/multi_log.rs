@@ -1,0 +1,209 @@
+//! Rounds of syncs for threads that wait for several logs: one thread syncs the logs of all who wait, each log
+//! once, and several at the same time. Threads that come meanwhile wait for the next round. So many threads that
+//! write to the same partitions need about as many syncs as one.
+//!
+//! A thread that waits for one log needs no round, because the log lets one thread sync for all
+//! ([`Log::wait_committed`]).
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use crate::error::{Error, Result};
+use crate::log::{Context, Log};
+use crate::sync::{Arc, Condvar, Mutex, OnceLock};
+use crate::types::Offset;
+
+/// A round waits no longer than this for the threads of the last one.
+const GATHER_MAX: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Default)]
+pub(crate) struct Rounds {
+    queue: Mutex<Queue>,
+    moved: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: Vec<Arc<Goal>>,
+    /// A thread syncs the logs of its round.
+    is_syncing: bool,
+    /// How many threads the next round can have: those that have waited for the end of the last one, and those that
+    /// may come again soon.
+    expected: usize,
+    /// How long the last round took.
+    took: Duration,
+}
+
+/// The records for which a thread waits.
+#[derive(Debug)]
+pub(crate) struct Goal {
+    parts: Vec<Part>,
+    /// Set once the goal is reached, or has failed.
+    failed: OnceLock<Arc<Failed>>,
+}
+
+/// The records of a log up to an offset.
+#[derive(Clone, Debug)]
+struct Part {
+    log: Arc<Log>,
+    end: Offset,
+    /// They must be synced even if their topic does not require it.
+    durable: bool,
+}
+
+/// The errors of logs that could not be synced, by the number of the log.
+type Failed = BTreeMap<u64, Error>;
+
+impl Goal {
+    /// Everything that was written to these logs before the call is synced, whatever the durability of the topics.
+    pub(crate) fn durable(logs: impl IntoIterator<Item = Arc<Log>>) -> Arc<Goal> {
+        Goal::new(logs.into_iter().map(|log| Part { end: log.log_end(), log, durable: true }).collect())
+    }
+
+    /// Each log is committed up to its end here.
+    pub(crate) fn committed(ends: impl IntoIterator<Item = (Arc<Log>, Offset)>) -> Arc<Goal> {
+        Goal::new(ends.into_iter().map(|(log, end)| Part { log, end, durable: false }).collect())
+    }
+
+    fn new(parts: Vec<Part>) -> Arc<Goal> {
+        Arc::new(Goal { parts, failed: OnceLock::new() })
+    }
+
+    /// Returns true if nothing is left to wait for. This does not change any more.
+    pub(in crate::log) fn is_over(&self) -> bool {
+        if self.failed.get().is_none() && self.parts.iter().all(Part::is_reached) {
+            let _ = self.failed.set(Arc::default());
+        }
+        self.failed.get().is_some()
+    }
+
+    /// Returns the error if this log could not be synced.
+    pub(crate) fn failure_of(&self, log: &Log) -> Option<&Error> {
+        self.failed.get()?.get(&log.instance())
+    }
+}
+
+impl Part {
+    fn is_reached(&self) -> bool {
+        match self.durable {
+            true => self.log.is_synced(self.end) && self.log.failure().is_none(),
+            false => self.log.high_watermark() >= self.end,
+        }
+    }
+
+    fn reach(&self) -> Result<()> {
+        if !self.durable || self.log.is_on_disk() {
+            self.log.wait_committed(self.end, None)?;
+        }
+        match self.log.failure() {
+            Some(failure) if self.durable => Err(failure.clone()),
+            // Records that were written before the topic required a sync are committed without one.
+            _ if self.durable && !self.log.is_synced(self.end) => self.log.sync_all(),
+            _ => Ok(()),
+        }
+    }
+
+    fn include(&mut self, other: &Part) {
+        self.end = self.end.max(other.end);
+        self.durable |= other.durable;
+    }
+}
+
+impl Context {
+    /// Waits until the goal is reached or has failed, and syncs for other threads too if no other thread does.
+    /// Returns false if the time was up first.
+    pub(crate) fn sync_together(&self, goal: &Arc<Goal>, deadline: Option<Instant>) -> bool {
+        let rounds = &self.rounds;
+        if goal.is_over() {
+            return true;
+        }
+        if let [part] = goal.parts.as_slice()
+            && !part.durable
+        {
+            return part.log.wait_committed(part.end, deadline).unwrap_or_else(|error| {
+                let failed = BTreeMap::from([(part.log.instance(), error)]);
+                goal.failed.set(Arc::new(failed)).is_ok()
+            });
+        }
+        let mut queue = rounds.queue.lock();
+        queue.waiting.push(Arc::clone(goal));
+        while queue.is_syncing {
+            let in_time = match deadline {
+                None => {
+                    rounds.moved.wait(&mut queue);
+                    true
+                }
+                Some(deadline) => !rounds.moved.wait_until(&mut queue, deadline).timed_out(),
+            };
+            // The round that has just ended may have included this goal, or synced the same records.
+            let is_over = goal.is_over();
+            if is_over || !in_time {
+                queue.waiting.retain(|other| !Arc::ptr_eq(other, goal));
+                return is_over;
+            }
+        }
+        queue.is_syncing = true;
+        drop(queue);
+        let round = rounds.gather();
+        let began = Instant::now();
+        let failed = Arc::new(self.sync_all_of(&round));
+        for goal in &round {
+            // If the goal was reached already, this is ignored.
+            let _ = goal.failed.set(Arc::clone(&failed));
+        }
+        // The thread of a transaction has something else to sync first.
+        let may_come_again = round.iter().filter(|goal| !goal.parts.iter().any(|part| part.durable)).count();
+        let mut queue = rounds.queue.lock();
+        queue.is_syncing = false;
+        queue.expected = may_come_again + queue.waiting.len();
+        queue.took = began.elapsed();
+        rounds.moved.notify_all();
+        true
+    }
+
+    /// Syncs the logs of these goals, each log once.
+    fn sync_all_of(&self, round: &[Arc<Goal>]) -> Failed {
+        let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
+        for part in round.iter().flat_map(|goal| &goal.parts).filter(|part| !part.is_reached()) {
+            let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
+            known.include(part);
+        }
+        let failed: Arc<Mutex<Failed>> = Arc::default();
+        let errors = Arc::clone(&failed);
+        // The errors are collected by log.
+        let _ = self.helpers.for_each(parts.into_values().collect(), move |part: &Part| {
+            part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
+        });
+        std::mem::take(&mut *failed.lock())
+    }
+}
+
+#[cfg(test)]
+impl Rounds {
+    pub(in crate::log) fn is_syncing(&self) -> bool {
+        self.queue.lock().is_syncing
+    }
+
+    /// Returns how many threads wait for the next round.
+    pub(in crate::log) fn waiting(&self) -> usize {
+        self.queue.lock().waiting.len()
+    }
+}
+
+impl Rounds {
+    /// Gives the threads of the last round time to come again, so that this one covers all of them. Otherwise two
+    /// threads would take turns, each with a round of its own. This takes no longer than a quarter of a round.
+    fn gather(&self) -> Vec<Arc<Goal>> {
+        let began = Instant::now();
+        loop {
+            {
+                let mut queue = self.queue.lock();
+                let is_complete = queue.waiting.len() >= queue.expected || cfg!(logstead_shuttle);
+                if is_complete || began.elapsed() >= (queue.took / 4).min(GATHER_MAX) {
+                    return std::mem::take(&mut queue.waiting);
+                }
+            }
+            std::thread::yield_now();
+        }
+    }
+}

@@ -1,0 +1,280 @@
+//! Keeps track of the data that a log has written and not synced, and of a store's logs that have such data.
+//!
+//! Invariants:
+//! - A partition of a `Disk` topic never has more than [`TopicConfig::unsynced_window`] unsynced bytes.
+//!   Recovery relies on this. Bytes are counted while the tail is locked, before readers see them. Those that
+//!   a sync covers count until it has ended and `logstead-committed` is updated.
+//! - A log with unsynced data is in the store's list, or the thread that wrote the data is about to add it.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use crate::config::TopicConfig;
+use crate::log::Log;
+use crate::segment::Segment;
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank};
+use crate::types::Offset;
+
+#[derive(Debug, Default)]
+pub(in crate::log) struct Unsynced {
+    /// The bytes written to a partition of a `Disk` topic since the last sync began. Appends change it with
+    /// the tail locked.
+    bytes: AtomicU64,
+    /// The bytes that the current sync covers.
+    in_sync_bytes: AtomicU64,
+    /// The time of the oldest write that must be synced even if no caller waits for it, in milliseconds of
+    /// the monotonic clock, plus one. 0 if there is none, [`AT_ONCE`] if the sync is due now.
+    since_ms: AtomicU64,
+    /// Sealed segments that are not known to be synced, oldest first, and their number.
+    sealed: Mutex<Vec<Arc<Segment>>>,
+    sealed_len: AtomicUsize,
+    /// The offsets of the segments that are being sealed, or whose sync after that has not ended.
+    unfinished: Mutex<Vec<Range<Offset>>>,
+    /// Whether the log is in the store's list.
+    listed: AtomicBool,
+}
+
+/// A value of `since_ms`.
+const AT_ONCE: u64 = 1;
+
+/// What a sync is going to cover. It is put back if the sync cannot begin.
+pub(in crate::log) struct Covered {
+    since_ms: u64,
+    pub(in crate::log) sealed: Vec<Arc<Segment>>,
+}
+
+impl Unsynced {
+    /// Returns how many bytes were written since the last sync began.
+    pub(in crate::log) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Returns how many bytes may be written before the next sync. The tail must be locked.
+    pub(in crate::log) fn room(&self, config: &TopicConfig) -> u64 {
+        let Some(window) = config.unsynced_window() else { return u64::MAX };
+        let in_sync = self.in_sync_bytes.load(Ordering::Acquire);
+        window.saturating_sub(self.bytes.load(Ordering::Relaxed) + in_sync)
+    }
+
+    /// Counts bytes that were written to a partition of a `Disk` topic. The tail must be locked.
+    pub(in crate::log) fn add(&self, bytes: u64) {
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub(in crate::log) fn add_sealed(&self, segment: &Arc<Segment>) {
+        let mut sealed = self.sealed.lock();
+        sealed.push(Arc::clone(segment));
+        self.sealed_len.store(sealed.len(), Ordering::SeqCst);
+    }
+
+    pub(in crate::log) fn sealed_len(&self) -> usize {
+        self.sealed_len.load(Ordering::SeqCst)
+    }
+
+    /// Notes that the active segment, which has these offsets, is going to be sealed.
+    pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>) {
+        self.unfinished.lock().push(offsets);
+    }
+
+    /// Notes that this segment is finished, or was not sealed after all.
+    pub(in crate::log) fn remove_unfinished(&self, segment: &Segment) {
+        self.unfinished.lock().retain(|offsets| offsets.start != segment.base());
+    }
+
+    /// Returns true if a segment ends at this offset, and its length or its indexes may not be durable.
+    pub(in crate::log) fn is_unfinished(&self, end: Offset) -> bool {
+        self.unfinished.lock().iter().any(|offsets| offsets.end == end)
+    }
+
+    /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the
+    /// leader calls this. `look` locks the tail and calls [`Unsynced::cover_bytes`].
+    pub(in crate::log) fn begin<T>(&self, look: impl FnOnce() -> T) -> (T, Covered) {
+        // Reset before the end of the log is read, so that later writes make another sync due.
+        let since_ms = self.since_ms.swap(0, Ordering::SeqCst);
+        let found = look();
+        // Read after the end of the log: a segment is added here before the next one becomes active, so none
+        // is missed.
+        let sealed = match self.sealed_len() {
+            0 => Vec::new(),
+            _ => {
+                let mut sealed = self.sealed.lock();
+                self.sealed_len.store(0, Ordering::SeqCst);
+                std::mem::take(&mut *sealed)
+            }
+        };
+        (found, Covered { since_ms, sealed })
+    }
+
+    /// Notes that the sync that begins now covers all bytes written so far. The tail must be locked.
+    pub(in crate::log) fn cover_bytes(&self) {
+        self.in_sync_bytes.store(self.bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
+    }
+
+    /// Undoes [`Unsynced::begin`] if the sync was not possible, so that the next one covers the same data.
+    pub(in crate::log) fn put_back(&self, covered: Covered) {
+        {
+            let mut sealed = self.sealed.lock();
+            sealed.splice(0..0, covered.sealed);
+            self.sealed_len.store(sealed.len(), Ordering::SeqCst);
+        }
+        // In this order the bytes count twice for a moment. In the other order they would not count at all.
+        self.bytes.fetch_add(self.in_sync_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
+        self.in_sync_bytes.store(0, Ordering::Relaxed);
+        let _ = self.since_ms.compare_exchange(0, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
+    }
+
+    /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count.
+    pub(in crate::log) fn end(&self) {
+        self.in_sync_bytes.store(0, Ordering::Release);
+    }
+}
+
+#[cfg(test)]
+impl Unsynced {
+    /// Simulates that the list has dropped the log.
+    pub(in crate::log) fn forget_listed(&self) {
+        self.listed.store(false, Ordering::SeqCst);
+    }
+}
+
+impl Log {
+    /// Returns true if the log has data that was not synced.
+    fn has_unsynced(&self) -> bool {
+        self.failure().is_none() && (self.recovery_point() < self.log_end() || self.unsynced.sealed_len() > 0)
+    }
+
+    /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` in a `Disk` topic, and at
+    /// once if a segment of a `PageCache` topic was sealed.
+    pub(in crate::log) fn note_unsynced(self: &Arc<Self>) {
+        let is_due = self.settings.on_disk() || self.unsynced.sealed_len() > 0;
+        let is_new = !self.unsynced.listed.load(Ordering::SeqCst) && self.context.unsynced.add(self);
+        if !is_due {
+            return;
+        }
+        let now = self.context.clock.monotonic();
+        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
+        let since_ms = &self.unsynced.since_ms;
+        let is_first = since_ms.load(Ordering::SeqCst) == 0
+            && since_ms.compare_exchange(0, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
+        if (is_new || is_first)
+            && let Some(due) = self.sync_due_at()
+        {
+            self.context.wake.wake_by(now, due);
+        }
+    }
+
+    /// Has the maintenance threads sync the log at once. To be called after an append.
+    pub(crate) fn ask_for_sync(&self) {
+        self.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
+        self.context.wake.wake();
+    }
+
+    /// Has the maintenance threads sync the log after this time, unless another sync comes first. To be called
+    /// after an append. Has no effect in a `PageCache` topic.
+    pub(crate) fn ask_for_sync_within(&self, wait: Duration) {
+        if !self.settings.on_disk() {
+            return;
+        }
+        let now = self.context.clock.monotonic();
+        let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
+        let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
+        let is_later = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
+        if self.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
+            self.context.wake.wake_by(now, now + wait);
+        }
+    }
+
+    /// Returns the time of the monotonic clock at which a sync is due even if no caller waits for it.
+    fn sync_due_at(&self) -> Option<Duration> {
+        let due = match self.unsynced.since_ms.load(Ordering::SeqCst) {
+            0 => return None,
+            AT_ONCE => 0,
+            since => (since - 1).saturating_add(self.settings.flush_ms()),
+        };
+        self.failure().is_none().then_some(Duration::from_millis(due))
+    }
+}
+
+/// The logs of a store that have unsynced data, in the order in which they were first written to.
+#[derive(Debug)]
+pub(crate) struct UnsyncedLogs {
+    logs: Mutex<VecDeque<Arc<Log>>>,
+    len: AtomicUsize,
+}
+
+impl Default for UnsyncedLogs {
+    fn default() -> Self {
+        let logs = Mutex::ranked(Rank::UnsyncedLogs, VecDeque::new());
+        UnsyncedLogs { logs, len: AtomicUsize::new(0) }
+    }
+}
+
+impl UnsyncedLogs {
+    /// Returns the logs whose sync is due, and the time until the next one is. Removes synced logs from the
+    /// list.
+    pub(crate) fn due(&self, now: Duration) -> (Vec<Arc<Log>>, Option<Duration>) {
+        let mut due = Vec::new();
+        let mut next: Option<Duration> = None;
+        let mut logs = self.logs.lock();
+        self.retain_unsynced(&mut logs);
+        for log in logs.iter() {
+            match log.sync_due_at() {
+                Some(at) if at <= now => due.push(Arc::clone(log)),
+                Some(at) => next = Some(next.map_or(at - now, |next| next.min(at - now))),
+                None => {}
+            }
+        }
+        (due, next)
+    }
+
+    fn retain_unsynced(&self, logs: &mut VecDeque<Arc<Log>>) {
+        logs.retain(|log| {
+            let listed = &log.unsynced.listed;
+            log.has_unsynced() || {
+                listed.store(false, Ordering::SeqCst);
+                // Check again: an append may have written just before, and did not add the log because it was
+                // listed.
+                log.has_unsynced() && !listed.swap(true, Ordering::SeqCst)
+            }
+        });
+        self.len.store(logs.len(), Ordering::Relaxed);
+    }
+
+    /// Adds a log that has unsynced data. Returns false if it was in the list already.
+    fn add(&self, log: &Arc<Log>) -> bool {
+        let mut logs = self.logs.lock();
+        // Checked with the list locked, because a log that was abandoned after the write must not get into
+        // it.
+        if log.failure().is_some() || log.unsynced.listed.swap(true, Ordering::SeqCst) {
+            return false;
+        }
+        logs.push_back(Arc::clone(log));
+        self.len.store(logs.len(), Ordering::Relaxed);
+        true
+    }
+
+    /// If there are more than `max` logs, returns the excess: those that have waited longest for a sync. The
+    /// caller syncs them, so they move to the end of the list.
+    pub(in crate::log) fn oldest_over(&self, max: usize) -> Vec<Arc<Log>> {
+        if self.len.load(Ordering::Relaxed) <= max {
+            return Vec::new();
+        }
+        let mut logs = self.logs.lock();
+        self.retain_unsynced(&mut logs);
+        let over = logs.len().saturating_sub(max);
+        logs.rotate_left(over);
+        logs.iter().skip(logs.len() - over).map(Arc::clone).collect()
+    }
+
+    pub(in crate::log) fn forget(&self, log: &Arc<Log>) {
+        let mut logs = self.logs.lock();
+        logs.retain(|other| !Arc::ptr_eq(other, log));
+        self.len.store(logs.len(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn clear(&self) {
+        self.logs.lock().clear();
+        self.len.store(0, Ordering::Relaxed);
+    }
+}

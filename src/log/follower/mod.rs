@@ -1,0 +1,621 @@
+//! Follows a log that another process writes, in a store that was opened read-only.
+//!
+//! If the writer publishes a committed end (`logstead-committed`, in `Disk` topics created by this crate), a
+//! check takes it over: the bytes below it are there, durable and final. Otherwise (`PageCache` topics, a
+//! broker's directory), or if the reader wants all that was written, a check takes every whole batch after
+//! the last one, with a valid checksum. For a new segment, and for anything else that is not a simple
+//! continuation, the files are opened again.
+//!
+//! Invariants:
+//! - No file is written, renamed or locked.
+//! - Records of a later topic with the same name are never taken for those of this one.
+//! - If a committed end is published, the high watermark never passes it and never moves back.
+//! - If not, a writer may cut its log after a crash, and then the high watermark moves back with the log.
+//! - Only files that no recovery can cut are mapped: closed ones below a published committed end.
+//! - While there are readers, the names in the directory and the log's start are checked at least once a
+//!   second.
+//! - In a checkpoint, files are replaced under their names, so each check opens them by name. While a refresh
+//!   replaces segments by compacted ones, a reader keeps the segments that it has.
+
+mod snapshot;
+pub(super) mod watcher;
+
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+
+use super::flush::committed_file::{Committed, FILE_NAME, Slot};
+use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs, read_offsets};
+use super::recovery::open::Opening;
+use super::recovery::start::confirmed;
+use super::{Context, Log, OpenHints, checkpoint, compact};
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::BATCH_HEADER_BYTES;
+use crate::record::BatchHeader;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Fault, Segment, Step};
+use crate::storage::{File, Open, read_small};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::types::{Durability, Offset, ReadOnly};
+
+/// How long the names in a directory are not checked again while a reader is active.
+pub(super) const NAMES_AGE: Duration = Duration::from_secs(1);
+
+/// The same while readers only wait, and the system should report every change.
+pub(super) const NAMES_AGE_ASLEEP: Duration = Duration::from_secs(10);
+
+/// How often files are opened again while another process moves them.
+const ATTEMPTS: usize = 100;
+
+/// The pause between two attempts. An exchange of segments takes several syncs.
+const PAUSE: Duration = Duration::from_millis(1);
+
+/// How many indexes of closed segments are kept in memory if they cannot be mapped.
+const INDEXES_MAX: usize = 8;
+
+/// What a log needs to follow its writer.
+#[derive(Debug)]
+pub(super) struct Follow {
+    state: Mutex<State>,
+    /// Whether the [`Lookout`](watcher::Lookout) knows that readers wait for this log.
+    pub(super) announced: AtomicBool,
+    /// The closed segments that were read last, whose indexes may be in memory.
+    recent: Mutex<VecDeque<Arc<Segment>>>,
+}
+
+impl Default for Follow {
+    fn default() -> Self {
+        Follow {
+            state: Mutex::ranked(Rank::Follow, State::default()),
+            announced: AtomicBool::new(false),
+            recent: Mutex::ranked(Rank::RecentSegments, VecDeque::new()),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    slot: Option<Arc<dyn File>>,
+    /// Whether a committed end was published at the last check.
+    told: bool,
+    /// Whether there are records but no committed end, although there should be one.
+    unsure: bool,
+    /// The position and the header of the last batch, if no committed end is published.
+    last: Option<(u64, [u8; BATCH_HEADER_BYTES])>,
+    /// When the names in the directory were last compared, on the monotonic clock.
+    compared_at: Duration,
+    /// The content of `partition.metadata`. It is different for a later topic with the same name.
+    identity: Option<Vec<u8>>,
+    /// The leader epoch file (file and time of its last write) from which the log's start was read.
+    start_of: Option<((u64, u64), i64)>,
+    /// Whether the store is a checkpoint, whose files are replaced under their names.
+    is_copy: bool,
+    /// Whether the directory no longer belongs to this topic.
+    gone: bool,
+    /// How often the files were opened again.
+    reloads: u64,
+}
+
+/// How far new batches were read.
+struct Noted {
+    end: u64,
+    next_offset: Offset,
+    /// The position of the last new batch.
+    last: Option<u64>,
+}
+
+/// Why the files must be opened again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reload {
+    /// There are other segments. What is known about the remaining ones is still true.
+    Names,
+    /// The name of an open file now leads to another file.
+    Moved,
+    /// The log was cut, so records that were read may be gone.
+    Cut,
+}
+
+impl Follow {
+    /// Prepares a log that was just opened to follow its writer.
+    pub(super) fn begin(log: &Log) -> Result<()> {
+        let Some(follow) = &log.follow else { return Ok(()) };
+        let _still = log.context.hold_clock();
+        let mut state = follow.state.lock();
+        state.compared_at = log.context.clock.monotonic();
+        state.is_copy = checkpoint::is_finished(log.context.storage.as_ref(), &log.context.root)?.is_some();
+        state.identity = log.identity()?;
+        // The start that the store read when it was opened may be outdated.
+        log.take_start()?;
+        log.remember_last(&mut state)
+    }
+}
+
+impl Log {
+    /// Takes over what the writer has done since the last check. Does nothing in a writable store.
+    pub(crate) fn look(&self) -> Result<()> {
+        self.look_closely(NAMES_AGE)
+    }
+
+    /// Like [`Log::look`]. Compares the names in the directory if the last comparison is `names_age` old.
+    pub(super) fn look_closely(&self, names_age: Duration) -> Result<()> {
+        let Some(follow) = &self.follow else { return Ok(()) };
+        let before = self.high_watermark();
+        let looked = {
+            let _still = self.context.hold_clock();
+            self.look_with(&mut follow.state.lock(), names_age)
+        };
+        if self.high_watermark() != before || looked.is_err() {
+            self.bells.ring();
+        }
+        looked
+    }
+
+    /// Returns true if there are records after the known end but no committed end, although these settings
+    /// require one. The settings may have changed.
+    pub(crate) fn is_unsure(&self) -> bool {
+        self.follow.as_ref().is_some_and(|follow| follow.state.lock().unsure)
+    }
+
+    fn look_with(&self, state: &mut State, names_age: Duration) -> Result<()> {
+        if state.gone {
+            return Err(self.deleted());
+        }
+        let compares = self.context.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
+        if compares || state.is_copy {
+            // The name may now lead to another file.
+            state.slot = None;
+        }
+        let reload = match self.take_news(state) {
+            Ok(None) if compares => self.compare_names(state),
+            other => other,
+        };
+        match reload {
+            Ok(None) => Ok(()),
+            Ok(Some(why)) => self.reload(state, why),
+            Err(error) if is_moved(&error) => self.reload(state, Reload::Moved),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Repeats a read that failed only because files were moved, replaced or cut meanwhile, by the writer or
+    /// by retention in this process. If a checkpoint is being refreshed, this waits for a moment.
+    pub(super) fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut left = ATTEMPTS;
+        loop {
+            let result = read();
+            let Err(error) = &result else { return result };
+            let (moved, damaged) = (is_moved(error), matches!(error.kind(), ErrorKind::Corrupt { .. }));
+            if left == 0 || !(moved || damaged) {
+                return result;
+            }
+            left -= 1;
+            let Some(follow) = &self.follow else {
+                if moved {
+                    continue;
+                }
+                return result;
+            };
+            let _still = self.context.hold_clock();
+            let mut state = follow.state.lock();
+            let reloads = state.reloads;
+            match moved {
+                true => self.reload(&mut state, Reload::Moved)?,
+                false => self.look_with(&mut state, Duration::ZERO)?,
+            }
+            if state.reloads == reloads {
+                if !(moved && state.is_copy && checkpoint::is_unfinished(&self.context)) {
+                    return result;
+                }
+                if left == 0 {
+                    return Err(checkpoint::unfinished(&self.context.root));
+                }
+                drop(state);
+                std::thread::sleep(PAUSE);
+            }
+        }
+    }
+
+    /// Adds what comes after the known end, or returns why the files must be opened again.
+    fn take_news(&self, state: &mut State) -> Result<Option<Reload>> {
+        (state.told, state.unsure) = (false, false);
+        if !self.contiguous || self.context.shows == ReadOnly::Written {
+            return self.take_written(state);
+        }
+        let slot = self.read_slot(state)?;
+        state.told = matches!(slot, Slot::At(_));
+        match slot {
+            Slot::At(committed) => self.take_committed(state, committed),
+            Slot::Absent if self.config().durability == Durability::Disk => {
+                // The writer creates this file before the first record, unless that failed.
+                let active = self.segments.last();
+                state.unsure = active.is_some_and(|active| active.is_outgrown().unwrap_or(false));
+                Ok(None)
+            }
+            Slot::Unreadable => Ok(None),
+            Slot::Absent | Slot::Empty => self.take_written(state),
+        }
+    }
+
+    fn read_slot(&self, state: &mut State) -> Result<Slot> {
+        let file = match &state.slot {
+            Some(file) => file,
+            None => match self.context.storage.open(&self.dir.join(FILE_NAME), Open::Read) {
+                Ok(file) => state.slot.insert(file),
+                Err(error) if error.is_not_found() => return Ok(Slot::Absent),
+                Err(error) => return Err(error),
+            },
+        };
+        let slot = Slot::read(file.as_ref());
+        if slot.is_err() {
+            state.slot = None;
+        }
+        slot
+    }
+
+    fn take_committed(&self, state: &mut State, committed: Committed) -> Result<Option<Reload>> {
+        if committed.end_offset <= self.high_watermark() {
+            return Ok(None);
+        }
+        let Some(active) = self.segments.last() else { return Ok(Some(Reload::Names)) };
+        let (from, to) = (active.written(), u64::from(committed.position));
+        // A file that is too short for its committed end was replaced by another one.
+        if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
+            return Ok(Some(Reload::Names));
+        }
+        if from == 0 {
+            // The file may have been opened only now.
+            self.check_identity(state)?;
+        }
+        // Checksums are not verified here, because every read verifies them.
+        let noted = self.note_batches(&active, from..to, false)?;
+        if (noted.end, noted.next_offset) != (to, committed.end_offset) {
+            // These batches are committed but damaged. Reads report them and continue after them.
+            active.note_damage();
+        }
+        active.set_end(to);
+        active.ends_before(committed.end_offset);
+        self.publish(committed.end_offset);
+        Ok(None)
+    }
+
+    fn take_written(&self, state: &mut State) -> Result<Option<Reload>> {
+        let Some(active) = self.segments.last() else { return Ok(Some(Reload::Names)) };
+        let file = match active.file(Open::Read) {
+            // If there is no file, nothing was ever written.
+            Err(error) if error.is_not_found() && active.written() == 0 => return Ok(None),
+            file => file?,
+        };
+        let (from, len) = (active.written(), file.len()?);
+        if len < from || (len > from && !still_there(file.as_ref(), state.last)?) {
+            return Ok(Some(Reload::Cut));
+        }
+        if len > from {
+            if from == 0 {
+                // The file may have been opened only now.
+                self.check_identity(state)?;
+            }
+            let noted = self.note_batches(&active, from..len, true)?;
+            if let Some(last) = noted.last {
+                state.last = header_at(file.as_ref(), last)?;
+                active.set_end(noted.end);
+                self.publish(noted.next_offset);
+            }
+        }
+        if state.is_copy && len == from && self.is_longer_by_name(&active, len)? {
+            return Ok(Some(Reload::Names));
+        }
+        let end = self.high_watermark();
+        // Bytes after the last whole batch are still being written, or damaged, and the log ends there.
+        if end == active.base() || active.written() < len {
+            return Ok(None);
+        }
+        // The next segment begins where this one ends.
+        match self.context.storage.open(&self.dir.join(name::log(end)), Open::Read) {
+            Ok(_) => Ok(Some(Reload::Names)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns true if the name of a segment leads to a longer file than the open one.
+    fn is_longer_by_name(&self, segment: &Segment, len: u64) -> Result<bool> {
+        Ok(self.context.storage.open(&segment.path(), Open::Read)?.len()? > len)
+    }
+
+    /// Counts the batches in `bytes`, up to the first one that is not whole or not in its place.
+    fn note_batches(&self, active: &Segment, bytes: Range<u64>, checked: bool) -> Result<Noted> {
+        let mut noted = Noted { end: bytes.start, next_offset: self.high_watermark(), last: None };
+        let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
+        loop {
+            match scan.next(checked)? {
+                Step::Batch { position, header } if self.follows(active, &header, noted.next_offset) => {
+                    active.note(position, &header);
+                    noted = Noted {
+                        end: scan.position(),
+                        next_offset: header.next_offset(),
+                        last: Some(position),
+                    };
+                }
+                _ => return Ok(noted),
+            }
+        }
+    }
+
+    fn follows(&self, active: &Segment, header: &BatchHeader, next: Offset) -> bool {
+        let in_reach = header.last_offset() - active.base() <= Offset::from(i32::MAX);
+        let behind = if self.contiguous { header.base_offset == next } else { header.base_offset >= next };
+        in_reach && behind
+    }
+
+    /// Remembers the last batch, to detect later if the log was cut.
+    fn remember_last(&self, state: &mut State) -> Result<()> {
+        let Some(active) = self.segments.last().filter(|active| active.written() > 0) else {
+            state.last = None;
+            return Ok(());
+        };
+        state.last = match active.find(self.high_watermark() - 1) {
+            Ok(Some(found)) => header_at(active.file(Open::Read)?.as_ref(), found.position)?,
+            Err(Fault::Disk(error)) => return Err(error),
+            Ok(None) | Err(Fault::Bytes { .. }) => None,
+        };
+        Ok(())
+    }
+
+    fn publish(&self, end: Offset) {
+        self.ends.log_end.store(end, Ordering::SeqCst);
+        self.ends.high_watermark.store(end, Ordering::SeqCst);
+    }
+
+    /// Checks whether the directory has other segments than the known ones.
+    fn compare_names(&self, state: &mut State) -> Result<Option<Reload>> {
+        state.compared_at = self.context.clock.monotonic();
+        let (now, known) =
+            (compact::readable(self.context.storage.as_ref(), &self.dir)?, self.compaction.cleaned());
+        // The other fields are not known if the file is lost.
+        if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
+            return Ok(Some(Reload::Moved));
+        }
+        self.check_identity(state)?;
+        let entries = match self.context.storage.list(&self.dir) {
+            Err(error) if error.is_not_found() => {
+                state.gone = true;
+                return Err(self.deleted());
+            }
+            entries => entries?,
+        };
+        // This file changes before anything else when the start moves.
+        let epochs = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
+        let epochs = epochs.map(|entry| (entry.file, entry.modified_ms));
+        if epochs != state.start_of && self.take_start()? {
+            state.start_of = epochs;
+        }
+        let mut listed = Vec::new();
+        for entry in entries {
+            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
+                listed.push((base, entry.len));
+            }
+        }
+        listed.sort_unstable();
+        let known = self.segments.all();
+        let last = known.last().map_or(-1, |last| last.base());
+        // If a committed end is published, later segments do not count yet.
+        let is_longer = !state.told && listed.last().is_some_and(|(base, _)| *base > last);
+        for segment in &known {
+            let found = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
+            let is_as_known = match found.and_then(|found| listed.get(found)) {
+                Some((_, len)) if segment.is_sealed() => *len >= segment.written(),
+                // The length of the open file is read after that of the name, so it is at least as long,
+                // unless it is another file.
+                Some((_, len)) => *len <= segment.written() || segment.file(Open::Read)?.len()? >= *len,
+                // The file does not exist. That is correct if nothing was written to it.
+                None => segment.written() == 0,
+            };
+            if !is_as_known {
+                return Ok(Some(Reload::Names));
+            }
+        }
+        Ok(is_longer.then_some(Reload::Names))
+    }
+
+    /// Takes over the log's start from the writer's files. Returns false if they disagree, because the writer
+    /// may be changing them.
+    fn take_start(&self) -> Result<bool> {
+        let epochs = unreadable_is_none(
+            read_epochs(self.context.storage.as_ref(), &self.dir.join(LEADER_EPOCHS)).map(Some),
+        )?;
+        let first = epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
+        if first <= self.log_start() {
+            return Ok(true);
+        }
+        let told = self.told(LOG_STARTS)?;
+        let start = match self.contiguous {
+            true => {
+                let segments = self.segments.all();
+                confirmed(told, epochs.as_deref(), segments.iter().map(|segment| segment.base()))
+            }
+            false => told,
+        };
+        let start = start.unwrap_or(0);
+        // The new start may be after the last record that is known here.
+        self.ends.log_start.fetch_max(start.min(self.high_watermark()), Ordering::AcqRel);
+        Ok(self.log_start() >= start && told.unwrap_or(0) >= first)
+    }
+
+    /// Returns what one of the store's offset files says about this partition.
+    fn told(&self, file: &str) -> Result<Option<Offset>> {
+        let offsets = read_offsets(self.context.storage.as_ref(), &self.context.root.join(file));
+        let key = (self.topic.to_string(), self.partition);
+        unreadable_is_none(offsets.map(|offsets| offsets.get(&key).copied()))
+    }
+
+    fn identity(&self) -> Result<Option<Vec<u8>>> {
+        read_small(self.context.storage.as_ref(), &self.dir.join("partition.metadata"))
+    }
+
+    /// Returns an error if the directory belongs to another topic with the same name. Must be called after
+    /// opening files by name, and before using their content.
+    fn check_identity(&self, state: &mut State) -> Result<()> {
+        if state.identity.is_none() || state.identity == self.identity()? {
+            return Ok(());
+        }
+        state.gone = true;
+        Err(self.deleted())
+    }
+
+    fn deleted(&self) -> Error {
+        ErrorKind::TopicDeleted { topic: self.topic.to_string() }.into()
+    }
+
+    /// Returns true if the directory no longer belongs to this topic.
+    pub(crate) fn is_gone(&self) -> bool {
+        self.follow.as_ref().is_some_and(|follow| follow.state.lock().gone)
+    }
+
+    /// Opens the files again and continues with their content. While another process moves them, nothing
+    /// changes here, and the next check comes soon.
+    fn reload(&self, state: &mut State, why: Reload) -> Result<()> {
+        for _ in 0..ATTEMPTS {
+            if state.is_copy && checkpoint::is_unfinished(&self.context) {
+                return Ok(());
+            }
+            let (hints, config) = (self.hints(why)?, self.config());
+            let found =
+                Opening::new(&self.context, &self.topic, self.partition, &config, hints, &self.source.pins)
+                    .and_then(|mut opening| Ok((opening.segments()?, opening)));
+            let ((segments, next), mut opening) = match found {
+                Ok((_, opening)) if opening.is_in_flux() => {
+                    std::thread::sleep(PAUSE);
+                    continue;
+                }
+                Ok(found) => found,
+                // If the directory is gone, the next comparison of names reports it.
+                Err(error) if is_moved(&error) && self.is_there() => {
+                    std::thread::sleep(PAUSE);
+                    continue;
+                }
+                Err(error) if is_moved(&error) => break,
+                Err(error) => return Err(error),
+            };
+            if opening.is_limited() && next < self.high_watermark() {
+                return Ok(());
+            }
+            if state.is_copy && checkpoint::is_unfinished(&self.context) {
+                // A refresh has started meanwhile, so the segments that were found may be incomplete.
+                return Ok(());
+            }
+            self.check_identity(state)?;
+            let log_start = opening.log_start(&segments);
+            // The old state of the producers refers to segments that may be gone.
+            self.producers.replace(opening.producers(&segments, log_start, next)?);
+            if why == Reload::Cut {
+                self.distrust_keys();
+            }
+            // A segment may have the same length as the one that it has replaced.
+            let is_exchanged = opening.cleaned.exchanges != self.compaction.cleaned().exchanges;
+            self.go_on_with(segments, why == Reload::Names && !is_exchanged);
+            self.compaction.set_cleaned(opening.cleaned);
+            self.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
+            self.publish(next);
+            state.reloads += 1;
+            state.slot = None;
+            return self.remember_last(state);
+        }
+        state.compared_at = Duration::ZERO;
+        Ok(())
+    }
+
+    fn is_there(&self) -> bool {
+        self.context.storage.list(&self.dir).is_ok()
+    }
+
+    /// What is known already: all that was read so far or, after a cut, what the offset files prove.
+    fn hints(&self, why: Reload) -> Result<OpenHints> {
+        Ok(OpenHints {
+            recovery_point: match why {
+                // Up to the last record and not after it, so that the end of its segment is checked again.
+                Reload::Names | Reload::Moved => Some(self.high_watermark().saturating_sub(1)),
+                Reload::Cut => self.told(RECOVERY_POINTS)?,
+            },
+            log_start: self.told(LOG_STARTS)?,
+            clean: false,
+            contiguous: self.contiguous,
+            cleaned_to: self.cleaned_to(),
+        })
+    }
+
+    fn go_on_with(&self, segments: Vec<Arc<Segment>>, keeps_known: bool) {
+        if let (Some(follow), Some(last)) = (&self.follow, segments.last()) {
+            self.tail.lock().active = Arc::clone(last);
+            // These segments would keep removed files open.
+            follow.recent.lock().clear();
+        }
+        self.segments.take_over(segments, keeps_known);
+    }
+
+    /// Notes that a segment is read. If indexes cannot be mapped, that of the segment which was not read for
+    /// longest is dropped from memory.
+    pub(super) fn note_read(&self, segment: &Arc<Segment>) {
+        let Some(follow) = self.follow.as_ref().filter(|_| segment.is_sealed() && !segment.maps()) else {
+            return;
+        };
+        let mut recent = follow.recent.lock();
+        if recent.iter().any(|other| Arc::ptr_eq(other, segment)) {
+            return;
+        }
+        recent.push_back(Arc::clone(segment));
+        if recent.len() > INDEXES_MAX
+            && let Some(oldest) = recent.pop_front()
+        {
+            oldest.forget_index();
+        }
+    }
+}
+
+/// Opens a log. In a read-only store, this is repeated while a writer in another process moves the files.
+pub(super) fn while_moving<T>(context: &Context, open: impl Fn() -> Result<T>) -> Result<T> {
+    if !context.read_only {
+        return open();
+    }
+    let mut left = ATTEMPTS;
+    loop {
+        left -= 1;
+        let was_unfinished = checkpoint::is_unfinished(context);
+        let opened = open();
+        // Checked again afterwards: if a refresh has started meanwhile, the log may be incomplete.
+        let is_unfinished = was_unfinished || checkpoint::is_unfinished(context);
+        if !is_unfinished && !opened.as_ref().is_err_and(is_moved) {
+            return opened;
+        }
+        if left == 0 {
+            return if is_unfinished { Err(checkpoint::unfinished(&context.root)) } else { opened };
+        }
+        std::thread::sleep(PAUSE);
+    }
+}
+
+/// A small file that is damaged counts as missing.
+fn unreadable_is_none<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.is_corrupt() => Ok(None),
+        other => other,
+    }
+}
+
+/// Returns true if a file is gone, or if another one took its place.
+fn is_moved(error: &Error) -> bool {
+    error.is_not_found() || matches!(error.kind(), ErrorKind::BadFile { .. })
+}
+
+fn header_at(file: &dyn File, position: u64) -> Result<Option<(u64, [u8; BATCH_HEADER_BYTES])>> {
+    let mut header = [0; BATCH_HEADER_BYTES];
+    let read = file.read_at(&mut header, position)?;
+    Ok((read == BATCH_HEADER_BYTES).then_some((position, header)))
+}
+
+/// Returns true if the file still contains the last batch that was read.
+fn still_there(file: &dyn File, last: Option<(u64, [u8; BATCH_HEADER_BYTES])>) -> Result<bool> {
+    match last {
+        None => Ok(true),
+        Some((position, _)) => Ok(header_at(file, position)? == last),
+    }
+}

@@ -1,0 +1,273 @@
+//! Opens a log as it is at one moment, while another process appends to it, deletes from it and compacts it.
+//! A read-only store copies its partitions this way.
+//!
+//! The files are listed, and those that the writer may remove are opened. A compaction that is exchanging
+//! segments at that moment counts as complete or as not begun, according to the same rules as after a crash.
+//! If a file is gone before it is opened, this starts again, but keeps what it has. So it succeeds even if
+//! compactions follow one another without a pause.
+//!
+//! Invariants:
+//! - The log contains everything that was committed before the call.
+//! - What it contains is durable in the directory of the writer too, as far as the writer's process can tell.
+//! - Nothing is written to that directory.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::Path;
+
+use super::{PAUSE, is_moved};
+use crate::config::TopicConfig;
+use crate::error::{Error, ErrorKind, Result};
+use crate::key_index::range_of;
+use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::log::compact::{self, Cleaned, Swap};
+use crate::log::flush::committed_file::{self, Committed};
+use crate::log::{Context, Log, OpenHints, checkpoint};
+use crate::segment::name::{self, SegmentFile};
+use crate::storage::{Entry, EntryKind, File, Frozen, FrozenFile, Kept, Open, Storage, read_small, with_sum};
+use crate::sync::Arc;
+use crate::types::{Offset, ReadOnly, TopicName};
+
+/// How often the files are listed again because the writer has changed them meanwhile.
+const ATTEMPTS: usize = 1_000;
+
+/// Between the first attempts there is no pause: most changes take less time than that.
+const QUICK_ATTEMPTS: usize = 20;
+
+impl Log {
+    /// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
+    /// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
+    pub(crate) fn open_still(
+        context: &Context,
+        topic: &TopicName,
+        partition: i32,
+        config: Arc<TopicConfig>,
+        hints: &OpenHints,
+        room: &mut usize,
+    ) -> Result<Arc<Log>> {
+        let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
+        let storage = &context.storage;
+        let mut taking =
+            Taking { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
+        let mut last = None;
+        for attempt in 0..ATTEMPTS {
+            if attempt >= QUICK_ATTEMPTS {
+                std::thread::sleep(PAUSE);
+            }
+            let files = match taking.take() {
+                Ok(Some(files)) => files,
+                Ok(None) => continue,
+                Err(error) if is_moved(&error) && storage.list(&dir).is_ok() => {
+                    last = Some(error);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let still = Arc::new(
+                context.with_storage(Arc::new(Frozen::new(storage, &dir, files)), ReadOnly::Committed),
+            );
+            let hints = OpenHints { clean: false, ..hints.clone() };
+            let opened = Log::open_once(&still, topic, partition, &config, hints.clone(), Arc::default());
+            if checkpoint::is_unfinished(context) {
+                return Err(checkpoint::unfinished(&context.root));
+            }
+            match opened {
+                Ok((log, _)) => {
+                    log.sync_unproven(hints.recovery_point.unwrap_or(0))?;
+                    *room -= taking.open.len();
+                    return Ok(log);
+                }
+                Err(error) if is_moved(&error) => last = Some(error),
+                Err(error) => return Err(error),
+            }
+        }
+        let why = "another process changes its files all the time; try again".to_owned();
+        let busy = || ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into();
+        Err(last.unwrap_or_else(busy))
+    }
+
+    /// Opens a partition with everything that its writer has written, whether it was committed or not. The writer must
+    /// not exist any more. Everything is durable when this returns.
+    pub(crate) fn open_written(
+        context: &Context,
+        topic: &TopicName,
+        partition: i32,
+        config: Arc<TopicConfig>,
+    ) -> Result<Arc<Log>> {
+        let all = Arc::new(context.with_storage(Arc::clone(&context.storage), ReadOnly::Written));
+        let hints = OpenHints { contiguous: true, ..OpenHints::default() };
+        let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
+        log.sync_unproven(0)?;
+        Ok(log)
+    }
+
+    /// Syncs what the writer may not have synced yet. Otherwise a power cut could remove records that a copy
+    /// already has, and other records would get their offsets.
+    fn sync_unproven(&self, recovery_point: Offset) -> Result<()> {
+        let storage = self.context.storage.as_ref();
+        if Committed::read(storage, &self.dir)?.is_some_and(|told| told.end_offset >= self.high_watermark()) {
+            return Ok(());
+        }
+        let segments = self.segments.all();
+        let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
+        for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
+            segment.file(Open::Read)?.sync_data()?;
+        }
+        storage.sync_dir(&self.dir)
+    }
+}
+
+/// Takes the files of a directory as they are at one moment.
+struct Taking<'t> {
+    storage: &'t Arc<dyn Storage>,
+    dir: &'t Path,
+    /// How many files may stay open.
+    room: usize,
+    /// What earlier attempts have opened, by device and inode. These numbers are not used again as long as the
+    /// file is open.
+    open: HashMap<(u64, u64), Arc<dyn File>>,
+    /// The snapshots that earlier attempts have read, by name.
+    read: HashMap<String, Arc<[u8]>>,
+}
+
+impl Taking<'_> {
+    /// Returns `None` if the directory has changed meanwhile.
+    fn take(&mut self) -> Result<Option<Vec<FrozenFile>>> {
+        let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
+        // Read before the files are listed, so that these contain everything below the committed end.
+        let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
+        let is_outlived = committed_file::is_outlived(self.storage.as_ref(), self.dir)?;
+        let Some(listed) = self.list(&cleaned)? else { return Ok(None) };
+        let mut files = Vec::with_capacity(listed.len());
+        // The newest segments come first, because the oldest ones are opened only if there is room.
+        for (shown, entry) in listed.into_iter().rev() {
+            let kept = match SegmentFile::parse(&shown) {
+                _ if entry.kind != EntryKind::File => Kept::Named,
+                // Whoever opens the copy can index the records again.
+                _ if range_of(&shown).is_some() => Kept::Spare,
+                Some(SegmentFile::Log(_) | SegmentFile::Digest(_) | SegmentFile::TransactionIndex(_)) => {
+                    self.hold(&entry)?
+                }
+                // These are built again if they are missing.
+                Some(SegmentFile::OffsetIndex(_) | SegmentFile::TimeIndex(_)) => Kept::Spare,
+                Some(SegmentFile::Snapshot(_)) => Kept::Bytes(self.read(&entry)?),
+                Some(_) => continue,
+                None if [compact::FILE_NAME, committed_file::FILE_NAME].contains(&shown.as_str()) => continue,
+                None if entry.len <= SMALL_FILE_BYTES_MAX && !is_aside(&shown) => {
+                    match read_small(self.storage.as_ref(), &self.dir.join(&entry.name))? {
+                        Some(bytes) => Kept::Bytes(bytes.into()),
+                        None => return Ok(None),
+                    }
+                }
+                None => continue,
+            };
+            let name = entry.name.clone();
+            files.push(FrozenFile { entry: Entry { name: shown, ..entry }, name, kept });
+        }
+        let is_compacted = cleaned != Cleaned::default();
+        let cleaned = with_sum(Cleaned { swap: None, ..cleaned }.text()).into_bytes();
+        files.extend(is_compacted.then(|| small_file(compact::FILE_NAME, cleaned, 0)));
+        let written_ms = if is_outlived { 0 } else { i64::MAX };
+        files.extend(committed.map(|bytes| small_file(committed_file::FILE_NAME, bytes, written_ms)));
+        Ok(Some(files))
+    }
+
+    /// Lists the files with the names that they have when no exchange of segments is under way. Returns `None`
+    /// if some were created, renamed or removed during the listing, so that it may lack others.
+    fn list(&self, cleaned: &Cleaned) -> Result<Option<BTreeMap<String, Entry>>> {
+        let before = self.storage.list(self.dir)?;
+        let mut entries = self.storage.list(self.dir)?;
+        if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
+            return Ok(None);
+        }
+        let ids: HashMap<&str, (u64, u64)> =
+            before.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
+        let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
+        let is_known = |entry: &Entry| ids.get(entry.name.as_str()) == Some(&entry.file);
+        // The length of a segment is read after the next one was seen, so it is complete. A segment that is new
+        // in the second listing does not count.
+        entries.retain(|entry| !is_log(entry) || is_known(entry));
+        let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
+        if logs(&entries) != logs(&before) {
+            return Ok(None);
+        }
+        let Some(swap) = cleaned.swap else {
+            return Ok(Some(entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect()));
+        };
+        let moving = |entries: &[Entry]| -> BTreeMap<String, (u64, u64)> {
+            let of_swap = entries.iter().filter(|entry| {
+                name::split_suffix(&entry.name)
+                    .is_some_and(|(base, ..)| (swap.base..swap.end).contains(&base))
+            });
+            of_swap.map(|entry| (entry.name.clone(), entry.file)).collect()
+        };
+        Ok((moving(&before) == moving(&entries)).then(|| settled(swap, entries)))
+    }
+
+    /// Opens a file so that it can be read after the writer has removed it.
+    fn hold(&mut self, entry: &Entry) -> Result<Kept> {
+        if let Some(file) = self.open.get(&entry.file) {
+            return Ok(Kept::Open(Arc::clone(file)));
+        }
+        if self.open.len() >= self.room {
+            return Ok(Kept::Named);
+        }
+        let file = self.storage.open(&self.dir.join(&entry.name), Open::Read)?;
+        if file.id() != entry.file {
+            return Err(self.replaced(entry));
+        }
+        file.stay_open()?;
+        self.open.insert(entry.file, Arc::clone(&file));
+        Ok(Kept::Open(file))
+    }
+
+    fn read(&mut self, entry: &Entry) -> Result<Arc<[u8]>> {
+        if let Some(bytes) = self.read.get(&entry.name) {
+            return Ok(Arc::clone(bytes));
+        }
+        let bytes = read_small(self.storage.as_ref(), &self.dir.join(&entry.name))?;
+        let bytes: Arc<[u8]> = bytes.ok_or_else(|| self.replaced(entry))?.into();
+        self.read.insert(entry.name.clone(), Arc::clone(&bytes));
+        Ok(bytes)
+    }
+
+    #[cold]
+    fn replaced(&self, entry: &Entry) -> Error {
+        let why = "another process has replaced it".to_owned();
+        ErrorKind::BadFile { file: self.dir.join(&entry.name), why }.into()
+    }
+}
+
+/// Returns the files by the names that they have when an exchange of segments is complete or, if its new files
+/// are not all renamed yet, by those that they had before it.
+fn settled(swap: Swap, entries: Vec<Entry>) -> BTreeMap<String, Entry> {
+    let log = name::log(swap.base);
+    let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
+    let (is_moving, is_begun) = (has(compact::SWAP), !has(compact::CLEANED));
+    let mut shown = BTreeMap::new();
+    for entry in entries {
+        let Some((base, plain, suffix)) = name::split_suffix(&entry.name) else {
+            shown.insert(entry.name.clone(), entry);
+            continue;
+        };
+        let is_old = is_moving
+            && suffix.is_empty()
+            && (swap.base..swap.end).contains(&base)
+            && SegmentFile::parse(plain) != Some(SegmentFile::Snapshot(swap.base));
+        let is_new = is_begun && [compact::SWAP, compact::CLEANED].contains(&suffix) && base == swap.base;
+        if is_new || (suffix.is_empty() && !is_old) {
+            shown.insert(plain.to_owned(), entry);
+        }
+    }
+    shown
+}
+
+/// Returns true for files that are not a part of the log: what recovery has set aside, and temporary files.
+fn is_aside(name: &str) -> bool {
+    name.starts_with(name::QUARANTINE_PREFIX) || name.ends_with(".tmp")
+}
+
+fn small_file(name: &str, bytes: Vec<u8>, modified_ms: i64) -> FrozenFile {
+    let (len, name) = (bytes.len() as u64, name.to_owned());
+    let entry = Entry { name: name.clone(), kind: EntryKind::File, len, file: (0, 0), links: 1, modified_ms };
+    FrozenFile { entry, name, kept: Kept::Bytes(bytes.into()) }
+}

@@ -1,0 +1,242 @@
+//! Finds new records for waiting readers in a read-only store. No thread of this process writes there, so
+//! nothing else would ring their bells.
+//!
+//! A thread (`logstead-follow`, which starts when a reader first waits) waits until the system reports a
+//! change in the directory of a log that has waiting readers. Then it checks the log and rings the bells.
+//! Directories for which the system reports nothing are checked every [`FOLLOW_INTERVAL`]. On hosts without
+//! threads, waiting readers and `maintain` check them.
+//!
+//! Some file systems accept a watch but report no changes: network file systems, those of containers
+//! (overlay, FUSE), and Windows drives in WSL. So watched logs are also checked every
+//! [`UNREPORTED_INTERVAL`].
+//!
+//! Invariants:
+//! - A reader announces the log before it checks it for the last time. So a later change is either reported
+//!   or found by the next regular check.
+//! - While no reader waits, no log is checked. No change is reported twice.
+//! - No lock is held while a log is checked.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use crate::limits::FOLLOW_INTERVAL;
+use crate::log::Log;
+use crate::log::follower::{NAMES_AGE, NAMES_AGE_ASLEEP};
+use crate::storage::{Changes, Storage, Watch};
+use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, Rank, Weak};
+
+/// How often a log is checked although its changes should be reported. If nothing has changed, this takes one
+/// or two system calls.
+const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Shared by the logs of a read-only store and the readers that wait for them.
+#[derive(Debug)]
+pub(crate) struct Lookout {
+    storage: Arc<dyn Storage>,
+    /// Created when a reader first waits.
+    watch: OnceLock<Box<dyn Watch>>,
+    state: Mutex<State>,
+    /// Whether there is no thread, so that waiting readers must check for themselves.
+    by_hand: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The watched logs, by the number of their watch.
+    watched: HashMap<i32, Weak<Log>>,
+    /// The logs that are checked regularly.
+    others: Vec<Weak<Log>>,
+    /// Whether the thread sleeps without a timeout, because no reader was waiting at its last check.
+    rests: bool,
+    thread: Option<JoinHandle<()>>,
+    stopped: bool,
+}
+
+impl State {
+    /// Returns how long the thread may wait for a report.
+    fn timeout(&self) -> Option<Duration> {
+        match (self.others.is_empty(), self.rests) {
+            (false, _) => Some(FOLLOW_INTERVAL),
+            (true, false) => Some(UNREPORTED_INTERVAL),
+            (true, true) => None,
+        }
+    }
+
+    /// Returns the logs that have changed, and whether names have. They are no longer watched.
+    fn take(&mut self, changes: Changes) -> Vec<(Weak<Log>, bool)> {
+        match changes {
+            Changes::In(found) => found
+                .iter()
+                .filter_map(|(number, names)| Some((self.watched.remove(number)?, *names)))
+                .collect(),
+            Changes::Anywhere => {
+                std::mem::take(&mut self.watched).into_values().map(|log| (log, true)).collect()
+            }
+        }
+    }
+}
+
+impl Lookout {
+    pub(crate) fn new(storage: &Arc<dyn Storage>, own_thread: bool) -> Arc<Lookout> {
+        Arc::new(Lookout {
+            storage: Arc::clone(storage),
+            watch: OnceLock::new(),
+            state: Mutex::ranked(Rank::Lookout, State::default()),
+            by_hand: AtomicBool::new(!own_thread),
+        })
+    }
+
+    fn watch(&self) -> &dyn Watch {
+        self.watch.get_or_init(|| self.storage.watch()).as_ref()
+    }
+
+    /// Returns true if waiting readers must check for themselves every [`FOLLOW_INTERVAL`].
+    pub(crate) fn is_by_hand(&self) -> bool {
+        self.by_hand.load(Ordering::Acquire)
+    }
+
+    /// A reader that is about to wait must call this before it checks the log for the last time.
+    pub(crate) fn announce(self: &Arc<Self>, log: &Arc<Log>) {
+        let Some(follow) = &log.follow else { return };
+        if !follow.announced.swap(true, Ordering::SeqCst) {
+            self.start();
+            if !self.take_on(log, &log.dir) {
+                // If the directory was removed, nothing would be reported. The error wakes the reader.
+                let _ = log.look_closely(Duration::ZERO);
+            }
+        }
+    }
+
+    /// Watches a log. Returns `false` if it must be checked regularly instead.
+    fn take_on(&self, log: &Arc<Log>, dir: &Path) -> bool {
+        // The state is locked first, so that an immediate report finds the log.
+        let mut state = self.state.lock();
+        let number = if self.is_by_hand() { None } else { self.watch().watch(dir) };
+        match number {
+            Some(number) => {
+                state.watched.insert(number, Arc::downgrade(log));
+                if std::mem::take(&mut state.rests) {
+                    self.watch().wake();
+                }
+                true
+            }
+            None => {
+                state.others.push(Arc::downgrade(log));
+                if state.others.len() == 1 && !self.is_by_hand() {
+                    self.watch().wake();
+                }
+                false
+            }
+        }
+    }
+
+    fn start(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        if state.thread.is_some() || state.stopped || self.is_by_hand() {
+            return;
+        }
+        let lookout = Arc::clone(self);
+        match Builder::new().name("logstead-follow".to_owned()).spawn(move || lookout.run()) {
+            Ok(thread) => state.thread = Some(thread),
+            // If no thread can be started, waiting readers check for themselves.
+            Err(_) => self.by_hand.store(true, Ordering::Release),
+        }
+    }
+
+    fn run(&self) {
+        let mut looked_at = Instant::now();
+        loop {
+            let timeout = self.state.lock().timeout();
+            let changes = self.watch().wait(timeout);
+            let reported = {
+                let mut state = self.state.lock();
+                if state.stopped {
+                    return;
+                }
+                state.take(changes)
+            };
+            for (log, names) in reported.iter().filter_map(|(log, names)| Some((log.upgrade()?, *names))) {
+                self.look_again(&log, names);
+            }
+            self.look_at_others();
+            if looked_at.elapsed() >= UNREPORTED_INTERVAL {
+                self.look_at_watched();
+                looked_at = Instant::now();
+            }
+        }
+    }
+
+    /// Checks a log after a change was reported, and watches it again if readers are still waiting.
+    fn look_again(&self, log: &Arc<Log>, names: bool) {
+        let Some(follow) = &log.follow else { return };
+        follow.announced.store(false, Ordering::SeqCst);
+        let wanted = log.bells.have_sleepers() && !follow.announced.swap(true, Ordering::SeqCst);
+        let unwatched = wanted && !self.take_on(log, &log.dir);
+        look_for_sleepers(log, if names || unwatched { Duration::ZERO } else { NAMES_AGE });
+    }
+
+    /// Checks the logs that are not watched and have waiting readers.
+    pub(crate) fn look_at_others(&self) {
+        let mut slept_on = Vec::new();
+        self.state.lock().others.retain(|log| keep_if_slept_on(log, &mut slept_on));
+        slept_on.iter().for_each(|log| look_for_sleepers(log, NAMES_AGE));
+    }
+
+    /// Checks the watched logs that have waiting readers.
+    fn look_at_watched(&self) {
+        let mut slept_on = Vec::new();
+        {
+            let mut state = self.state.lock();
+            state.watched.retain(|_, log| keep_if_slept_on(log, &mut slept_on));
+            state.rests = state.watched.is_empty();
+        }
+        slept_on.iter().for_each(|log| look_for_sleepers(log, NAMES_AGE_ASLEEP));
+    }
+
+    pub(crate) fn stop(&self) {
+        let thread = {
+            let mut state = self.state.lock();
+            state.stopped = true;
+            state.thread.take()
+        };
+        let Some(thread) = thread else { return };
+        self.watch().wake();
+        // This may be the thread itself, if a task that it woke has dropped the store.
+        if thread.thread().id() != std::thread::current().id() {
+            // A panic of the thread needs no further handling.
+            let _ = thread.join();
+        }
+    }
+
+    /// Returns when the next check is due, if there is no thread for it.
+    pub(crate) fn next_due(&self) -> Option<Duration> {
+        (!self.state.lock().others.is_empty()).then_some(FOLLOW_INTERVAL)
+    }
+}
+
+/// Adds a log to `slept_on` and returns true if it has waiting readers. Otherwise the next reader must
+/// announce it again.
+fn keep_if_slept_on(log: &Weak<Log>, slept_on: &mut Vec<Arc<Log>>) -> bool {
+    let Some(log) = log.upgrade() else { return false };
+    if let Some(follow) = log.follow.as_ref().filter(|_| !log.bells.have_sleepers()) {
+        follow.announced.store(false, Ordering::SeqCst);
+        // A reader that has just seen it announced relies on this list.
+        if !log.bells.have_sleepers() || follow.announced.swap(true, Ordering::SeqCst) {
+            return false;
+        }
+    }
+    slept_on.push(log);
+    true
+}
+
+/// Checks a log for its waiting readers. They are also woken after an error or if settings may have changed,
+/// so that they find out themselves. This must not wake readers that check for themselves, or they would
+/// never sleep.
+fn look_for_sleepers(log: &Log, names_age: Duration) {
+    let _ = log.look_closely(names_age);
+    if log.is_unsure() {
+        log.bells.ring();
+    }
+}

@@ -1,0 +1,435 @@
+//! Finds records by key or header: takes their places from the index, and reads them from the log.
+
+use std::collections::VecDeque;
+use std::iter::FusedIterator;
+use std::ops::Range;
+
+use super::{Plan, State};
+use crate::config::{IndexedBy, IsolationLevel};
+use crate::error::{ErrorKind, Result};
+use crate::key_index::Run;
+use crate::log::records::Picked;
+use crate::log::{Log, ReadOptions, RecordRef, Records, SharedRecord};
+use crate::sync::Arc;
+use crate::types::Offset;
+
+/// How often a search continues after a damaged part of the index was built again. If the disk returns errors
+/// for every file, the search ends with an error.
+const REPAIRS_MAX: usize = 10;
+
+/// The value that records are searched by.
+#[derive(Clone, Debug)]
+pub(crate) enum Wanted {
+    Key(Vec<u8>),
+    Header(String, Vec<u8>),
+}
+
+impl Wanted {
+    fn hash(&self, plan: &Plan) -> u64 {
+        match self {
+            Wanted::Key(key) => plan.hasher.key(key),
+            Wanted::Header(name, value) => plan.hasher.header(name.as_bytes(), value),
+        }
+    }
+
+    pub(super) fn is_in(&self, record: &RecordRef<'_>) -> bool {
+        match self {
+            Wanted::Key(key) => record.key() == Some(key),
+            Wanted::Header(name, value) => {
+                let mut headers = record.headers().iter_bytes();
+                headers.any(|(other, found)| other == name.as_bytes() && found == Some(value))
+            }
+        }
+    }
+
+    fn is_indexed(&self, by: &IndexedBy) -> bool {
+        match self {
+            Wanted::Key(_) => by.keys,
+            Wanted::Header(name, _) => by.headers.contains(name),
+        }
+    }
+}
+
+/// Where a record may be: its offset, and the position of its batch.
+type Place = (Offset, u32);
+
+/// The places of a hash in an index, in order. They can be taken from both ends. A run is only searched when it is
+/// its turn.
+#[derive(Debug)]
+struct Places {
+    hash: u64,
+    /// The offsets that were not returned yet.
+    offsets: Range<Offset>,
+    runs: Arc<Vec<Arc<Run>>>,
+    /// The runs that were not searched yet.
+    left: Range<usize>,
+    front: Option<Found>,
+    back: Option<Found>,
+    recent: VecDeque<Place>,
+}
+
+/// The entries that were found in a run and not returned yet.
+#[derive(Debug)]
+struct Found {
+    run: Arc<Run>,
+    entries: Range<usize>,
+}
+
+impl Found {
+    fn take(&mut self, from_back: bool) -> Result<Option<Place>, Arc<Run>> {
+        let index = if from_back { self.entries.next_back() } else { self.entries.next() };
+        let entry = index.map(|index| self.run.entry(index)).transpose();
+        let entry = entry.map_err(|_| Arc::clone(&self.run))?;
+        Ok(entry.map(|entry| (entry.offset, entry.position)))
+    }
+}
+
+impl Places {
+    fn search(&self, run: usize) -> Result<Option<Found>, Arc<Run>> {
+        let Some(run) = self.runs.get(run) else { return Ok(None) };
+        let entries = run.find(self.hash, &self.offsets).map_err(|_| Arc::clone(run))?;
+        Ok(Some(Found { run: Arc::clone(run), entries }))
+    }
+
+    /// Returns the next place. The error is a run that is damaged.
+    fn take(&mut self, from_back: bool) -> Result<Option<Place>, Arc<Run>> {
+        while !self.offsets.is_empty() {
+            let place = if from_back { self.take_last()? } else { self.take_first()? };
+            let Some(place) = place else { break };
+            // A record has several entries with one hash if it has a header twice.
+            if self.offsets.contains(&place.0) {
+                match from_back {
+                    true => self.offsets.end = place.0,
+                    false => self.offsets.start = place.0 + 1,
+                }
+                return Ok(Some(place));
+            }
+        }
+        Ok(None)
+    }
+
+    fn take_first(&mut self) -> Result<Option<Place>, Arc<Run>> {
+        loop {
+            if let Some(found) = &mut self.front
+                && let Some(place) = found.take(false)?
+            {
+                return Ok(Some(place));
+            }
+            match self.left.next() {
+                Some(run) => self.front = self.search(run)?,
+                None => break,
+            }
+        }
+        let last = self.back.as_mut().map(|found| found.take(false)).transpose()?.flatten();
+        Ok(last.or_else(|| self.recent.pop_front()))
+    }
+
+    fn take_last(&mut self) -> Result<Option<Place>, Arc<Run>> {
+        if let Some(place) = self.recent.pop_back() {
+            return Ok(Some(place));
+        }
+        loop {
+            if let Some(found) = &mut self.back
+                && let Some(place) = found.take(true)?
+            {
+                return Ok(Some(place));
+            }
+            match self.left.next_back() {
+                Some(run) => self.back = self.search(run)?,
+                None => break,
+            }
+        }
+        self.front.as_mut().map(|found| found.take(true)).transpose().map(Option::flatten)
+    }
+}
+
+impl Log {
+    /// Returns the last committed record with this value.
+    pub(crate) fn last_of(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        isolation_level: IsolationLevel,
+    ) -> Result<Option<SharedRecord>> {
+        self.check_indexed(&wanted)?;
+        if isolation_level == IsolationLevel::ReadCommitted
+            && let Some(record) = self.last_behind_open(&wanted)?
+        {
+            return Ok(Some(record));
+        }
+        let latest = {
+            let state = self.keys_up_to_date()?;
+            state.plan.as_ref().and_then(|plan| {
+                let latest = state.tail.recent.back(wanted.hash(plan)).next()?;
+                plan.unread.within(&(latest.offset..Offset::MAX)).is_empty().then_some(latest)
+            })
+        };
+        // Usually the latest entry leads to the record, and the others need not be collected.
+        if let Some(latest) = latest
+            && let Some(records) = self.read_place((latest.offset, latest.position), isolation_level)?
+            && let Some(record) = records.iter().next().filter(|record| record.offset() == latest.offset)
+            && wanted.is_in(&record)
+        {
+            return Ok(Some(record.share()));
+        }
+        self.find(wanted, 0..Offset::MAX, isolation_level)?.next_back().transpose()
+    }
+
+    /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
+    /// program must find what it has committed, whatever other transactions do.
+    fn last_behind_open(self: &Arc<Self>, wanted: &Wanted) -> Result<Option<SharedRecord>> {
+        let stable = self.stable_end()?;
+        if stable >= self.high_watermark() {
+            return Ok(None);
+        }
+        let (end, undecided) = self.undecided()?;
+        for record in self.find(wanted.clone(), stable..end, IsolationLevel::ReadUncommitted)?.rev() {
+            let record = record?;
+            let offset = record.record().offset();
+            let records = self.read(offset, ReadOptions::without_values(1))?;
+            // A compaction may have removed it meanwhile.
+            let Some(batch) = records.batches().next().filter(|batch| batch.base_offset() <= offset) else {
+                continue;
+            };
+            let id = batch.producer_id();
+            let is_undecided = undecided.iter().any(|(first, producer)| *producer == id && *first <= offset);
+            if !batch.is_transactional()
+                || !is_undecided
+                    && !self.producers.ends_in(offset..offset + 1)?.is_aborted(id, offset..offset + 1)?
+            {
+                return Ok(Some(record));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the committed records with this value.
+    pub(crate) fn find(
+        self: &Arc<Self>,
+        wanted: Wanted,
+        offsets: Range<Offset>,
+        isolation_level: IsolationLevel,
+    ) -> Result<OfKey> {
+        self.check_indexed(&wanted)?;
+        let offsets = offsets.start.max(self.log_start())..offsets.end;
+        let state = self.keys_up_to_date()?;
+        let search = |offsets: Range<Offset>, is_indexed: bool| Search {
+            log: Arc::clone(self),
+            wanted: wanted.clone(),
+            isolation_level,
+            places: state.places(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
+            unread: if is_indexed { 0..0 } else { offsets },
+            found: VecDeque::new(),
+            batch: None,
+            repairs: 0,
+        };
+        let (mut searches, mut next) = (VecDeque::new(), offsets.start);
+        for unread in state.plan.iter().flat_map(|plan| plan.unread.within(&offsets)) {
+            searches.extend([search(next..unread.start, true), search(unread.clone(), false)]);
+            next = unread.end;
+        }
+        searches.push_back(search(next..offsets.end, true));
+        Ok(OfKey { searches })
+    }
+
+    fn check_indexed(&self, wanted: &Wanted) -> Result<()> {
+        if wanted.is_indexed(&self.config().index) {
+            return Ok(());
+        }
+        let by = match wanted {
+            Wanted::Key(_) => "key".to_owned(),
+            Wanted::Header(name, _) => format!("the header {name:?}"),
+        };
+        Err(ErrorKind::NotIndexed { topic: self.topic.to_string(), by }.into())
+    }
+
+    /// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
+    fn read_place(&self, (offset, position): Place, level: IsolationLevel) -> Result<Option<Records>> {
+        match self.read_near(offset, position, level) {
+            Ok(records) => Ok(Some(records)),
+            Err(error) => match error.kind() {
+                ErrorKind::OffsetOutOfRange { valid, .. } if offset < valid.start => Ok(None),
+                _ => Err(error),
+            },
+        }
+    }
+}
+
+impl State {
+    fn places(&self, wanted: &Wanted, offsets: Range<Offset>) -> Places {
+        let hash = self.plan.as_ref().map_or(0, |plan| wanted.hash(plan));
+        let mut recent = VecDeque::new();
+        if self.tail.recent.to() > offsets.start && !offsets.is_empty() {
+            let back = self.tail.recent.back(hash).skip_while(|entry| entry.offset >= offsets.end);
+            for entry in back.take_while(|entry| entry.offset >= offsets.start) {
+                recent.push_front((entry.offset, entry.position));
+            }
+        }
+        let runs = Arc::clone(&self.runs);
+        let first = runs.partition_point(|run| run.head.to <= offsets.start);
+        let end = runs.partition_point(|run| run.head.from < offsets.end);
+        Places { hash, offsets, runs, left: first..end.max(first), front: None, back: None, recent }
+    }
+}
+
+/// The batch that was read last.
+#[derive(Debug)]
+struct Batch {
+    offsets: Range<Offset>,
+    /// All records that were searched for, once a second one is needed.
+    found: Option<Option<Picked>>,
+}
+
+/// A search in a range of offsets of one partition.
+#[derive(Debug)]
+struct Search {
+    log: Arc<Log>,
+    wanted: Wanted,
+    isolation_level: IsolationLevel,
+    places: Places,
+    /// Offsets that the index lacks, until they are read.
+    unread: Range<Offset>,
+    /// Results that were found without `places`.
+    found: VecDeque<Result<SharedRecord>>,
+    batch: Option<Batch>,
+    repairs: usize,
+}
+
+impl Search {
+    fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
+        if !self.unread.is_empty() {
+            let unread = std::mem::take(&mut self.unread);
+            self.found = self.log.search_unread(&self.wanted, unread, self.isolation_level);
+        }
+        loop {
+            let place = match self.places.take(from_back) {
+                Ok(Some(place)) => place,
+                Ok(None) if from_back => return self.found.pop_back().transpose(),
+                Ok(None) => return self.found.pop_front().transpose(),
+                Err(damaged) => {
+                    self.repair(&damaged)?;
+                    continue;
+                }
+            };
+            if let Some(record) = self.read(place)? {
+                return Ok(Some(record));
+            }
+        }
+    }
+
+    /// Continues with an index in which the range of the damaged run was indexed again.
+    fn repair(&mut self, damaged: &Arc<Run>) -> Result<()> {
+        self.repairs += 1;
+        if self.repairs > REPAIRS_MAX {
+            return Err(damaged.damaged());
+        }
+        if let Some(keys) = self.log.keys.get() {
+            keys.drop_run(&self.log, damaged);
+        }
+        let offsets = self.places.offsets.start.max(self.log.log_start())..self.places.offsets.end;
+        let state = self.log.keys_up_to_date()?;
+        if state.plan.as_ref().is_some_and(|plan| !plan.unread.within(&offsets).is_empty()) {
+            // The records are damaged too, so the rest of the range is searched without the index.
+            self.places = state.places(&self.wanted, 0..0);
+            drop(state);
+            self.found = self.log.search_unread(&self.wanted, offsets, self.isolation_level);
+        } else {
+            self.places = state.places(&self.wanted, offsets);
+        }
+        Ok(())
+    }
+
+    /// Returns the record at a place, if it is one that is searched for.
+    fn read(&mut self, place: Place) -> Result<Option<SharedRecord>> {
+        let (offset, level) = (place.0, self.isolation_level);
+        if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
+            let found = match &batch.found {
+                Some(found) => found,
+                None => {
+                    let first = batch.offsets.start.max(self.log.log_start());
+                    let records = match self.log.read_place((first, place.1), level) {
+                        Err(_) if self.log.encryption.is_some() => None,
+                        records => records?,
+                    };
+                    let records = records.filter(|records| {
+                        records
+                            .batches()
+                            .next()
+                            .is_some_and(|found| found.base_offset() == batch.offsets.start)
+                    });
+                    let found = records.and_then(|records| records.pick(|record| self.wanted.is_in(record)));
+                    batch.found.insert(found)
+                }
+            };
+            let record = found.as_ref().and_then(|found| found.get(offset));
+            // A read ends at a record that cannot be decrypted, so those after it are read one by one.
+            if record.is_some() || self.log.encryption.is_none() {
+                return Ok(record);
+            }
+        }
+        let Some(records) = self.log.read_place(place, level)? else { return Ok(None) };
+        let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
+        self.batch =
+            batch.map(|batch| Batch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });
+        let record = records.iter().next().filter(|record| record.offset() == offset);
+        Ok(record.filter(|record| self.wanted.is_in(record)).map(|record| record.share()))
+    }
+}
+
+/// An iterator over the records with a key or a header, returned by [`Partition::of_key`],
+/// [`Partition::of_header`], [`Topic::of_key`] and [`Topic::of_header`].
+///
+/// The records are read when they are returned, and from either end: `rev()` returns the last one first. Records
+/// that are appended later are not included.
+///
+/// [`Partition::of_key`]: crate::Partition::of_key
+/// [`Partition::of_header`]: crate::Partition::of_header
+/// [`Topic::of_key`]: crate::Topic::of_key
+/// [`Topic::of_header`]: crate::Topic::of_header
+#[derive(Debug)]
+#[must_use = "records are read when the iterator returns them"]
+pub struct OfKey {
+    /// In the order of the partitions and their offsets.
+    searches: VecDeque<Search>,
+}
+
+impl OfKey {
+    /// Adds the records of another partition after these.
+    pub(crate) fn and(mut self, other: OfKey) -> OfKey {
+        self.searches.extend(other.searches);
+        self
+    }
+
+    fn take(&mut self, from_back: bool) -> Option<Result<SharedRecord>> {
+        loop {
+            let search = if from_back { self.searches.back_mut() } else { self.searches.front_mut() };
+            match search?.take(from_back) {
+                Ok(Some(record)) => return Some(Ok(record)),
+                Ok(None) if from_back => drop(self.searches.pop_back()),
+                Ok(None) => drop(self.searches.pop_front()),
+                Err(error) => {
+                    // After damaged records the search can continue.
+                    if !matches!(error.kind(), ErrorKind::Corrupt { .. }) {
+                        self.searches.clear();
+                    }
+                    return Some(Err(error));
+                }
+            }
+        }
+    }
+}
+
+impl Iterator for OfKey {
+    type Item = Result<SharedRecord>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.take(false)
+    }
+}
+
+impl DoubleEndedIterator for OfKey {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.take(true)
+    }
+}
+
+impl FusedIterator for OfKey {}

@@ -1,0 +1,193 @@
+//! The maintenance of an index: it follows the log, so that searches find little to do, and keeps the number of
+//! files small.
+//!
+//! Invariants:
+//! - Merging and rebuilding do not lock `work`, so searches can index new records in the meantime. The result is
+//!   used only if the runs that it replaces are still in use.
+//! - The file of a merged run is synced before its parts are removed. Others can be indexed again quickly.
+
+use super::Keys;
+use crate::error::Result;
+use crate::key_index::{Run, range_of};
+use crate::log::Log;
+use crate::sync::{Arc, Ordering};
+use crate::types::Offset;
+
+/// So many neighbours of about the same size are merged into one.
+const MERGED: usize = 8;
+
+/// With more files than this, they are merged even if records arrive faster than they are indexed.
+const RUNS_MAX: usize = 64;
+
+/// What [`Log::tend_keys`] found.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Tended {
+    /// Records were committed since the last call.
+    pub(crate) has_grown: bool,
+    /// More work is due now.
+    pub(crate) has_more: bool,
+}
+
+impl Log {
+    /// Does a part of the work that is due. For one maintenance thread at a time.
+    pub(crate) fn tend_keys(self: &Arc<Self>) -> Result<Tended> {
+        let config = self.config();
+        if !self.may_write_index() {
+            return Ok(Tended::default());
+        }
+        if !config.index.is_on() {
+            self.keys.get().into_iter().for_each(|keys| keys.discard(self));
+            return Ok(Tended::default());
+        }
+        let keys = self.keys();
+        let end = self.high_watermark();
+        // A search may have to wait for one step. An index that lags behind by less than half a file is left to it.
+        let run_entries = keys.memory.run_entries as Offset;
+        let (behind_min, step) = (run_entries / 2, run_entries * 4);
+        let has_grown = keys.tended_to.swap(end, Ordering::Relaxed) != end;
+        let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log_start()));
+        let is_behind = indexed.is_none_or(|to| end - to >= behind_min);
+        if is_behind {
+            keys.update(
+                self,
+                &config.index,
+                indexed.unwrap_or(self.log_start()).saturating_add(step).min(end),
+            )?;
+        }
+        let _merging = keys.merging.lock();
+        if !self.may_write_index() {
+            return Ok(Tended::default());
+        }
+        keys.remove_deleted(self);
+        let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.high_watermark() - to);
+        let may_merge = behind < behind_min || keys.state.read().runs.len() > RUNS_MAX;
+        let has_worked = keys.rebuild_compacted(self)? || may_merge && keys.merge(self);
+        Ok(Tended { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
+    }
+
+    /// Whether the log has an index, or had one that was switched off.
+    pub(crate) fn has_keys(&self) -> bool {
+        self.config().index.is_on() || self.keys.get().is_some()
+    }
+
+    /// Whether records were committed since the last call of [`Log::tend_keys`].
+    pub(crate) fn has_grown(&self) -> bool {
+        self.keys.get().is_some_and(|keys| keys.tended_to.load(Ordering::Relaxed) != self.high_watermark())
+    }
+
+    /// Has a maintenance thread remove the index after it was switched off.
+    pub(in crate::log) fn note_index_settings(&self, was_on: bool) {
+        let is_on = self.config().index.is_on();
+        if was_on && !is_on {
+            // Its presence says that there may be files.
+            self.keys();
+        }
+        if was_on || is_on {
+            self.context.upkeep.tell_index_news();
+        }
+    }
+}
+
+impl Keys {
+    /// Removes the runs of records that retention has deleted.
+    fn remove_deleted(&self, log: &Log) {
+        let start = log.log_start();
+        if self.state.read().runs.first().is_none_or(|run| run.head.to > start) {
+            return;
+        }
+        let gone: Vec<Arc<Run>> = {
+            let mut state = self.state.write();
+            let (gone, left) = state.runs.iter().cloned().partition(|run| run.head.to <= start);
+            state.runs = Arc::new(left);
+            gone
+        };
+        log.remove_runs(&gone);
+        self.count();
+    }
+
+    /// Indexes compacted records again, so that searches do not look for those that were removed. Returns `false`
+    /// if there is nothing to do.
+    fn rebuild_compacted(&self, log: &Arc<Log>) -> Result<bool> {
+        let cleaned = log.compaction.cleaned();
+        if self.exchanges.load(Ordering::Relaxed) == cleaned.exchanges {
+            return Ok(false);
+        }
+        let runs = Arc::clone(&self.state.read().runs);
+        let end = runs.partition_point(|run| run.head.from < cleaned.sparse_below);
+        let old = runs.get(..end.min(self.settled(&runs))).unwrap_or_default();
+        if let (Some(first), Some(last)) = (old.first(), old.last()) {
+            let offsets = first.head.from.max(log.log_start())..last.head.to;
+            let plan = self.plan()?;
+            let new = self.build(log, &plan, offsets)?;
+            self.replace(log, old, new);
+        }
+        self.exchanges.store(cleaned.exchanges, Ordering::Relaxed);
+        Ok(true)
+    }
+
+    /// Merges the first neighbours that have become many. Returns `false` if there are none, or if they cannot be
+    /// merged now.
+    fn merge(&self, log: &Log) -> bool {
+        let runs = Arc::clone(&self.state.read().runs);
+        let tier = |run: &Run| (run.head.count as usize / self.memory.run_entries).max(1).ilog(MERGED as _);
+        let are_alike = |runs: &&[Arc<Run>]| {
+            let (first, last) = (&runs[0].head, &runs[runs.len() - 1].head);
+            last.to - first.from <= 1 << 32
+                && runs.iter().all(|run| tier(run) == tier(&runs[0]))
+                && runs.windows(2).all(|pair| pair[0].head.to == pair[1].head.from)
+        };
+        let settled = runs.get(..self.settled(&runs)).unwrap_or_default();
+        let Some(old) = settled.windows(MERGED).find(are_alike) else { return false };
+        let merged = log.merge_runs(old, true);
+        merged.is_some_and(|merged| self.replace(log, old, vec![merged]))
+    }
+
+    /// Returns how many runs stay as they are while new records are indexed. The last one may be replaced by one
+    /// with more entries.
+    fn settled(&self, runs: &[Arc<Run>]) -> usize {
+        let is_small = runs.last().is_some_and(|last| (last.head.count as usize) < self.memory.run_entries);
+        runs.len() - usize::from(is_small)
+    }
+
+    /// Replaces neighbouring runs, if they are still in use, and removes the files that are not needed any more.
+    /// Returns `false` if another thread has changed them in the meantime.
+    fn replace(&self, log: &Log, old: &[Arc<Run>], new: Vec<Arc<Run>>) -> bool {
+        let is_replaced = {
+            let mut state = self.state.write();
+            let at = state.runs.iter().position(|run| old.first().is_some_and(|old| Arc::ptr_eq(run, old)));
+            let there = at.and_then(|at| state.runs.get(at..at + old.len())).unwrap_or_default();
+            let are_there = !there.is_empty() && there.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b));
+            if let Some(at) = at.filter(|_| are_there) {
+                let mut runs = Vec::clone(&state.runs);
+                runs.splice(at..at + old.len(), new.iter().cloned());
+                state.runs = Arc::new(runs);
+            }
+            are_there
+        };
+        // A new file can have taken the name of an old one.
+        let (gone, left) = if is_replaced { (old, &*new) } else { (&*new, old) };
+        let names: Vec<String> = left.iter().map(|run| run.head.name()).collect();
+        let gone: Vec<Arc<Run>> =
+            gone.iter().filter(|run| !names.contains(&run.head.name())).cloned().collect();
+        log.remove_runs(&gone);
+        self.count();
+        is_replaced
+    }
+
+    /// Removes the whole index, because it was switched off.
+    fn discard(&self, log: &Log) {
+        let (_merging, mut place) = (self.merging.lock(), self.work.lock());
+        if log.config().index.is_on() || !log.may_write_index() || self.is_discarded.load(Ordering::Relaxed) {
+            return;
+        }
+        *place = None;
+        self.forget();
+        let storage = log.context.storage.as_ref();
+        let files = storage.list(&log.dir).unwrap_or_default();
+        for file in files.iter().filter(|file| range_of(&file.name).is_some()) {
+            // What remains is removed or used again when the index is switched on.
+            let _ = storage.remove_file(&log.dir.join(&file.name));
+        }
+        self.is_discarded.store(true, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,525 @@
+//! The index of a log, by which records are found by their keys and by chosen headers.
+//!
+//! It follows the log as a reader does, so appends do nothing for it. Each search first indexes what was
+//! committed since the last one. The entries are in files ([`Run`]) and, for the latest records, in memory.
+//!
+//! Invariants:
+//! - The runs and the recent entries cover all offsets from the log's start to `recent.to()`, without a gap.
+//!   After a run was lost or found damaged, its range is indexed again before the next search.
+//! - Only committed records are indexed, in order, by one thread at a time: the one that has locked `work`.
+//!   Other threads can search in the meantime.
+//! - A file is used only if the log still has the batch that its head names, and if a crash cannot have
+//!   replaced the records before that batch.
+//! - Files are written and removed only with `work` or `merging` locked and the log in use, so they never belong
+//!   to the next log of this directory.
+//! - Records that could not be read are not taken for absent: each search reads their offsets itself ([`unread`]).
+//! - An index that cannot be read or written is never a reason to refuse a search or an append.
+
+mod build;
+mod files;
+mod find;
+mod maintenance;
+mod memory;
+mod tail;
+mod unread;
+
+use std::ops::{Deref, Range};
+
+use super::{Log, Place};
+use crate::config::IndexedBy;
+use crate::error::{ErrorKind, Result};
+use crate::key_index::{Hasher, Run, range_of};
+use crate::sync::{
+    Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, in_parallel,
+};
+use crate::types::Offset;
+use memory::BUILDERS;
+use tail::Tail;
+use unread::Unread;
+
+pub use find::OfKey;
+pub(crate) use find::Wanted;
+pub(crate) use memory::IndexMemory;
+
+/// How many entries a new file has. Smaller ones are replaced when more entries follow.
+pub(crate) const RUN_ENTRIES: usize = 1 << 16;
+
+/// How many records are indexed before a log is closed. More of them would take long, and are indexed later.
+const BEHIND_MAX: Offset = 1 << 18;
+
+/// A record has at least this size, unless it is compressed very well.
+const RECORD_BYTES_MIN: u64 = 8;
+
+#[derive(Debug)]
+pub(super) struct Keys {
+    /// Locked by the thread that changes the index, with the place where it continues to read the log.
+    work: Mutex<Option<Place>>,
+    /// Locked by the thread that replaces runs by others with the same records.
+    merging: Mutex<()>,
+    state: RwLock<State>,
+    /// Set if the log was cut, so that the index has to be loaded again.
+    stale: AtomicBool,
+    memory: Arc<IndexMemory>,
+    /// How much of `memory` is counted for this log.
+    counted: AtomicUsize,
+    entries: AtomicU64,
+    file_bytes: AtomicU64,
+    /// How many exchanges of compacted segments the index has followed.
+    exchanges: AtomicU64,
+    /// The high watermark when a maintenance thread last looked, or -1 if none did.
+    tended_to: AtomicI64,
+    /// Set if the files were removed because the index was switched off.
+    is_discarded: AtomicBool,
+    /// In a read-only store, when to look for newer files of the writer.
+    listed_to: AtomicI64,
+}
+
+impl Drop for Keys {
+    fn drop(&mut self) {
+        self.memory.count(self.counted.load(Ordering::Relaxed), 0);
+    }
+}
+
+impl Keys {
+    fn new(memory: &Arc<IndexMemory>) -> Self {
+        Keys {
+            memory: Arc::clone(memory),
+            work: Mutex::ranked(Rank::KeyIndex, None),
+            merging: Mutex::ranked(Rank::KeyMerge, ()),
+            state: RwLock::ranked(
+                Rank::KeyEntries,
+                State {
+                    plan: None,
+                    runs: Arc::default(),
+                    is_whole: false,
+                    tail: Tail::new(0, memory.run_entries),
+                },
+            ),
+            stale: AtomicBool::new(false),
+            counted: AtomicUsize::new(0),
+            entries: AtomicU64::new(0),
+            file_bytes: AtomicU64::new(0),
+            exchanges: AtomicU64::new(0),
+            tended_to: AtomicI64::new(-1),
+            is_discarded: AtomicBool::new(false),
+            listed_to: AtomicI64::new(0),
+        }
+    }
+}
+
+/// The size of an index, for the metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct KeyFigures {
+    pub(crate) entries: u64,
+    /// The size of the files.
+    pub(crate) bytes: u64,
+    pub(crate) memory_bytes: u64,
+}
+
+#[derive(Debug)]
+struct State {
+    /// `None` until the index is loaded.
+    plan: Option<Arc<Plan>>,
+    /// In the order of their offsets.
+    runs: Arc<Vec<Arc<Run>>>,
+    /// Whether the runs have no gap between them.
+    is_whole: bool,
+    tail: Tail,
+}
+
+/// What is indexed, and how it is hashed.
+#[derive(Debug)]
+struct Plan {
+    by: IndexedBy,
+    checksum: u32,
+    hasher: Hasher,
+    unread: Unread,
+}
+
+impl State {
+    /// Returns the first offsets that neither a run nor the recent entries cover.
+    fn gap(&self, log_start: Offset) -> Option<Range<Offset>> {
+        let mut next = log_start;
+        let ranges = self.runs.iter().map(|run| run.head.from..run.head.to);
+        for range in ranges.chain(std::iter::once(self.tail.recent.from()..self.tail.recent.to())) {
+            if range.start > next {
+                return Some(next..range.start);
+            }
+            next = next.max(range.end);
+        }
+        None
+    }
+
+    fn add_runs(&mut self, mut new: Vec<Arc<Run>>) {
+        new.extend(self.runs.iter().cloned());
+        new.sort_by_key(|run| run.head.from);
+        self.runs = Arc::new(new);
+    }
+
+    fn is_ready(&self, by: &IndexedBy, end: Offset) -> bool {
+        self.is_whole && self.is_for(by) && self.tail.recent.linked_to() >= end
+    }
+
+    fn is_for(&self, by: &IndexedBy) -> bool {
+        self.plan.as_ref().is_some_and(|plan| (plan.by.keys, &plan.by.headers) == (by.keys, &by.headers))
+    }
+
+    fn figures(&self) -> KeyFigures {
+        let in_files = self.runs.iter().map(|run| u64::from(run.head.count)).sum::<u64>();
+        let files = self.runs.iter().filter(|run| run.memory_bytes() == 0);
+        KeyFigures {
+            entries: in_files + self.tail.recent.len() as u64,
+            bytes: files.map(|run| run.file_bytes()).sum(),
+            memory_bytes: 0,
+        }
+    }
+
+    fn memory_bytes(&self) -> usize {
+        self.tail.recent.bytes() + self.runs.iter().map(|run| run.memory_bytes()).sum::<usize>()
+    }
+}
+
+impl Keys {
+    /// Indexes everything that is committed and below `end`. `by` are the current settings.
+    fn update(&self, log: &Arc<Log>, by: &IndexedBy, end: Offset) -> Result<()> {
+        if !self.stale.load(Ordering::Acquire) && self.state.read().is_ready(by, end) {
+            return Ok(());
+        }
+        // The user's clock may be called while the log is read, but not while a lock is held.
+        let _still = log.context.hold_clock();
+        let mut place = self.work.lock();
+        // In a read-only store the log can end earlier than before.
+        let is_cut = self.stale.swap(false, Ordering::AcqRel)
+            || self.state.read().tail.recent.to() > log.high_watermark();
+        if (is_cut && log.context.read_only) || !self.state.read().is_for(by) {
+            *place = None;
+            self.load(log, by)?;
+        }
+        if log.context.read_only && self.has_newer_files(log)? {
+            *place = None;
+            self.load(log, by)?;
+        }
+        self.fill_gaps(log)?;
+        self.follow(log, &mut place, end)
+    }
+
+    /// In a read-only store, returns whether the writer has made files for many records whose entries are in
+    /// memory here. Looks for them only now and then.
+    fn has_newer_files(&self, log: &Log) -> Result<bool> {
+        let (covered, to, entries) = {
+            let state = self.state.read();
+            let (files, others): (Vec<_>, Vec<_>) =
+                state.runs.iter().partition(|run| run.memory_bytes() == 0);
+            let entries = others.iter().map(|run| run.head.count as usize).sum::<usize>();
+            let covered = files.last().map_or(0, |run| run.head.to);
+            (covered, state.tail.recent.to(), entries + state.tail.recent.len())
+        };
+        let step = self.memory.run_entries / 2;
+        if entries < step || to < self.listed_to.load(Ordering::Relaxed) {
+            return Ok(false);
+        }
+        self.listed_to.store(to + step as Offset, Ordering::Relaxed);
+        let files = log.context.storage.list(&log.dir)?;
+        let ends = files.iter().filter_map(|file| range_of(&file.name)).map(|range| range.end);
+        Ok(ends.filter(|end| *end <= to).max().is_some_and(|end| end > covered))
+    }
+
+    /// Returns the end of what is indexed, or `None` if the index must be loaded, or has a gap.
+    fn indexed_to(&self, by: &IndexedBy) -> Option<Offset> {
+        let state = self.state.read();
+        state.is_ready(by, 0).then(|| state.tail.recent.to())
+    }
+
+    /// Uses the files that are there and still right. None of their entries are read yet.
+    fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
+        self.is_discarded.store(false, Ordering::Relaxed);
+        self.exchanges.store(log.compaction.cleaned().exchanges, Ordering::Relaxed);
+        let (storage, log_start) = (log.context.storage.as_ref(), log.log_start());
+        let checksum = by.checksum();
+        let entries = storage.list(&log.dir)?;
+        let mut files: Vec<_> =
+            entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
+        // If a merge was interrupted, its result begins where its first part does, and is longer.
+        files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
+        let (mut runs, unread): (Vec<Arc<Run>>, Unread) = Default::default();
+        for (range, name) in files {
+            let covered = runs.last().map_or(log_start, |run| run.head.to);
+            let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
+            let secret = runs.first().map(|run| run.head.secret);
+            // An error of the disk is treated as damage: the records are indexed again.
+            let run =
+                follows.then(|| Run::open(storage, &log.dir, &name).ok().flatten()).flatten().filter(|run| {
+                    run.head.settings == checksum
+                        && secret.is_none_or(|secret| secret == run.head.secret)
+                        && log.still_has(run)
+                        && unread.take_over(log, run)
+                });
+            match run {
+                Some(run) => runs.push(Arc::new(run)),
+                None if log.may_write_index() => drop(storage.remove_file(&log.dir.join(name))),
+                None => {}
+            }
+        }
+        let hasher = runs.first().map_or_else(Hasher::random, |run| Hasher::new(run.head.secret));
+        let end = runs.last().map_or(log_start, |run| run.head.to);
+        let plan = Some(Arc::new(Plan { by: by.clone(), checksum, hasher, unread }));
+        let tail = Tail::new(end, self.memory.run_entries);
+        let new = State { plan, runs: Arc::new(runs), is_whole: false, tail };
+        let old = std::mem::replace(&mut *self.state.write(), new);
+        drop(old);
+        self.count();
+        Ok(())
+    }
+
+    /// Unloads the index. The files are not changed.
+    fn forget(&self) {
+        let tail = Tail::new(0, self.memory.run_entries);
+        let new = State { plan: None, runs: Arc::default(), is_whole: false, tail };
+        let old = std::mem::replace(&mut *self.state.write(), new);
+        drop(old);
+        self.count();
+    }
+
+    fn plan(&self) -> Result<Arc<Plan>> {
+        self.state.read().plan.clone().ok_or_else(|| ErrorKind::Closed.into())
+    }
+
+    /// Indexes the ranges again whose files were lost or damaged.
+    fn fill_gaps(&self, log: &Arc<Log>) -> Result<()> {
+        if self.state.read().is_whole {
+            return Ok(());
+        }
+        let plan = self.plan()?;
+        loop {
+            let Some(gap) = self.state.read().gap(log.log_start()) else { break };
+            let new = self.build(log, &plan, gap)?;
+            self.state.write().add_runs(new);
+        }
+        self.state.write().is_whole = true;
+        Ok(())
+    }
+
+    /// Returns new runs for a range of offsets.
+    fn build(&self, log: &Arc<Log>, plan: &Plan, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
+        let mut tail = Tail::new(offsets.start, self.memory.backlog_entries);
+        let mut runs = Vec::new();
+        log.index_records(plan, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
+            while tail.add(entries, to, mark) {
+                runs.push(Arc::new(log.write_run(plan, &tail)?));
+                tail.restart();
+            }
+            Ok(())
+        })?;
+        tail.recent.cover(offsets.end);
+        if !tail.is_empty() {
+            runs.push(Arc::new(log.write_run(plan, &tail)?));
+        }
+        Ok(runs)
+    }
+
+    /// Indexes the records up to `end`, and those that are read together with them.
+    fn follow(&self, log: &Arc<Log>, place: &mut Option<Place>, end: Offset) -> Result<()> {
+        let plan = self.plan()?;
+        while self.catch_up(log, &plan, end)? {
+            *place = None;
+        }
+        let from = self.state.read().tail.recent.to().max(log.log_start());
+        log.index_records(&plan, place, from..end, Offset::MAX, &mut |entries, to, mark| {
+            while self.state.write().tail.add(entries, to, mark) {
+                self.write_tail(log, &plan)?;
+            }
+            self.count();
+            self.memory.bound(log);
+            Ok(())
+        })?;
+        self.state.write().tail.recent.link();
+        self.count();
+        Ok(())
+    }
+
+    /// If many records are to be indexed, makes files for the first of them, on several threads. Returns `false` if
+    /// there are few.
+    fn catch_up(&self, log: &Arc<Log>, plan: &Plan, end: Offset) -> Result<bool> {
+        let run = self.memory.backlog_entries as Offset;
+        let from = self.state.read().tail.recent.to().max(log.log_start());
+        let behind = end.saturating_sub(from);
+        // A compacted log can have more offsets than records. Then nobody knows how many records these are.
+        if behind < (run / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < behind as u64 {
+            return Ok(false);
+        }
+        self.write_tail(log, plan)?;
+        let threads = log.context.threads.clamp(1, BUILDERS);
+        let parts = ((behind - 1) / run + 1).min(threads as Offset);
+        let step = ((behind - 1) / parts + 1).min(run);
+        let parts = (0..parts).map(|part| from + part * step..(from + (part + 1) * step).min(end));
+        let new = Mutex::new(Vec::new());
+        in_parallel(threads, &parts.collect::<Vec<_>>(), |offsets| {
+            let mut runs = self.build(log, plan, offsets.clone())?;
+            new.lock().append(&mut runs);
+            Ok(())
+        })?;
+        let new = std::mem::take(&mut *new.lock());
+        {
+            let mut state = self.state.write();
+            state.add_runs(new);
+            let to = state.runs.last().map_or(from, |run| run.head.to);
+            state.tail.restart_at(to);
+        }
+        self.count();
+        Ok(true)
+    }
+
+    /// Writes the recent entries to a file, together with those of the last file if both are small. The caller
+    /// has locked `work`.
+    fn write_tail(&self, log: &Log, plan: &Plan) -> Result<()> {
+        let new = {
+            let state = self.state.read();
+            if state.tail.is_empty() {
+                return Ok(());
+            }
+            let head = state.tail.head(plan);
+            (head, state.tail.recent.entries().collect::<Vec<_>>())
+        };
+        let run = Arc::new(log.write_entries(new.0, new.1.iter().copied())?);
+        let last = self.state.read().runs.last().cloned();
+        let small = last.filter(|last| {
+            // A full one can be part of a merge.
+            (last.head.count as usize) < self.memory.run_entries
+                && last.head.to == run.head.from
+                && last.head.count as usize + run.head.count as usize <= self.memory.run_entries
+        });
+        let joined = small.and_then(|last| {
+            let joined = log.merge_runs(&[Arc::clone(&last), Arc::clone(&run)], false)?;
+            Some((last, joined))
+        });
+        let mut old = Vec::new();
+        {
+            let mut state = self.state.write();
+            let mut runs = Vec::clone(&state.runs);
+            match joined {
+                Some((last, joined)) if runs.last().is_some_and(|run| Arc::ptr_eq(run, &last)) => {
+                    runs.pop();
+                    runs.push(joined);
+                    old.extend([last, run]);
+                }
+                // Retention has removed the last run in the meantime.
+                Some((_, joined)) => {
+                    runs.push(run);
+                    old.push(joined);
+                }
+                None => runs.push(run),
+            }
+            state.runs = Arc::new(runs);
+            state.tail.restart();
+        }
+        log.remove_runs(&old);
+        Ok(())
+    }
+
+    /// Stops using a run that is damaged. The next search indexes its range again.
+    fn drop_run(&self, log: &Log, run: &Arc<Run>) {
+        let _work = self.work.lock();
+        let is_used = {
+            let mut state = self.state.write();
+            let mut runs = Vec::clone(&state.runs);
+            let before = runs.len();
+            runs.retain(|other| !Arc::ptr_eq(other, run));
+            let is_used = runs.len() < before;
+            state.is_whole &= !is_used;
+            state.runs = Arc::new(runs);
+            is_used
+        };
+        if is_used {
+            log.remove_runs(&[Arc::clone(run)]);
+        }
+    }
+
+    /// Writes the recent entries to a file and releases their memory. Does nothing if another thread works on
+    /// the index.
+    fn release(&self, log: &Log) {
+        let Some(_work) = self.work.try_lock() else { return };
+        self.release_tail(log);
+    }
+
+    /// The caller has locked `work`.
+    fn release_tail(&self, log: &Log) {
+        let written = self.plan().and_then(|plan| self.write_tail(log, &plan));
+        if written.is_ok() {
+            let mut state = self.state.write();
+            state.tail = Tail::new(state.tail.recent.to(), self.memory.run_entries);
+        }
+        self.count();
+    }
+
+    /// Updates what [`IndexMemory`] and the metrics know of this index.
+    fn count(&self) {
+        let (bytes, figures) = {
+            let state = self.state.read();
+            (state.memory_bytes(), state.figures())
+        };
+        self.entries.store(figures.entries, Ordering::Relaxed);
+        self.file_bytes.store(figures.bytes, Ordering::Relaxed);
+        let before = self.counted.swap(bytes, Ordering::Relaxed);
+        self.memory.count(before, bytes);
+    }
+}
+
+impl Log {
+    /// Returns the size of the index, without waiting for a thread that works on it.
+    pub(super) fn key_figures(&self) -> KeyFigures {
+        let Some(keys) = self.keys.get() else { return KeyFigures::default() };
+        KeyFigures {
+            entries: keys.entries.load(Ordering::Relaxed),
+            bytes: keys.file_bytes.load(Ordering::Relaxed),
+            memory_bytes: keys.counted.load(Ordering::Relaxed) as u64,
+        }
+    }
+
+    fn keys(&self) -> &Keys {
+        self.keys.get_or_init(|| Box::new(Keys::new(&self.context.index_memory)))
+    }
+
+    /// Brings the index up to date, and returns its state.
+    fn keys_up_to_date(self: &Arc<Self>) -> Result<impl Deref<Target = State>> {
+        let (keys, config) = (self.keys(), self.config());
+        loop {
+            keys.update(self, &config.index, self.high_watermark())?;
+            let state = keys.state.read();
+            // Another thread may have found damage since, and dropped a part.
+            if state.is_ready(&config.index, 0) {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Writes the recent entries to a file, so that the next open does not have to index them again. For a log
+    /// that is about to be closed.
+    pub(super) fn keep_keys(self: &Arc<Self>) {
+        let config = self.config();
+        let is_kept = self.may_write_index() && config.index.is_on();
+        let Some(keys) = self.keys.get().filter(|_| is_kept) else { return };
+        // Only committed records are indexed. If this fails, closing the log returns the error.
+        let behind = self.log_end() - keys.state.read().tail.recent.to();
+        if behind <= BEHIND_MAX && self.sync_all().is_ok() {
+            let _ = keys.update(self, &config.index, self.high_watermark());
+        }
+        let _still = self.context.hold_clock();
+        let _work = keys.work.lock();
+        keys.release_tail(self);
+    }
+
+    /// Waits for a thread that works on the index. If the log is closed, no other one writes files.
+    pub(super) fn wait_for_keys(&self) {
+        if let Some(keys) = self.keys.get() {
+            drop(keys.merging.lock());
+            drop(keys.work.lock());
+        }
+    }
+
+    /// Notes that the log was cut, so that entries of its index can belong to other records.
+    pub(super) fn distrust_keys(&self) {
+        if let Some(keys) = self.keys.get() {
+            keys.stale.store(true, Ordering::Release);
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! The latest entries of an index, which are in no file yet.
+
+use super::Plan;
+use crate::key_index::{Entry, Head, Mark, Recent};
+use crate::types::Offset;
+
+/// Entries that will become a run.
+#[derive(Debug)]
+pub(super) struct Tail {
+    pub(super) recent: Recent,
+    /// A batch that contains the last of these records, or a later one.
+    mark: Mark,
+    /// How many entries a run has.
+    entries_max: usize,
+}
+
+impl Tail {
+    pub(super) fn new(from: Offset, entries_max: usize) -> Tail {
+        Tail { recent: Recent::new(from), mark: Mark::NONE, entries_max }
+    }
+
+    /// Takes entries out of the list, up to the end of the range that a run can have. The records below `to`
+    /// have no others. Returns `true` if a run must be written before more is added.
+    pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, mark: Mark) -> bool {
+        let first = self.recent.from();
+        let fitting = entries.partition_point(|entry| entry.offset - first <= Offset::from(u32::MAX));
+        entries.drain(..fitting).for_each(|entry| self.recent.push(entry));
+        if mark != Mark::NONE {
+            self.mark = mark;
+        }
+        // A compacted log can have huge gaps between its offsets. A run may cover any gap after its entries.
+        self.recent.cover(entries.first().map_or(to, |next| next.offset));
+        !entries.is_empty() || self.recent.len() >= self.entries_max
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.recent.from() == self.recent.to()
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.restart_at(self.recent.to());
+    }
+
+    pub(super) fn restart_at(&mut self, from: Offset) {
+        self.recent.restart(from);
+        self.mark = Mark::NONE;
+    }
+
+    pub(super) fn head(&self, plan: &Plan) -> Head {
+        Head {
+            from: self.recent.from(),
+            to: self.recent.to(),
+            count: 0,
+            last: self.mark,
+            secret: plan.hasher.secret,
+            settings: plan.checksum,
+        }
+    }
+}

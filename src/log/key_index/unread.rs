@@ -1,0 +1,108 @@
+//! The offsets that an index lacks, because their records were damaged or could not be decrypted when it was built.
+//! Any key may be there, so each search reads these offsets itself, and returns their errors in their place.
+//!
+//! In a file such a range is an entry with a reserved hash. Its position is the number of offsets.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use super::{Plan, Wanted};
+use crate::config::IsolationLevel;
+use crate::error::{Error, ErrorKind, Result};
+use crate::key_index::{Entry, Hasher, Run};
+use crate::log::{Log, ReadOptions, SharedRecord};
+use crate::sync::RwLock;
+use crate::types::Offset;
+
+/// How many bytes are read at once.
+const READ_BYTES: usize = 256 * 1024;
+
+/// The ranges in order. They do not overlap.
+#[derive(Debug, Default)]
+pub(super) struct Unread(RwLock<Vec<Range<Offset>>>);
+
+impl Unread {
+    fn add(&self, mut new: Range<Offset>) {
+        let mut ranges = self.0.write();
+        let first = ranges.partition_point(|range| range.end < new.start);
+        let end = ranges.partition_point(|range| range.start <= new.end);
+        for range in ranges.drain(first..end) {
+            new = new.start.min(range.start)..new.end.max(range.end);
+        }
+        ranges.insert(first, new);
+    }
+
+    /// Returns the parts of `offsets` that the index lacks.
+    pub(super) fn within(&self, offsets: &Range<Offset>) -> Vec<Range<Offset>> {
+        let part = |range: &Range<Offset>| range.start.max(offsets.start)..range.end.min(offsets.end);
+        self.0.read().iter().map(part).filter(|part| !part.is_empty()).collect()
+    }
+
+    /// Adds the ranges of a file. Returns `false` if the file must be built again: it is damaged, or the records were
+    /// restored.
+    pub(super) fn take_over(&self, log: &Log, run: &Run) -> bool {
+        let found = run.find(Hasher::new(run.head.secret).unread(), &(0..Offset::MAX));
+        let entries = found.and_then(|found| found.map(|index| run.entry(index)).collect::<Result<Vec<_>>>());
+        let Ok(entries) = entries else { return false };
+        if entries.iter().any(|entry| log.read(entry.offset, ReadOptions::max_bytes(1)).is_ok()) {
+            return false;
+        }
+        entries
+            .iter()
+            .for_each(|entry| self.add(entry.offset..entry.offset.saturating_add(entry.position.into())));
+        true
+    }
+}
+
+impl Plan {
+    /// Notes that these offsets, or as many as an entry can stand for, cannot be read. Returns their end.
+    pub(super) fn add_unread(&self, offsets: Range<Offset>, entries: &mut Vec<Entry>) -> Offset {
+        let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
+        entries.push(Entry { hash: self.hasher.unread(), offset: offsets.start, position: count });
+        let end = offsets.start + Offset::from(count);
+        self.unread.add(offsets.start..end);
+        end
+    }
+}
+
+/// Returns where reading continues if this error of a read at `at` concerns only some records.
+pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
+    match error.kind() {
+        ErrorKind::Corrupt { resume_at, .. } => Some(*resume_at).filter(|next| *next > at),
+        ErrorKind::Forged { offset, .. } | ErrorKind::KeyNotFound { offset, .. } => Some(offset + 1),
+        _ => None,
+    }
+}
+
+impl Log {
+    /// Searches `offsets` without the index. Returns the records and the errors in the order of their offsets.
+    #[cold]
+    pub(super) fn search_unread(
+        &self,
+        wanted: &Wanted,
+        offsets: Range<Offset>,
+        isolation_level: IsolationLevel,
+    ) -> VecDeque<Result<SharedRecord>> {
+        // Keys are not encrypted, so a changed value of another key is no reason to fail.
+        let options = match wanted {
+            Wanted::Key(_) => ReadOptions::without_values(READ_BYTES),
+            Wanted::Header(..) => ReadOptions::max_bytes(READ_BYTES),
+        };
+        let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
+        let (mut found, mut at) = (VecDeque::new(), offsets.start.max(self.log_start()));
+        while at < offsets.end {
+            match self.read(at, options) {
+                Ok(records) => {
+                    let matches = records.iter().filter(|r| r.offset() < offsets.end && wanted.is_in(r));
+                    found.extend(matches.filter_map(|r| self.get(r.offset(), isolation_level).transpose()));
+                    at = records.next_offset().unwrap_or(offsets.end);
+                }
+                Err(error) => {
+                    at = behind_damage(&error, at).unwrap_or(offsets.end);
+                    found.push_back(Err(error));
+                }
+            }
+        }
+        found
+    }
+}

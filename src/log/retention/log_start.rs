@@ -1,0 +1,354 @@
+//! Moves the start of a log forward, for retention and delete-records.
+//!
+//! Invariants:
+//! - A new start is durable, in all files that contain it, before readers see it. They see it before any file
+//!   is removed.
+//! - Before that, a snapshot of the producers at the first remaining segment is durable, if it may still be
+//!   needed.
+//! - Only closed, synced and committed segments are removed. The name of the active segment that remains is
+//!   durable.
+//! - Readers of a removed segment can continue: its file stays open, and the space is freed when the last one
+//!   is done.
+//! - The oldest segments are removed first. After a crash the next open removes what is left below the start.
+//! - Decisions, rolls and syncs can run user code, so they come before `file_names` is locked.
+
+use std::time::Duration;
+
+use crate::error::{ErrorKind, Result, each};
+use crate::log::Log;
+use crate::log::env::quota::Doomed;
+use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
+use crate::log::recovery::start::{below, epochs_from, write_start};
+use crate::log::retention::{self, Held, Judged, Rules, Stamp, View, stamp};
+use crate::log::sizes::WORTH_CLOSING;
+use crate::metrics::event;
+use crate::segment::name::{self, DELETED_SUFFIX};
+use crate::segment::{Fault, Segment};
+use crate::storage::replace;
+use crate::sync::{Arc, MutexGuard, Ordering, callback};
+use crate::types::{Durability, Offset};
+
+/// How long to wait before trying again to remove a file.
+const RETRY: Duration = Duration::from_secs(30);
+
+/// A planned move of the log's start. Segments completely below it will be removed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Move {
+    pub(crate) to: Offset,
+    /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
+    settled: Offset,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Gone {
+    pub(crate) segments: u64,
+    pub(crate) bytes: u64,
+}
+
+/// The state of a log at one moment, as retention needs it.
+#[derive(Debug)]
+pub(crate) struct Looked {
+    pub(crate) rules: Rules,
+    pub(crate) segments: Vec<Arc<Segment>>,
+    pub(crate) views: Vec<View>,
+}
+
+impl Log {
+    pub(crate) fn look_for_retention(&self, now_ms: i64, held: Option<Held>) -> Looked {
+        // Read in this order, so that the committed end is not beyond the log's end.
+        let committed = (self.log_start(), self.high_watermark());
+        let segments = self.segments.all();
+        let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log_end()]);
+        let view = |(segment, end): (&Arc<Segment>, Offset)| View {
+            base: segment.base(),
+            end,
+            bytes: segment.written(),
+        };
+        let views = segments.iter().zip(ends).map(view).collect();
+        Looked { views, segments, rules: Rules::new(&self.config(), committed, now_ms, held) }
+    }
+
+    /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
+    pub(crate) fn judge(&self, looked: &Looked, all: bool) -> Result<Vec<Judged>> {
+        retention::judge(&looked.rules, &looked.views, all, |i| match looked.segments.get(i) {
+            Some(segment) => self.stamp(segment, looked.rules.now_ms),
+            None => Err(ErrorKind::Closed.into()),
+        })
+    }
+
+    fn stamp(&self, segment: &Segment, now_ms: i64) -> Result<Stamp> {
+        let youngest = match segment.youngest() {
+            Ok(youngest) => Some(youngest).filter(|_| !segment.is_damaged()),
+            // The timestamps of an unreadable segment are not known.
+            Err(Fault::Bytes { .. }) => None,
+            Err(Fault::Disk(error)) => return Err(error),
+        };
+        stamp(youngest, || segment.modified_ms(), self.context.upkeep.opened_ms(), now_ms)
+    }
+
+    /// Plans what retention removes now. Returns `None` if there is nothing to remove.
+    pub(crate) fn plan_retention(self: &Arc<Self>, now_ms: i64, held: Option<Held>) -> Result<Option<Move>> {
+        self.check_writable()?;
+        let looked = self.look_for_retention(now_ms, held);
+        let going = self.judge(&looked, false)?.iter().take_while(|judged| judged.fate.goes()).count();
+        let to = match (looked.views.get(going), looked.views.last()) {
+            _ if going == 0 => return Ok(None),
+            (Some(stays), _) => stays.base,
+            (None, Some(active)) => {
+                // The active segment goes too. It is closed first, unless something was appended meanwhile.
+                let is_all = |end: Offset| end == active.end && self.high_watermark() >= end;
+                if self.roll_active_if(is_all)? { active.end } else { active.base }
+            }
+            (None, None) => return Ok(None),
+        };
+        let plan = self.plan_to(to)?;
+        Ok((to > self.log_start() || !self.going(plan).is_empty()).then_some(plan))
+    }
+
+    pub(crate) fn plan_to(self: &Arc<Self>, to: Offset) -> Result<Move> {
+        self.check_writable()?;
+        // Loads the state of the producers, for which the segments are needed that will be removed.
+        self.producers.prepare()?;
+        if to > self.recovery_point() {
+            // After a power cut, the log must not end before its start.
+            self.sync_all()?;
+        }
+        Ok(Move { to, settled: self.settle()? })
+    }
+
+    /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
+    pub(crate) fn check_before(&self, before: Offset) -> Result<Option<Offset>> {
+        callback::check_outside("Store::delete_records")?;
+        let config = self.config();
+        if config.append_only {
+            let why = "it is append-only (logstead.append.only), so none of its records can be deleted";
+            return Err(ErrorKind::InvalidTopic { topic: self.topic.to_string(), why }.into());
+        }
+        if !config.cleanup.delete {
+            let (topic, policy) = (self.topic.to_string(), config.cleanup.to_string());
+            return Err(ErrorKind::NotDeletable { topic, policy }.into());
+        }
+        let (start, end) = (self.log_start(), self.high_watermark());
+        match before {
+            // The high watermark, as in Kafka.
+            -1 => Ok(Some(end).filter(|end| *end > start)),
+            before if (0..=end).contains(&before) => Ok(Some(before).filter(|before| *before > start)),
+            before => Err(self.out_of_range(before, start..end)),
+        }
+    }
+
+    /// Closes the active segment if the new start of delete-records lies in it, so that its space can be freed. A small
+    /// segment stays active, and so does one whose size the program has set.
+    pub(crate) fn close_before_deleting(self: &Arc<Self>, before: Offset) -> Result<()> {
+        let is_worth_it = |active: Arc<Segment>| active.base() < before && active.written() >= WORTH_CLOSING;
+        if !self.has_automatic_sizes(&self.config()) {
+            return Ok(());
+        }
+        match self.roll_active_if(|_| self.segments.last().is_some_and(is_worth_it)) {
+            // Deleting must work on a full disk.
+            Err(error) if error.is_full() => Ok(()),
+            rolled => rolled.map(drop),
+        }
+    }
+
+    /// Syncs closed segments and the name of the active one. Returns the base of the active segment: no sync
+    /// uses the earlier ones any more.
+    fn settle(self: &Arc<Self>) -> Result<Offset> {
+        let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        // As with every commit, written data is either covered by this sync or still waits for its own.
+        let (active, ..) = self.sync(self.config().durability == Durability::Disk)?;
+        drop(lead);
+        match active.sync_name() {
+            Ok(()) => Ok(active.base()),
+            Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => Err(error),
+            Err(error) => Err(self.poison(&error)),
+        }
+    }
+
+    /// Locks `file_names`, which allows removing files, if the log is in use. Returns `None` if another
+    /// thread has locked it and `wait` is false.
+    pub(crate) fn lock_file_names(&self, wait: bool) -> Result<Option<MutexGuard<'_, ()>>> {
+        let names = if wait { Some(self.file_names.lock()) } else { self.file_names.try_lock() };
+        // Checked after locking, because abandoning a log also locks `file_names` once.
+        names.map(|names| self.check_writable().map(|()| names)).transpose()
+    }
+
+    /// Returns the topic and the partition, as in the store's offset files.
+    pub(crate) fn key(&self) -> (String, i32) {
+        (self.topic.to_string(), self.partition)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Acquire)
+    }
+
+    /// Reports to `tracing` what was removed.
+    pub(crate) fn tell_of(&self, start: Offset, gone: Gone) {
+        #[cfg(not(feature = "tracing"))]
+        let _ = (start, gone);
+        event!(
+            topic = %self.topic,
+            partition = self.partition,
+            start,
+            segments = gone.segments,
+            bytes = gone.bytes,
+            "deleted"
+        );
+    }
+
+    /// Returns the segments that a move removes.
+    fn going(&self, plan: Move) -> Vec<Arc<Segment>> {
+        let mut segments = self.segments.all();
+        segments.truncate(below(plan.to, segments.iter().map(|segment| segment.base())));
+        segments.retain(|segment| segment.base() < plan.settled);
+        segments
+    }
+
+    /// Makes durable what must be so before the store's offset file contains the new start: the state of
+    /// producers that only the removed segments contain, the file for a start inside a segment, and the
+    /// leader epochs. The caller has locked `file_names`.
+    pub(crate) fn begin_move(&self, plan: Move) -> Result<()> {
+        let last_going = self.going(plan).last().map(|last| last.base());
+        if let Some(first) = last_going.and_then(|last| self.segments.next_base(last)) {
+            self.producers.keep(first)?;
+        }
+        let begins_segment = self.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
+        if !begins_segment {
+            write_start(self.context.storage.as_ref(), &self.dir, plan.to)?;
+        }
+        self.move_epochs(plan.to)
+    }
+
+    /// Moves the start in the leader epochs, durably. This is the first of Kafka's two files that contain it.
+    fn move_epochs(&self, to: Offset) -> Result<()> {
+        let path = self.dir.join(LEADER_EPOCHS);
+        let epochs = match read_epochs(self.context.storage.as_ref(), &path) {
+            Err(error) if error.is_corrupt() => None,
+            other => Some(other?).filter(|epochs| !epochs.is_empty()),
+        };
+        let moved = match &epochs {
+            Some(epochs) => epochs_from(epochs, to),
+            None if self.contiguous => vec![(self.leader_epoch, to)],
+            // A broker rebuilds this file itself.
+            None => return Ok(()),
+        };
+        if epochs.as_ref() == Some(&moved) {
+            return Ok(());
+        }
+        replace(self.context.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
+    }
+
+    /// Removes the indexes of the segments that will be removed, because nothing depends on them. This makes
+    /// room on a disk that is too full for the files that must be written first.
+    pub(crate) fn drop_hints(&self, plan: Move) {
+        for segment in self.going(plan) {
+            for name in [name::offset_index(segment.base()), name::time_index(segment.base())] {
+                // If this fails, nothing is lost.
+                let _ = self.context.storage.remove_file(&self.dir.join(name));
+            }
+        }
+    }
+
+    /// Lets readers see the new start, which is durable.
+    pub(crate) fn publish_start(&self, to: Offset) {
+        let before = self.ends.log_start.fetch_max(to, Ordering::AcqRel);
+        self.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
+        // There is nothing to recover below the start.
+        if self.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {
+            self.context.ask_for_offset_files();
+        }
+    }
+
+    /// Removes the segments of a published move from the log, and their files. What cannot be removed now is
+    /// tried again later. The caller has locked `file_names`.
+    pub(crate) fn remove_front(self: &Arc<Self>, plan: Move) -> (Gone, Result<()>) {
+        let going = self.going(plan);
+        if going.is_empty() {
+            return (Gone::default(), Ok(()));
+        }
+        self.segments.remove(&going);
+        // Opens the files, even if their names are removed at once: the space of a large file is freed when
+        // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
+        // readers get the error that the log starts later.
+        going.iter().for_each(|segment| drop(segment.hold_files()));
+        let delay = Duration::from_millis(self.config().retention.file_delete_delay_ms);
+        let removed = each(going.iter().map(|gone| self.remove_segment(gone.base(), gone.written(), delay)));
+        let synced = self.context.storage.sync_dir(&self.dir);
+        let gone =
+            Gone { segments: going.len() as u64, bytes: going.iter().map(|segment| segment.written()).sum() };
+        self.deleted.add(0, gone.bytes);
+        (gone, removed.and(synced))
+    }
+
+    /// Removes the files of a segment at once, or renames them first if there is a delay. The directory is
+    /// not synced.
+    fn remove_segment(self: &Arc<Self>, base: Offset, bytes: u64, delay: Duration) -> Result<()> {
+        let names = name::files_of(base).to_vec();
+        self.producers.forget_snapshot(base);
+        let (left, result) = if delay.is_zero() { self.unlink(names) } else { self.put_aside(names) };
+        let pause = if delay.is_zero() { RETRY } else { delay };
+        self.doom(left, bytes, pause);
+        result
+    }
+
+    /// Schedules the removal of files. Files with records count as used space until then.
+    fn doom(self: &Arc<Self>, names: Vec<String>, bytes: u64, pause: Duration) {
+        let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
+        if !has_records {
+            self.context.upkeep.quota.gave_back(bytes);
+        }
+        if !names.is_empty() {
+            let (log, bytes) = (Arc::downgrade(self), if has_records { bytes } else { 0 });
+            let due = self.context.clock.monotonic() + pause;
+            self.context.upkeep.doomed.lock().push(Doomed { due, log, names, bytes });
+            self.context.upkeep.wake.wake();
+        }
+    }
+
+    /// Removes files. Returns those that are left, and the first error.
+    fn unlink(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
+        let mut result = Ok(());
+        let mut left = Vec::new();
+        for name in names {
+            match self.context.storage.remove_file(&self.dir.join(&name)) {
+                Err(error) if !error.is_not_found() => {
+                    result = result.and(Err(error));
+                    left.push(name);
+                }
+                _ => {}
+            }
+        }
+        (left, result)
+    }
+
+    /// Renames files to mark them as deleted. Returns all that must be removed later, and the first error.
+    fn put_aside(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
+        let mut result = Ok(());
+        let mut aside = Vec::new();
+        for name in names {
+            let away = format!("{name}{DELETED_SUFFIX}");
+            match self.context.storage.rename(&self.dir.join(&name), &self.dir.join(&away)) {
+                Ok(()) => aside.push(away),
+                Err(error) if error.is_not_found() => {}
+                Err(error) => {
+                    result = result.and(Err(error));
+                    aside.push(name);
+                }
+            }
+        }
+        (aside, result)
+    }
+
+    /// Removes files that are due. Those that cannot be removed are scheduled again.
+    pub(crate) fn remove_doomed(self: &Arc<Self>, doomed: Doomed) -> Result<()> {
+        let _still = self.context.hold_clock();
+        let _names = self.file_names.lock();
+        // The directory may already belong to another log, which removes what is left when it is opened.
+        if self.closed.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let (left, result) = self.unlink(doomed.names);
+        self.doom(left, doomed.bytes, RETRY);
+        result.and(self.context.storage.sync_dir(&self.dir))
+    }
+}

@@ -1,0 +1,472 @@
+//! A lane holds the open batch and the full batches of one producer for one partition. The module `drain`
+//! appends them to the log.
+//!
+//! Invariant: a full batch is due at once. When all full batches are large enough for one write
+//! (`GATHER_BYTES`), a helper appends them, or the thread that filled the last one. Until then, they may be
+//! appended by a thread that waits for a delivery, by the timer, by `maintain`, or by a sender that needs
+//! memory.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::Shared;
+use super::appended::Appended;
+use super::delivery::{BatchCell, Delivery, Refused, Route};
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::Log;
+use crate::record::{BatchBuilder, HeadersIn};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Help, Mutex, MutexGuard, Ordering, Rank, callback};
+use crate::topic::TopicInner;
+use crate::topic::appender::{Appender, Codec, seal};
+use crate::topic::partitioner::Sticky;
+use crate::types::{Acks, Offset};
+
+/// The batches of one producer for one partition.
+#[derive(Debug)]
+pub(super) struct Lane {
+    pub(super) shared: Arc<Shared>,
+    pub(super) topic: Arc<TopicInner>,
+    partition: i32,
+    pub(super) state: Mutex<State>,
+    /// Whether there is an open batch. Senders read this before they lock the state.
+    has_open: AtomicBool,
+    /// The number of the sync during which a waiting thread last appended the batches of this lane.
+    appended_during: AtomicU64,
+    pub(super) drained: Condvar,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    open: Option<OpenBatch>,
+    pub(super) full: VecDeque<OpenBatch>,
+    pub(super) full_bytes: usize,
+    /// Sealed batches that wait for a sync or for free space. They come before those in `full`. The draining
+    /// thread takes them out while it works.
+    pub(super) appender: Appender<Owner>,
+    /// Set if the batches in `appender` have to fail with this error.
+    pub(super) refused: Option<Error>,
+    pub(super) draining: bool,
+    /// A helper was asked to append the full batches, and has not begun to do so.
+    helper_asked: bool,
+    /// A sender has waited for the draining thread, which has not taken the full batches since. No other one does.
+    pub(super) is_ahead: bool,
+    /// Asks the draining thread to append the open batch too.
+    pub(super) open_wanted: bool,
+    /// The lane is in the list of lanes with waiting batches.
+    pub(super) listed: bool,
+    pub(super) appended: Appended,
+    pub(super) failure: Failure,
+    /// Set if the producer has a name and one of its records could not be stored. Nothing more is stored
+    /// then.
+    pub(super) stopped: Option<Error>,
+}
+
+/// What the batches that were not appended wait for.
+#[derive(Debug)]
+pub(super) enum Left {
+    Nothing,
+    /// There is so much unsynced data that a sync has to come first.
+    ForSync,
+    /// The disk or the store's size limit is full. The batches wait until space is freed, if that is
+    /// possible.
+    ForRoom(Error),
+}
+
+/// What belongs to a batch: its deliveries, and the memory that was reserved for it.
+#[derive(Debug)]
+pub(super) struct Owner {
+    pub(super) cell: Arc<BatchCell>,
+    pub(super) reserved_bytes: usize,
+}
+
+/// When this much is queued, a sender waits for a moment for the thread that appends. If no thread has begun to append,
+/// the sender does it. Otherwise the queue would grow to the size of the producer's memory, most of it no longer in the
+/// CPU's cache.
+const AHEAD_BYTES: usize = 256 * 1024;
+const AHEAD_TIME: Duration = Duration::from_millis(1);
+
+#[derive(Debug)]
+pub(super) struct OpenBatch {
+    pub(super) builder: BatchBuilder,
+    pub(super) owner: Owner,
+    pub(super) codec: Codec,
+    /// `batch.size`, limited to what the topic accepts.
+    batch_size: usize,
+    due: Duration,
+}
+
+impl OpenBatch {
+    #[inline]
+    fn fits(&self, record: Incoming<'_>) -> bool {
+        self.builder.bytes() + record.bytes <= self.batch_size
+    }
+}
+
+/// The parts of a record, its timestamp, and an upper bound of its encoded size.
+#[derive(Clone, Copy)]
+pub(super) struct Incoming<'a> {
+    pub(super) timestamp: i64,
+    pub(super) key: Option<&'a [u8]>,
+    pub(super) value: Option<&'a [u8]>,
+    pub(super) headers: HeadersIn<'a>,
+    pub(super) bytes: usize,
+}
+
+impl Lane {
+    pub(super) fn new(shared: &Arc<Shared>, topic: &Arc<TopicInner>, partition: i32) -> Self {
+        Lane {
+            shared: Arc::clone(shared),
+            topic: Arc::clone(topic),
+            partition,
+            state: Mutex::ranked(Rank::Lane, State::default()),
+            has_open: AtomicBool::new(false),
+            appended_during: AtomicU64::new(0),
+            drained: Condvar::new(),
+        }
+    }
+
+    pub(super) fn log(&self) -> Result<Arc<Log>> {
+        self.topic.log(self.partition)
+    }
+
+    /// Adds a record to the open batch. When the batch is full, it is queued and appended with others.
+    ///
+    /// `sticky` is given for a record that may go to any partition. If the record does not fit into the
+    /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. `sticky` also
+    /// moves when the record fills the batch.
+    #[inline]
+    pub(super) fn send(
+        self: &Arc<Self>,
+        record: Incoming<'_>,
+        sticky: Option<&Sticky>,
+    ) -> Result<Option<Delivery>> {
+        // A new batch is prepared with the lane unlocked. So usually the lane is locked only once.
+        let mut state = match self.has_open.load(Ordering::Relaxed) {
+            true => self.state.lock(),
+            false => self.open_batch(record)?,
+        };
+        if self.shared.is_closed() {
+            return Err(self.shared.closed_error());
+        }
+        if !state.open.as_ref().is_some_and(|open| open.fits(record)) {
+            if let (Some(sticky), true) = (sticky, state.open.is_some()) {
+                sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
+                self.close_batch(state);
+                return Ok(None);
+            }
+            drop(state);
+            state = self.open_batch(record)?;
+        }
+        let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
+        let index = open
+            .builder
+            .push(record.timestamp, record.key, record.value, record.headers)
+            .map_err(Error::from)?;
+        let delivery = open.owner.cell.delivery(index, record.timestamp);
+        if open.builder.bytes() >= open.batch_size {
+            if let Some(sticky) = sticky {
+                sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
+            }
+            self.close_batch(state);
+        } else if state.is_worth_a_write(self.shared.gather_bytes) {
+            self.drain_full(state);
+        }
+        Ok(Some(delivery))
+    }
+
+    /// Queues the open batch. If the queue is large enough for one write, it is appended, unless another thread
+    /// does so already. If that thread is too slow, this waits for it, but not for long.
+    #[cold]
+    fn close_batch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        self.queue_open(&mut state);
+        if state.is_worth_a_write(self.shared.gather_bytes) {
+            self.drain_full(state);
+        } else if state.draining
+            && state.full_bytes >= AHEAD_BYTES
+            && !callback::is_inside()
+            && !std::mem::replace(&mut state.is_ahead, true)
+        {
+            self.drained.wait_until(&mut state, Instant::now() + AHEAD_TIME);
+        }
+    }
+
+    /// Asks a helper to append the queue, so that this thread can fill the next batches. This thread appends the
+    /// queue itself if there are no helpers, or if a helper was asked before and has not begun.
+    #[cold]
+    fn drain_full(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+        let was_asked = std::mem::take(&mut state.helper_asked);
+        if !was_asked
+            && self.shared.gather_bytes > 0
+            && self.shared.context.helpers.start(Arc::clone(self) as Arc<dyn Help>)
+        {
+            state.helper_asked = true;
+        } else {
+            self.drain_now(state);
+        }
+    }
+
+    /// Appends the queue. If necessary, this waits for a sync or frees space.
+    fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, State>) {
+        let left = self.drain_locked(state);
+        let again = || {
+            let state = self.state.lock();
+            // The thread that drains now handles the rest.
+            Some(if state.draining { Left::Nothing } else { self.drain_locked(state) })
+        };
+        // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
+        // or for the next batch.
+        if !callback::is_inside() {
+            let _ = self.append_left(left, None, again);
+        }
+        let _ = self.log().and_then(|log| log.bound_unsynced());
+    }
+
+    /// Returns the locked state with an open batch that has room for the record. If necessary, this queues
+    /// the current batch and reserves memory for a new one.
+    #[cold]
+    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<MutexGuard<'_, State>> {
+        if self.is_named()
+            && let Some(stopped) = &self.state.lock().stopped
+        {
+            return Err(stopped.clone());
+        }
+        let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
+        let batch_size = self.shared.config.batch_size.min(largest);
+        let with_header = record.bytes + BATCH_HEADER_BYTES;
+        let reserved_bytes = batch_size.max(with_header);
+        // The hook is read before the check whether the producer is closed, because closing removes the hook.
+        let hook = self.shared.hook.get();
+        // The lane is not locked here: the first use of a partition opens it, which may require a recovery.
+        let log = self.log()?;
+        if let Some(failure) = log.failure() {
+            return Err(failure.clone());
+        }
+        if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
+            self.check_storable(&log, record, codec)?;
+        }
+        self.shared.context.upkeep.check_room()?;
+        let (mut state, now) = loop {
+            let reserved = self.shared.reserve(reserved_bytes);
+            // The clock may be the user's code, so the lane must not be locked.
+            let now = self.shared.clock.monotonic();
+            let mut state = self.state.lock();
+            let is_closed = self.shared.is_closed();
+            // Another sender may have opened a batch in the meantime.
+            if is_closed || state.open.as_ref().is_some_and(|open| open.fits(record)) {
+                if reserved {
+                    self.shared.release(reserved_bytes);
+                }
+                return if is_closed { Err(self.shared.closed_error()) } else { Ok(state) };
+            }
+            self.queue_open(&mut state);
+            if reserved {
+                break (state, now);
+            }
+            drop(state);
+            self.shared.make_room(reserved_bytes)?;
+        };
+        let builder = self.shared.builder(batch_size);
+        let cell = Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn Route>, log, hook, record.timestamp));
+        let owner = Owner { cell, reserved_bytes };
+        let due = now + Duration::from_millis(self.shared.config.linger_ms);
+        state.open = Some(OpenBatch { builder, owner, codec, batch_size, due });
+        self.has_open.store(true, Ordering::Relaxed);
+        if !std::mem::replace(&mut state.listed, true) {
+            self.shared.list(self, now, due);
+        }
+        self.shared.tell_who_looks();
+        Ok(state)
+    }
+
+    /// Moves the open batch to the end of the queue, where it is due at once.
+    pub(super) fn queue_open(&self, state: &mut State) {
+        if let Some(mut open) = state.open.take() {
+            self.has_open.store(false, Ordering::Relaxed);
+            open.due = Duration::ZERO;
+            state.full_bytes += open.builder.bytes();
+            state.full.push_back(open);
+        }
+    }
+
+    /// Rejects a record that the log would not accept even in a batch of its own. Used for producers with a
+    /// name: if they accepted such a record, they could store nothing after it.
+    #[cold]
+    fn check_storable(&self, log: &Log, record: Incoming<'_>, codec: Codec) -> Result<()> {
+        let mut builder = BatchBuilder::new(record.bytes);
+        builder.push(record.timestamp, record.key, record.value, record.headers).map_err(Error::from)?;
+        log.check_size(&seal(&mut builder, codec, &mut Vec::new())?)
+    }
+
+    /// Releases the files of a topic that was just deleted. The next flush returns an error if records were
+    /// lost with it.
+    pub(super) fn leave_deleted(&self, topic: &TopicInner) {
+        if std::ptr::eq(Arc::as_ptr(&self.topic), topic) {
+            self.state.lock().leave_deleted();
+        }
+    }
+
+    /// Appends the batches that are due, unless another thread drains.
+    pub(super) fn drain_due(self: &Arc<Self>, now: Duration) {
+        let drain = || {
+            let mut state = self.state.lock();
+            if state.draining || state.due().is_none_or(|due| due > now) {
+                return None;
+            }
+            state.open_wanted |= state.open.as_ref().is_some_and(|open| open.due <= now);
+            Some(self.drain_locked(state))
+        };
+        if let Some(left) = drain() {
+            // Batches that cannot be appended now stay due.
+            let _ = self.append_left(left, None, drain);
+            self.shared.context.bound_dirty();
+        }
+    }
+
+    /// Returns the log that took the last batch, and the end of that batch.
+    pub(super) fn appended(&self) -> Option<(Arc<Log>, Offset)> {
+        self.state.lock().appended.last()
+    }
+
+    /// Returns the first error since the last call.
+    pub(super) fn take_failure(&self) -> Result<()> {
+        self.state.lock().failure.take().map_or(Ok(()), Err)
+    }
+
+    /// Called after a commit has failed, so that the next flush does not return the same error again.
+    pub(super) fn leave_failed(&self) {
+        if let Ok(now) = self.log() {
+            let _ = self.state.lock().appended.leave_all_but(&now);
+        }
+    }
+
+    /// Returns the size of what was sent and not appended.
+    pub(super) fn unwritten_bytes(&self) -> usize {
+        let state = self.state.lock();
+        state.full_bytes + state.open.as_ref().map_or(0, |open| open.builder.bytes())
+    }
+
+    /// Returns `true` if a flush would have something to do.
+    pub(super) fn needs_flush(&self) -> bool {
+        let state = self.state.lock();
+        let uncommitted = || state.appended.last().is_some_and(|(log, end)| log.high_watermark() < end);
+        state.draining || state.due().is_some() || state.failure.0.is_some() || uncommitted()
+    }
+
+    /// Returns when the oldest batch is due.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.state.lock().due()
+    }
+
+    /// Returns when the oldest batch is due. Without a batch, the lane is marked as removed from the list of
+    /// lanes with waiting batches. The error value `true` tells the caller to remove it there.
+    pub(super) fn due_or_delist(&self) -> Result<Duration, bool> {
+        let mut state = self.state.lock();
+        state.due().ok_or_else(|| std::mem::take(&mut state.listed))
+    }
+}
+
+impl Help for Lane {
+    fn help(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        state.helper_asked = false;
+        if state.is_worth_a_write(0) {
+            self.drain_now(state);
+        }
+    }
+}
+
+impl Route for Lane {
+    fn partition(&self) -> i32 {
+        self.partition
+    }
+
+    fn topic_name(&self) -> Arc<str> {
+        self.topic.name.shared()
+    }
+
+    fn acks(&self) -> Acks {
+        self.shared.config.acks
+    }
+
+    fn delivery_timeout(&self) -> Duration {
+        Duration::from_millis(self.shared.config.delivery_timeout_ms)
+    }
+
+    fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool> {
+        // After a recovery the partition has a new log.
+        let log = if log.is_in_use() { Arc::clone(log) } else { self.log()? };
+        if self.acks() != Acks::All || !log.is_on_disk() {
+            return self.drain_in_bounds(deadline);
+        }
+        if let Some(lead) = log.try_lead() {
+            lead.gather();
+            let Some(left) = self.drain_all(deadline) else { return Ok(false) };
+            // The delivery returns the result of the sync.
+            let _ = lead.commit();
+            return match left {
+                // The caller calls this again. After the sync there is room for more unsynced data.
+                Left::Nothing | Left::ForSync => Ok(true),
+                // The thread that leads a sync cannot free space, because that may need a sync itself.
+                left @ Left::ForRoom(_) => self.append_left(left, deadline, || self.drain_all(deadline)),
+            };
+        }
+        // Another thread is syncing. The next sync covers everything that is appended now, whichever thread
+        // leads it. One append per sync is enough: the records of threads that arrive later collect in the
+        // open batch and are appended together.
+        let sync = log.last_lead();
+        if self.appended_during.swap(sync, Ordering::Relaxed) != sync {
+            return self.drain_in_bounds(deadline);
+        }
+        Ok(log.wait_for_leader(deadline))
+    }
+
+    fn hurry(&self) {
+        // The lane is listed for the timer since the batch was opened.
+        if let Some(open) = &mut self.state.lock().open {
+            open.due = Duration::ZERO;
+        }
+        self.shared.context.wake.wake();
+    }
+}
+
+/// The first error since the last flush. An error that no delivery has returned replaces one that was
+/// returned.
+#[derive(Debug, Default)]
+pub(super) struct Failure(Option<Refused>);
+
+impl Failure {
+    pub(super) fn note(&mut self, refused: Refused) {
+        if self.0.as_ref().is_none_or(Refused::is_told) {
+            self.0 = Some(refused);
+        }
+    }
+
+    fn take(&mut self) -> Option<Error> {
+        self.0.take().map(|refused| refused.error)
+    }
+
+    pub(super) fn untold(&self) -> Option<Error> {
+        self.0.as_ref().filter(|refused| !refused.is_told()).map(|refused| refused.error.clone())
+    }
+}
+
+impl State {
+    pub(super) fn leave_deleted(&mut self) {
+        if let Err(lost) = self.appended.leave_deleted() {
+            self.failure.note(Refused::new(lost));
+        }
+    }
+
+    fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
+        let enough = if self.helper_asked { AHEAD_BYTES } else { gather_bytes };
+        !self.draining && !self.full.is_empty() && self.full_bytes >= enough
+    }
+
+    fn due(&self) -> Option<Duration> {
+        if !self.appender.is_empty() {
+            return Some(Duration::ZERO);
+        }
+        self.full.front().or(self.open.as_ref()).map(|batch| batch.due)
+    }
+}

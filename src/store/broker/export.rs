@@ -1,0 +1,305 @@
+//! Copies a topic into the log directory of a Kafka broker that is stopped. The copy replaces an empty topic
+//! that the broker has created.
+//!
+//! Invariants:
+//! - If the broker starts at any moment, even after an interruption, it has either all records of a partition
+//!   or none. The files are exchanged with Kafka's own swap protocol, which the broker completes or undoes
+//!   when it starts.
+//! - No file that contains records is removed from the directory.
+//! - The broker's offset file entries for the empty partitions are removed before the first file is put in
+//!   place.
+
+use std::path::Path;
+
+use crate::config::IsolationLevel;
+use crate::error::Result;
+use crate::log::offset_files::{
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text,
+    read_offsets, write_offsets,
+};
+use crate::log::{Log, Moment};
+use crate::segment::Segment;
+use crate::segment::name::{self, SegmentFile};
+use crate::storage::{EntryKind, Open, write_new};
+use crate::store::broker::{Broker, Copying, Piece, Transfer};
+use crate::store::checkpoint::partition::METADATA;
+use crate::store::dirs::parse_dir;
+use crate::store::open::{CLEAN_SHUTDOWN, list_root};
+use crate::store::{Shared, Store};
+use crate::sync::{Arc, callback};
+use crate::topic::TopicInner;
+use crate::topic::catalog::{Catalog, TopicState};
+use crate::types::{Offset, TopicName};
+
+/// Kafka's endings for files that are incomplete, and for complete files that are about to be put in place.
+const CLEANED: &str = ".cleaned";
+const SWAP: &str = ".swap";
+
+impl Store {
+    /// Copies a topic into the log directory of a Kafka broker, which has the same records, offsets,
+    /// timestamps and headers from its next start on.
+    ///
+    /// The guide [`kafka`](crate::guide::kafka) lists the necessary commands. In short: create the topic on
+    /// the broker, with the same number of partitions and `retention.ms=-1`, and stop the broker. Then call
+    /// this, and start the broker again.
+    ///
+    /// Stop writing to the topic before. The copy contains each partition up to its end at the time when it
+    /// is copied, and the store keeps its own copy. Two kinds of numbers change, because each cluster assigns
+    /// its own. Leader epochs begin at 0. In the ids of idempotent producers a bit is set that no cluster
+    /// reaches. The broker then recovers the partitions as after a crash, which reads all copied data once
+    /// more.
+    ///
+    /// Nothing is lost silently: this returns an error if the broker would not return the same records.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// # let broker = Store::open(dir.join("kafka-data"))?;
+    /// # broker.create_topic("orders", TopicConfig::default().partitions(4))?;
+    /// # broker.close()?;
+    /// # std::fs::remove_file(dir.join("kafka-data/logstead-topics")).unwrap();
+    /// let store = Store::open(dir.join("data"))?;
+    /// store.create_topic("orders", TopicConfig::default().partitions(4))?;
+    /// store.producer()?.send(Record::to("orders").key("alice").value("2 apples"))?.wait()?;
+    ///
+    /// // The broker made an empty topic "orders" of four partitions, and was stopped.
+    /// let copied = store.hand_to_broker("orders", dir.join("kafka-data"))?;
+    /// assert_eq!((copied.partitions, copied.batches), (4, 1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Nothing is changed with these errors:
+    ///
+    /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if the directory does not belong
+    ///   to a broker, or if this process cannot create files that the broker can read
+    /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if the broker's topic does not
+    ///   exist, has a different number of partitions, has ever contained records, or has a name that collides
+    ///   with another one in Kafka's metrics
+    /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if a batch of the topic is
+    ///   damaged, or if a transaction is open
+    /// - [`ErrorKind::Locked`](crate::ErrorKind::Locked) if the broker is running
+    /// - [`ErrorKind::UnknownTopic`](crate::ErrorKind::UnknownTopic)
+    ///
+    /// [`ErrorKind::Full`](crate::ErrorKind::Full) means that there is not enough space.
+    pub fn hand_to_broker(&self, topic: &str, log_dir: impl AsRef<Path>) -> Result<Transfer> {
+        self.shared().hand_to_broker(topic, log_dir.as_ref())
+    }
+}
+
+/// The segments of a partition that were copied next to the broker's files.
+struct Prepared {
+    partition: u32,
+    /// The base offsets of its segments, in ascending order.
+    bases: Vec<Offset>,
+    /// The first offset, and whether it is inside a segment.
+    start: Offset,
+    inside: bool,
+}
+
+impl Shared {
+    fn hand_to_broker(&self, topic: &str, dir: &Path) -> Result<Transfer> {
+        callback::check_outside("Store::hand_to_broker")?;
+        self.check_writable()?;
+        let topic = self.topics.get(topic)?;
+        let broker = Broker::lock(&self.context, dir, &topic.name)?;
+        broker.expects(&topic)?;
+        let mut done = Transfer { partitions: topic.partitions(), ..Transfer::default() };
+        let prepared = broker.prepare(&topic, &mut done);
+        if prepared.is_err() {
+            broker.take_back(topic.partitions());
+        }
+        broker.exchange(&prepared?)?;
+        Ok(done)
+    }
+}
+
+impl Broker<'_> {
+    /// Returns an error unless the broker's topic is an empty counterpart of this one.
+    fn expects(&self, topic: &TopicInner) -> Result<()> {
+        self.expects_no_collision()?;
+        let (there, here) = (self.partitions()?, topic.partitions());
+        if there == 0 {
+            return self.refuse(format!(
+                "the broker does not have the topic; start the broker, create the topic with {here} partitions, \
+                 and stop the broker"
+            ));
+        }
+        if there != here {
+            return self.refuse(format!(
+                "the broker's topic has {there} partitions, but this one has {here}; delete it on the broker, \
+                 and create it with {here}"
+            ));
+        }
+        let ours = Catalog::read(self.storage, &self.root)?;
+        if ours.topics.get(&topic.name).is_some_and(|entry| entry.state == TopicState::Ready) {
+            return self
+                .refuse("the directory belongs to another store, not to a broker; use Store::checkpoint");
+        }
+        for partition in 0..there {
+            self.expects_empty(partition)?;
+        }
+        if let Some((user, group)) = self.storage.foreign_owner(&self.root)? {
+            return self.refuse(format!(
+                "the broker's files belong to user {user}, group {group}, and the broker could not read files \
+                 that this process creates; run this as that user or as root"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Kafka's metrics replace dots in topic names with `_`. So Kafka rejects a topic whose name differs from
+    /// another one only in this respect.
+    fn expects_no_collision(&self) -> Result<()> {
+        let in_metrics = |name: &TopicName| name.as_str().replace('.', "_");
+        let mut topics = list_root(self.storage, &self.root)?
+            .into_iter()
+            .filter_map(|entry| parse_dir(&entry))
+            .map(|dir| dir.0);
+        match topics.find(|other| *other != self.topic && in_metrics(other) == in_metrics(&self.topic)) {
+            Some(other) => self.refuse(format!(
+                "the broker has a topic \"{other}\", and Kafka does not allow names that differ only in '.' and \
+                 '_'; copy the records to a topic with another name, and move that one"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn expects_empty(&self, partition: u32) -> Result<()> {
+        let files = self.files(partition)?;
+        let name = format!("{}-{partition}", self.topic);
+        if !files.iter().any(|file| file.name == METADATA) {
+            return self.refuse(format!(
+                "{name} has no {METADATA}, so the broker would ignore it; start the broker once and stop it again"
+            ));
+        }
+        for file in &files {
+            let held = match SegmentFile::parse(&file.name) {
+                Some(SegmentFile::Log(base)) => base != 0 || file.len > 0,
+                Some(SegmentFile::Swap) => true,
+                _ => false,
+            };
+            if held {
+                return self.refuse(format!(
+                    "{name} has or had records on the broker ({}); delete the topic there and create it again",
+                    file.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies all partitions, under file names that the broker deletes when it starts.
+    fn prepare(&self, topic: &TopicInner, done: &mut Transfer) -> Result<Vec<Prepared>> {
+        (0..topic.partitions())
+            .map(|partition| {
+                let log = topic.log(i32::try_from(partition).unwrap_or(i32::MAX))?;
+                self.prepare_one(&log, partition, done)
+            })
+            .collect()
+    }
+
+    fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut Transfer) -> Result<Prepared> {
+        let moment = log.moment()?;
+        let stable = log.read_end(IsolationLevel::ReadCommitted)?;
+        if stable < moment.end {
+            return self.refuse(format!(
+                "{}-{partition} has an open transaction at offset {stable}, which no broker could end; commit \
+                 or abort it first",
+                self.topic
+            ));
+        }
+        let dir = self.dir(partition);
+        let Moment { sealed, last, position, log_start, .. } = &moment;
+        // After a compaction, offsets have gaps.
+        let contiguous = log.is_contiguous() && sealed.iter().all(|segment| segment.is_contiguous());
+        let mut copying = Copying { broker: self, contiguous, expected: None, done };
+        let mut bases = Vec::new();
+        let each = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
+        for (segment, len) in each {
+            copying.segment(&piece(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
+            bases.push(segment.base());
+        }
+        self.storage.sync_dir(&dir)?;
+        let first = bases.first().copied().unwrap_or_default();
+        let start = first.max(*log_start);
+        Ok(Prepared { partition, bases, start, inside: start > first })
+    }
+
+    /// Removes the files that [`Broker::prepare`] has created. Errors are ignored, because the broker removes
+    /// them too.
+    fn take_back(&self, partitions: u32) {
+        for partition in 0..partitions {
+            for file in self.files(partition).unwrap_or_default() {
+                if file.name.ends_with(CLEANED) {
+                    let _ = self.storage.remove_file(&self.dir(partition).join(file.name));
+                }
+            }
+        }
+    }
+
+    fn exchange(&self, prepared: &[Prepared]) -> Result<()> {
+        // Without the marker of a clean shutdown, the broker checks all files when it starts.
+        match self.storage.remove_file(&self.root.join(CLEAN_SHUTDOWN)) {
+            Err(error) if !error.is_not_found() => return Err(error),
+            _ => self.storage.sync_dir(&self.root)?,
+        }
+        let starts = prepared.iter().filter(|one| one.inside);
+        let starts = starts.map(|one| ((self.topic.to_string(), one.partition as i32), one.start)).collect();
+        self.forget_offsets(&starts)?;
+        prepared.iter().try_for_each(|one| self.exchange_one(one))
+    }
+
+    /// Removes the topic from the offset files. If a log starts inside a segment, its start is recorded
+    /// there.
+    fn forget_offsets(&self, starts: &Offsets) -> Result<()> {
+        for name in [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, LOG_STARTS] {
+            let path = self.root.join(name);
+            let before = read_offsets(self.storage, &path)?;
+            let mut after = before.clone();
+            after.retain(|(topic, _), _| topic != self.topic.as_str());
+            if name == LOG_STARTS {
+                after.extend(starts.clone());
+            }
+            if after != before {
+                write_offsets(self.storage, &path, &after)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn exchange_one(&self, one: &Prepared) -> Result<()> {
+        let (storage, dir) = (self.storage, self.dir(one.partition));
+        for file in self.files(one.partition)?.iter().filter(|file| file.kind == EntryKind::File) {
+            if file.name != METADATA && !file.name.ends_with(CLEANED) {
+                storage.remove_file(&dir.join(&file.name))?;
+            }
+        }
+        write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, one.start)]).as_bytes())?;
+        storage.sync_dir(&dir)?;
+        // The first segment is renamed last. If the broker starts before that, it deletes all segments;
+        // afterwards it keeps them all.
+        let rename = |base: Offset, from: &str, to: &str| {
+            let log = name::log(base);
+            storage.rename(&dir.join(log.clone() + from), &dir.join(log + to))
+        };
+        let Some((first, others)) = one.bases.split_first() else { return Ok(()) };
+        others.iter().rev().try_for_each(|base| rename(*base, CLEANED, SWAP))?;
+        storage.sync_dir(&dir)?;
+        rename(*first, CLEANED, SWAP)?;
+        storage.sync_dir(&dir)?;
+        // The files are renamed in order. When it starts, the broker removes files with final names that
+        // follow a segment whose swap is not complete.
+        one.bases.iter().try_for_each(|base| {
+            rename(*base, SWAP, "")?;
+            storage.sync_dir(&dir)
+        })
+    }
+}
+
+fn piece(segment: &Segment, len: u64) -> Result<Piece<'_>> {
+    let (path, contiguous) = (segment.path(), segment.is_contiguous());
+    Ok(Piece { file: segment.file(Open::Read)?.as_ref(), path, base: segment.base(), len, contiguous })
+}

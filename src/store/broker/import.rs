@@ -1,0 +1,236 @@
+//! Copies a topic out of the log directory of a Kafka broker that is stopped.
+//!
+//! Invariants:
+//! - The catalog lists the topic as deleted until all of it is copied and durable. So if a crash interrupts
+//!   the copy, the next open removes it.
+//! - The catalog stays locked, so that nobody can create a topic with the same name.
+//! - For groups, for consumers that wait for the topic, and for the store's size limit, it is a new topic.
+
+use std::path::Path;
+
+use crate::config::TopicConfig;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::Result;
+use crate::log::OpenHints;
+use crate::log::offset_files::{
+    LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets, write_offsets,
+};
+use crate::segment::name::{self, SegmentFile};
+use crate::storage::{Entry, Open, read_small, write_new};
+use crate::store::broker::{Broker, Copying, OpenTransaction, Piece, Transfer};
+use crate::store::checkpoint::partition::METADATA;
+use crate::store::open::{CLEAN_SHUTDOWN, remove_partition_dir};
+use crate::store::partitions::check_empty;
+use crate::store::{Shared, Store};
+use crate::sync::{Arc, in_parallel};
+use crate::topic::TopicInner;
+use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
+use crate::types::{Offset, TopicName};
+
+impl Store {
+    /// Copies a topic out of the log directory of a Kafka broker that is stopped. This is the reverse of
+    /// [`Store::hand_to_broker`]. Offsets, timestamps, headers and the topic's id are kept.
+    ///
+    /// To continue in the broker's own directory instead, open it with [`Store::open`]. The topic gets the
+    /// broker's number of partitions, whatever `config` contains. The broker's other settings are not in the
+    /// directory, so they are taken from `config`. Note that the default `retention.ms` soon deletes records
+    /// that are older than seven days. Offsets may have gaps, as in Kafka (transaction markers, compaction).
+    /// No topic can be created or deleted during this call.
+    ///
+    /// If a transaction was open when the broker stopped, it cannot be ended here.
+    /// [`Transfer::open_transaction`] reports it, because consumers that read only committed records would
+    /// stop before it. If the broker can still be started, end the transaction there (`kafka-transactions.sh
+    /// abort`) and stop the broker. Then delete the topic here and call this again.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// # let broker = Store::open(dir.join("kafka-data"))?;
+    /// # broker.create_topic("orders", TopicConfig::default())?;
+    /// # broker.producer()?.send(Record::to("orders").key("alice").value("2 apples"))?.wait()?;
+    /// # broker.close()?;
+    /// let store = Store::open(dir.join("data"))?;
+    /// store.take_from_broker(dir.join("kafka-data"), "orders", TopicConfig::default().retention_ms(None))?;
+    /// assert_eq!(store.topic("orders")?.partition(0)?.high_watermark(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Nothing is changed if this returns an error:
+    ///
+    /// - [`ErrorKind::TransferRefused`] if the directory does not belong to a broker, the broker was not
+    ///   stopped cleanly, the topic or some of its partitions are missing, or a batch is damaged
+    /// - [`ErrorKind::Locked`] if the broker is running
+    /// - [`ErrorKind::TopicExists`], [`ErrorKind::InvalidTopic`], [`ErrorKind::InvalidConfig`],
+    ///   [`ErrorKind::ReadOnly`] or [`ErrorKind::Full`]
+    pub fn take_from_broker(
+        &self,
+        log_dir: impl AsRef<Path>,
+        topic: &str,
+        config: TopicConfig,
+    ) -> Result<Transfer> {
+        let taken = self.shared().take_from_broker(log_dir.as_ref(), &TopicName::new(topic)?, config)?;
+        self.shared().topics.tell_change();
+        Ok(taken)
+    }
+}
+
+impl Shared {
+    fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<Transfer> {
+        let mut catalog = self.change_catalog("Store::take_from_broker")?;
+        self.check_new(&mut catalog, name)?;
+        self.groups.forget_topic(name.as_str())?;
+        let broker = Broker::lock(&self.context, dir, name)?;
+        let partitions = broker.gives()?;
+        let config = config.partitions(partitions);
+        config.validate()?;
+        check_empty(&self.context, name, 0..partitions)?;
+        let id = read_small(broker.storage, &broker.dir(0).join(METADATA))?;
+        let id = id.and_then(|text| TopicId::of_metadata(&text)).map_or_else(TopicId::random, Ok)?;
+        let entry = CatalogEntry { id, state: TopicState::Deleting, config };
+        catalog.topics.insert(name.clone(), entry.clone());
+        let taken = catalog.write(broker.storage).and_then(|()| {
+            let mut done = Transfer { partitions, ..Transfer::default() };
+            let topic = self.take(&broker, &entry, &mut done)?;
+            let entry = CatalogEntry { state: TopicState::Foreign, ..entry.clone() };
+            catalog.topics.insert(name.clone(), entry);
+            catalog.write(broker.storage)?;
+            Ok((topic, done))
+        });
+        match taken {
+            Ok((topic, done)) => {
+                let bytes = topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum();
+                self.context.upkeep.quota.took(bytes);
+                self.topics.insert(&topic);
+                Ok(done)
+            }
+            Err(error) => {
+                self.give_back(&mut catalog, name, entry);
+                Err(error)
+            }
+        }
+    }
+
+    fn take(
+        &self,
+        broker: &Broker<'_>,
+        entry: &CatalogEntry,
+        done: &mut Transfer,
+    ) -> Result<Arc<TopicInner>> {
+        let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
+        let mut kept = Offsets::new();
+        let mut hints = Vec::new();
+        for partition in 0..entry.config.partitions {
+            let key = (broker.topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
+            let log_start = starts.get(&key).copied();
+            kept.extend(log_start.map(|start| (key, start)));
+            let to = self.context.root.join(format!("{}-{partition}", broker.topic));
+            broker.take_one(partition, log_start, &entry.id, &to, done)?;
+            // The broker's offset files are not trusted, so opening the copy checks every byte.
+            hints.push(Some(OpenHints { log_start, ..OpenHints::default() }));
+        }
+        broker.storage.sync_dir(&self.context.root)?;
+        if !kept.is_empty() {
+            let mut offset_files = self.offset_files.lock();
+            offset_files.saved.log_starts.extend(kept);
+            let path = self.context.root.join(LOG_STARTS);
+            write_offsets(broker.storage, &path, &offset_files.saved.log_starts)?;
+        }
+        let (index, context) = (self.topics.next_index(), Arc::clone(&self.context));
+        let topic = TopicInner::new(index, broker.topic.clone(), None, entry.config.clone(), context, hints);
+        let partitions: Vec<u32> = (0..entry.config.partitions).collect();
+        in_parallel(self.context.threads, &partitions, |partition| {
+            topic.open(i32::try_from(*partition).unwrap_or(i32::MAX)).map(drop)
+        })?;
+        for (partition, log) in topic.opened_logs() {
+            let open = log.producers.open_transactions()?.into_iter().next();
+            let open = open.map(|(producer_id, first_offset)| OpenTransaction {
+                partition,
+                producer_id,
+                first_offset,
+            });
+            done.open_transaction = done.open_transaction.or(open);
+        }
+        Ok(Arc::new(topic))
+    }
+
+    /// Removes what was copied. If this fails, the next open does it.
+    fn give_back(&self, catalog: &mut Catalog, name: &TopicName, entry: CatalogEntry) {
+        catalog.topics.insert(name.clone(), entry);
+        if catalog.write(self.context.storage.as_ref()).is_ok()
+            && let Ok(left) = self.finish_deletion(catalog, name)
+        {
+            // The next open removes what could not be removed now.
+            left.iter().for_each(|dir| drop(remove_partition_dir(self.context.storage.as_ref(), dir)));
+        }
+    }
+}
+
+impl Broker<'_> {
+    /// Checks that the topic can be copied. Returns the number of its partitions.
+    fn gives(&self) -> Result<u32> {
+        let partitions = self.partitions()?;
+        if partitions == 0 {
+            return self.refuse("the broker does not have the topic");
+        }
+        let entries = self.storage.list(&self.root)?;
+        if !entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
+            return self.refuse(
+                "the broker was not shut down cleanly; start and stop it, or open its directory with \
+                 Store::open, which recovers it",
+            );
+        }
+        for partition in 0..partitions {
+            let files = self.files(partition)?;
+            let kind = |file: &&Entry, kind: fn(SegmentFile) -> bool| {
+                SegmentFile::parse(&file.name).is_some_and(kind)
+            };
+            if let Some(swap) = files.iter().find(|file| kind(file, |kind| kind == SegmentFile::Swap)) {
+                return self.refuse(format!(
+                    "{} is left from an interrupted operation; start the broker once, \
+                     which finishes it",
+                    swap.name
+                ));
+            }
+            if !files.iter().any(|file| kind(&file, |kind| matches!(kind, SegmentFile::Log(_)))) {
+                return self.refuse(format!("{}-{partition} has no segment file", self.topic));
+            }
+        }
+        Ok(partitions)
+    }
+
+    fn take_one(
+        &self,
+        partition: u32,
+        log_start: Option<Offset>,
+        id: &TopicId,
+        to: &Path,
+        done: &mut Transfer,
+    ) -> Result<()> {
+        let (storage, from) = (self.storage, self.dir(partition));
+        let files = self.files(partition)?;
+        let mut logs: Vec<(Offset, &Entry)> = Vec::new();
+        for file in &files {
+            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&file.name) {
+                logs.push((base, file));
+            }
+        }
+        logs.sort_unstable_by_key(|(base, _)| *base);
+        let first = logs.first().map_or(0, |(base, _)| *base);
+        storage.create_dir(to)?;
+        let mut copying = Copying { broker: self, contiguous: false, expected: None, done };
+        for (base, entry) in logs {
+            let path = from.join(&entry.name);
+            let file = storage.open(&path, Open::Read)?;
+            let piece = Piece { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
+            copying.segment(&piece, &to.join(name::log(base)))?;
+        }
+        let start = log_start.unwrap_or(first).max(first);
+        write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
+        write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
+        storage.sync_dir(to)
+    }
+}

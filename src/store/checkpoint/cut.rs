@@ -1,0 +1,76 @@
+//! The cut: the topics and logs of a store as they were at one instant.
+//!
+//! A writable store notes all logs while it holds their ends, so its cut is what a kill of the process would leave.
+//! Everything that survives a kill therefore survives a restore, without rules of its own. A read-only store cannot
+//! stop its writer: see [`read_only`].
+//!
+//! Invariants:
+//! - Appends wait only while the logs are noted. No file is read or synced then.
+//! - No transaction is being decided at that instant. So each one is undecided, or has all its markers.
+
+mod read_only;
+
+use std::collections::{BTreeMap, HashMap};
+
+use crate::error::Result;
+use crate::log::{Log, Moment, Noted};
+use crate::store::Shared;
+use crate::sync::Arc;
+use crate::topic::TopicInner;
+use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
+use crate::types::TopicName;
+pub(super) use read_only::Busy;
+
+pub(super) struct Cut {
+    /// Each topic with its partitions, or the reasons why they cannot be read.
+    pub(super) topics: Vec<(Arc<TopicInner>, Vec<Result<Moment>>)>,
+    pub(super) catalog: BTreeMap<TopicName, CatalogEntry>,
+    /// Whether a copy may count as closed in order.
+    pub(super) clean: bool,
+}
+
+impl Shared {
+    /// Takes a cut. It is durable in this store when this returns.
+    pub(super) fn cut(&self, busy: &mut Busy) -> Result<Cut> {
+        if self.context.read_only {
+            return self.cut_beside(busy);
+        }
+        let logs = opened(&self.topics.sorted());
+        let mut begun: HashMap<u64, _> = logs.iter().map(|log| (log.instance(), Noted::begin(log))).collect();
+        let (topics, catalog, noted) = {
+            let _still = self.context.hold_clock();
+            let _undecided = self.coordinator.hold_decisions();
+            let catalog = self.catalog.lock();
+            let topics = self.topics.sorted();
+            let mut note = |topic: &TopicInner, partition| {
+                let log = topic.log_as_it_is(partition)?;
+                begun.remove(&log.instance()).unwrap_or_else(|| Noted::begin(&log))
+            };
+            let mut noted: Vec<Vec<Result<Noted>>> =
+                topics.iter().map(|topic| partitions(topic).map(|p| note(topic, p)).collect()).collect();
+            Noted::at_one_instant(noted.iter_mut().flatten().flatten().collect());
+            (topics, usable(&catalog), noted)
+        };
+        // Syncing all logs together is much faster than one after the other. `Noted::finish` returns the errors.
+        let _ = self.context.helpers.for_each(logs, |log| log.sync_all());
+        let finish = |noted: Vec<Result<Noted>>| noted.into_iter().map(|noted| noted?.finish()).collect();
+        let topics = topics.into_iter().zip(noted.into_iter().map(finish)).collect();
+        Ok(Cut { topics, catalog, clean: self.may_count_as_clean() })
+    }
+}
+
+fn partitions(topic: &TopicInner) -> std::ops::Range<i32> {
+    0..i32::try_from(topic.partitions()).unwrap_or(0)
+}
+
+/// Returns the logs of these topics that can be opened.
+fn opened<'t>(topics: impl IntoIterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
+    topics.into_iter().flat_map(|topic| partitions(topic).filter_map(|p| topic.log(p).ok())).collect()
+}
+
+/// Returns the entries of the topics that are neither being created nor deleted.
+fn usable(catalog: &Catalog) -> BTreeMap<TopicName, CatalogEntry> {
+    let is_usable = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
+    let usable = catalog.topics.iter().filter(|(_, entry)| is_usable(entry));
+    usable.map(|(name, entry)| (name.clone(), entry.clone())).collect()
+}

@@ -1,0 +1,310 @@
+//! Makes a copy of a store while it is being written to.
+//!
+//! This takes a [`cut`] of the store. For each of its partitions it checks the bytes that the copy lacks, creates hard
+//! links to the closed segments, and copies the rest ([`partition`]). Then it writes the files of the root directory, the
+//! catalog and the marker ([`target`]). Finally it removes what the cut does not have.
+//!
+//! Invariants:
+//! - While a partition is copied, only its file names are locked. Appends, commits and reads do not wait for this lock.
+//! - In a copy, no committed offset of a group is beyond the end of its partition. This holds after an
+//!   interruption too, and for partitions that keep their state from the previous copy. So the offsets are copied last.
+//! - For every named producer whose records it contains, a copy knows the latest epoch.
+//! - The directory of the first checkpoint cannot be opened as a store until it is complete. The marker
+//!   ensures this.
+//! - The directory of a repeated checkpoint can be opened at any time. Each partition ends where it ended
+//!   before, or later. What the catalog does not list yet, or lists no more, is ignored.
+//! - A partition that is damaged does not prevent the copy of the others. It keeps its state from the
+//!   previous copy, and the error names it.
+//! - Everything is durable when the call returns.
+//! - Nothing is written to a directory that contains anything other than a checkpoint of this store.
+//! - A read-only store makes the same copies, and each store can update the copies of the other.
+
+mod cut;
+pub(super) mod marker;
+pub(super) mod partition;
+mod target;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::open::LOCK;
+use super::{Shared, Store, meta};
+use crate::error::{Error, ErrorKind, Result};
+use crate::group::OFFSETS_TOPIC;
+use crate::log::Moment;
+use crate::storage::read_small;
+use crate::sync::{Arc, callback};
+use crate::topic::TopicInner;
+use crate::topic::catalog::{TopicId, TopicState};
+use cut::{Busy, Cut};
+use marker::Marker;
+use partition::Placing;
+use target::{Ends, Target, resolved};
+
+/// The result of [`Store::checkpoint`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Checkpoint {
+    /// Segments that share their file with the source, as hard links.
+    pub segments_linked: u64,
+    /// Segments of which data was copied: the last one of each partition, or all if hard links are not
+    /// possible.
+    pub segments_copied: u64,
+    /// Segments that were already in the copy and up to date.
+    pub segments_kept: u64,
+    /// How many bytes of segments were copied.
+    pub bytes_copied: u64,
+}
+
+impl fmt::Display for Checkpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Checkpoint { segments_linked, segments_copied, segments_kept, bytes_copied } = self;
+        write!(
+            f,
+            "{segments_linked} segments linked, {segments_copied} copied ({bytes_copied} bytes), {segments_kept} kept"
+        )
+    }
+}
+
+impl Store {
+    /// Makes a copy of the store in a directory, while the store is in use.
+    ///
+    /// The copy has what a kill of the process would have left at one instant during the call. That includes everything
+    /// that was committed before the call. Each [transaction](crate::Transaction) is in it completely, or is still open
+    /// there, and opening the copy for writing aborts it. Everything is durable when this returns.
+    ///
+    /// Every batch is checked before it is added to the copy. Closed segments are hard links if the file system allows
+    /// it, and need no additional space. The rest is copied.
+    ///
+    /// To refresh a copy, call this again with the same directory. That adds what is new, and **removes the records and
+    /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
+    /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
+    /// transaction can be in the copy in part. Refresh it again before you use it.
+    ///
+    /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
+    /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
+    /// Transactions are still whole, and a group that continues in the copy misses no record.
+    ///
+    /// Opening the copy read-only does not change it. Opening it for writing turns it into an independent
+    /// store, which can no longer be updated. Changes in the copy do not affect the source, nor the other way
+    /// round. But **a hard link is not a second copy of the data**: damage to a segment affects both. For a
+    /// backup that survives the loss of the device, use a directory on another device. [`Store::verify`]
+    /// checks both. Other programs do not know which files are shared, so give them a copy made with `cp -r`
+    /// if they write to it.
+    ///
+    /// ```
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::open(dir.join("data"))?;
+    /// store.create_topic("orders", TopicConfig::default())?;
+    /// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// store.checkpoint(dir.join("backup"))?;
+    ///
+    /// let copy = Store::open_read_only(dir.join("backup"))?;
+    /// assert_eq!(copy.topic("orders")?.partition(0)?.high_watermark(), 1);
+    /// assert!(Store::verify(dir.join("backup"))?.is_sound());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotACheckpoint`] if the directory contains something else or a damaged copy, or is
+    ///   inside the store. Nothing was changed there.
+    /// - [`ErrorKind::Locked`] if the directory is open as a store, or if another call is copying to it
+    /// - [`ErrorKind::Full`] if there is not enough space
+    /// - [`ErrorKind::TransactionsInCopy`] if the store was opened read-only, and the writer commits
+    ///   [transactions](crate::Transaction) or deletes records without a pause
+    /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
+    /// - [`ErrorKind::Damaged`] or [`ErrorKind::Poisoned`] if a partition is damaged or has failed. The error names the
+    ///   first one. **Everything else is in the copy**, which can be opened. The partition and the offsets of groups
+    ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
+    ///   cannot be opened. So if the damage cannot be repaired, continue with a new directory.
+    pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
+        self.shared().checkpoint(dir.as_ref())
+    }
+}
+
+/// How often the copy begins again because files of the cut cannot be read any more. What was copied before is kept.
+const ATTEMPTS: u32 = 10;
+
+/// A checkpoint in progress.
+struct Filling<'s> {
+    target: Target<'s>,
+    placing: Placing<'s>,
+    ends: Ends,
+    tails: BTreeMap<String, marker::Tail>,
+    /// Files to remove at the end.
+    stale: Vec<PathBuf>,
+    /// The directories of the partitions that keep their state from the previous copy.
+    left: Vec<String>,
+    /// The error of the first damaged partition.
+    damage: Option<Error>,
+}
+
+impl Filling<'_> {
+    /// Keeps the state of a partition from the previous copy.
+    fn leave(&mut self, topic: &TopicInner, partition: i32) {
+        let dir = format!("{}-{partition}", topic.name);
+        self.tails.extend(self.target.marker.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
+        self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
+        self.left.push(dir);
+    }
+
+    /// Leaves out a topic that was deleted after the cut.
+    fn forget(&mut self, topic: &TopicInner) {
+        let is_other =
+            |dir: &String| dir.rsplit_once('-').is_none_or(|(name, _)| name != topic.name.as_str());
+        self.tails.retain(|dir, _| is_other(dir));
+        self.left.retain(is_other);
+        self.ends.forget(&topic.name);
+    }
+
+    /// Copies a partition from the store in `source`. `id` is that of its topic, unless a broker has made it.
+    fn place(
+        &mut self,
+        source: &Path,
+        (topic, partition): (&TopicInner, i32),
+        id: Option<TopicId>,
+        moment: &Moment,
+    ) -> Result<()> {
+        let dir = format!("{}-{partition}", topic.name);
+        let known = self.target.marker.tails.get(&dir).copied();
+        let _still = topic.context.hold_clock();
+        let _names = moment.keep_file_names()?;
+        let placed =
+            self.placing.place(&source.join(&dir), &self.target.root.join(&dir), id, moment, known)?;
+        let key = (topic.name.to_string(), partition);
+        self.ends.ends.insert(key.clone(), moment.end);
+        if moment.log_start > 0 {
+            self.ends.log_starts.insert(key, moment.log_start);
+        }
+        self.tails.insert(dir, (moment.last.base(), moment.position));
+        self.stale.extend(placed.stale);
+        self.damage = self.damage.take().or(placed.damage);
+        Ok(())
+    }
+}
+
+impl Shared {
+    fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
+        callback::check_outside("Store::checkpoint")?;
+        self.check_open()?;
+        let storage = self.context.storage.as_ref();
+        let root = super::absolute(dir)?;
+        let root = resolved(storage, &self.context.root, root)?;
+        let meta = read_small(storage, &self.context.root.join(meta::FILE_NAME))?.unwrap_or_default();
+        // Check the directory before anything is written to it, including the lock file.
+        match storage.list(&root) {
+            Ok(_) => drop(Target::open(storage, &root, &meta)?),
+            Err(error) if error.is_not_found() => storage.create_dir(&root)?,
+            Err(error) => return Err(error),
+        }
+        let lock = storage.lock(&root.join(LOCK))?;
+        let mut busy = Busy::new();
+        let mut attempt = |left| self.fill(Target::open(storage, &root, &meta)?, &meta, &mut busy, left > 0);
+        let done = (0..ATTEMPTS).rev().find_map(|left| attempt(left).transpose());
+        let done = done.unwrap_or_else(|| Err(self.changes_too_often()));
+        // A copy contains no lock file. The file is removed before the lock is released. A process that waits
+        // for the lock then notices that the file has no name any more.
+        let unlocked = storage.remove_file(&root.join(LOCK)).and_then(|()| storage.sync_dir(&root));
+        drop(lock);
+        done.and_then(|done| unlocked.map(|()| done))
+    }
+
+    /// Takes a cut and copies it. Returns `None` if `may_repeat` is set and another cut is needed.
+    fn fill(
+        &self,
+        mut target: Target<'_>,
+        meta: &[u8],
+        busy: &mut Busy,
+        may_repeat: bool,
+    ) -> Result<Option<Checkpoint>> {
+        let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
+        for (topic, _) in &topics {
+            // If the source has lost the settings of a topic, the copy keeps them.
+            if !catalog.contains_key(&topic.name)
+                && let Some(entry) =
+                    target.catalog.topics.get(&topic.name).filter(|entry| Some(entry.id) == topic.id())
+            {
+                catalog.insert(topic.name.clone(), entry.clone());
+            }
+        }
+        target.prepare(&catalog, meta, clean)?;
+        // The directory can be opened as a store at any time. A named producer that has written new records must not
+        // get an epoch there that it already had.
+        self.context.producer_names.copy(target.storage, &target.root)?;
+        let root = target.root.clone();
+        let placing = Placing::new(target.storage, &root);
+        let (ends, tails, stale, left, damage) = Default::default();
+        let mut filling = Filling { target, placing, ends, tails, stale, left, damage };
+        let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
+        topics.sort_by_key(|(topic, _)| is_offsets(topic));
+        for (topic, moments) in topics {
+            // Groups may have read beyond the end of a partition that keeps its previous state.
+            let stays = is_offsets(&topic) && !filling.left.is_empty() && filling.target.holds(&topic);
+            let id = catalog
+                .get(&topic.name)
+                .filter(|entry| entry.state == TopicState::Ready)
+                .map(|entry| entry.id);
+            for (partition, moment) in (0..).zip(moments) {
+                self.check_open()?;
+                if stays {
+                    filling.leave(&topic, partition);
+                    continue;
+                }
+                let place = |moment| filling.place(&self.context.root, (&topic, partition), id, &moment);
+                let Err(error) = moment.and_then(place) else { continue };
+                self.check_open()?;
+                let is_moved = error.is_not_found() || matches!(error.kind(), ErrorKind::BadFile { .. });
+                match error.kind() {
+                    _ if self.is_gone(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => {
+                        filling.forget(&topic);
+                        catalog.remove(&topic.name);
+                        break;
+                    }
+                    // This is a broker's topic, and the directory contains only some of its partitions.
+                    ErrorKind::UnknownPartition { .. } => {}
+                    // The partition was recovered after the cut.
+                    ErrorKind::Closed if may_repeat => return Ok(None),
+                    // There are too many files to keep all of them open, and the writer has replaced one.
+                    _ if is_moved && may_repeat && self.context.read_only => {
+                        busy.insert((topic.name.to_string(), partition));
+                        return Ok(None);
+                    }
+                    ErrorKind::Damaged { .. } | ErrorKind::Poisoned { .. } => {
+                        filling.leave(&topic, partition);
+                        filling.damage.get_or_insert(error);
+                    }
+                    _ => return Err(error),
+                }
+            }
+        }
+        let Filling { mut target, placing, ends, tails, stale, left, damage } = filling;
+        if placing.unfinished {
+            target.marker = Marker::default();
+        }
+        target.finish(&catalog, &ends, tails, clean)?;
+        target.remove(&stale, &left)?;
+        damage.map_or(Ok(Some(placing.done)), Err)
+    }
+
+    /// Returns true if a topic was deleted after the cut.
+    fn is_gone(&self, topic: &Arc<TopicInner>) -> bool {
+        match self.context.read_only {
+            true => topic.is_deleted_elsewhere(),
+            // A topic is removed from this list before its directories are removed or reused.
+            false => !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic)),
+        }
+    }
+
+    /// Returns `true` if a broker may treat the current state as cleanly shut down.
+    pub(super) fn may_count_as_clean(&self) -> bool {
+        // After a clean shutdown, a broker that finds no snapshot assumes that there are no producers. It
+        // would then return the records of an open transaction as committed. After an unclean shutdown it
+        // reads the producers from the log.
+        let mut logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        self.report.clean || !logs.any(|(_, log)| log.producers.lacks_snapshot())
+    }
+}

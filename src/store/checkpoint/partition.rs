@@ -1,0 +1,425 @@
+//! Copies one partition for a checkpoint: hard links for closed segments, and a copy of the committed part of
+//! the last one.
+//!
+//! Invariants:
+//! - Nothing is changed before all new bytes are checked ([`plan`]).
+//! - At any moment, and after a crash at any moment, the target directory contains a log that can be opened.
+//!   Its segments follow one another, all but the last one are complete, and no other file refers to missing
+//!   data.
+//! - A file gets its final name when it is complete and durable. There is one exception: the last segment
+//!   grows in place, after the bytes that the marker lists as correct.
+//! - If segments were compacted since the last checkpoint, the marker says `incomplete` until everything is
+//!   copied.
+//! - Only the `.log` files of closed segments are shared, because they never change. Indexes and all other
+//!   files are copied.
+//! - If a `.log` file is up to date, so are its indexes, because they were durable before it got its name.
+//!   The exception is the segment that was the last one: its indexes are written again until a checkpoint is
+//!   completed in which it no longer is.
+
+mod key_index;
+mod plan;
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::Moment;
+use crate::log::compact::{self, Cleaned, Unsettled};
+use crate::log::encryption::TOPIC_KEYS;
+use crate::log::flush::committed_file;
+use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
+use crate::log::producers::snapshot;
+use crate::log::recovery::start;
+use crate::producer::SPREAD;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{Digested, IndexBytes, Segment, txn_index};
+use crate::storage::{
+    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, replace, write_new,
+};
+use crate::store::checkpoint::Checkpoint;
+use crate::store::checkpoint::marker::{Marker, Tail};
+use crate::store::dirs;
+use crate::store::open::remove_partition_dir;
+use crate::topic::catalog::TopicId;
+use crate::types::Offset;
+use plan::{Piece, Plan, Sides, Step, has_content};
+
+pub(in crate::store) const METADATA: &str = "partition.metadata";
+
+/// The files of a directory, by name.
+type Names = HashMap<String, Entry>;
+
+pub(super) struct Placing<'s> {
+    storage: &'s dyn Storage,
+    /// `false` once a hard link has failed.
+    links: bool,
+    pub(super) done: Checkpoint,
+    /// The root directory, and whether its marker says that the checkpoint is incomplete.
+    root: &'s Path,
+    pub(super) unfinished: bool,
+}
+
+/// The result of copying one partition.
+pub(super) struct Placed {
+    /// Files that the source no longer has. They are removed once nothing refers to them.
+    pub(super) stale: Vec<PathBuf>,
+    /// Damage that the copy has got from the source.
+    pub(super) damage: Option<Error>,
+}
+
+struct Place<'p, 's> {
+    placing: &'p mut Placing<'s>,
+    moment: &'p Moment,
+    from: &'p Path,
+    to: &'p Path,
+    there: Names,
+    /// Files were created or renamed since the directory was last synced.
+    dirty: bool,
+}
+
+impl<'s> Placing<'s> {
+    pub(super) fn new(storage: &'s dyn Storage, root: &'s Path) -> Self {
+        Placing { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
+    }
+
+    /// Marks the checkpoint as incomplete. A compacted segment lacks records that later segments replace, so
+    /// the directory is not a valid store until these are copied too.
+    fn begin_exchanges(&mut self) -> Result<()> {
+        if !self.unfinished {
+            Marker::default().write(self.storage, self.root)?;
+            self.unfinished = true;
+        }
+        Ok(())
+    }
+
+    /// Updates the directory `to` to the state `moment` of the log in `from`, whose file names must be locked. `id` is
+    /// that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
+    /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
+    pub(super) fn place(
+        &mut self,
+        from: &Path,
+        to: &Path,
+        id: Option<TopicId>,
+        moment: &Moment,
+        known: Option<Tail>,
+    ) -> Result<Placed> {
+        let (storage, source) = (self.storage, moment.storage());
+        let here = names(source, from)?;
+        let metadata = match id {
+            Some(id) => Some(id.metadata().into_bytes()),
+            None => read_small(source, &from.join(METADATA))?,
+        };
+        let (cleaned, there) = self.settle(to, known.is_none(), metadata.as_deref())?;
+        let plan = Sides { here: &here, storage, to, there: &there, known }.plan(moment);
+        let Plan { mut pieces, damage } = plan.map_err(|error| {
+            // In a read-only store the writer may have removed a file. Otherwise it is lost.
+            let is_lost = !moment.is_read_only() && (error.is_not_found() || error.is_corrupt());
+            match error.kind() {
+                ErrorKind::Damaged { .. } => error,
+                _ if is_lost || error.is_unreadable() => moment.damaged(error.to_string()),
+                _ => error,
+            }
+        })?;
+        storage.create_dir(to)?;
+        if cleaned.sparse_below < moment.cleaned.sparse_below {
+            // Says which segments may have gaps, before such a segment is copied.
+            let exchanges = cleaned.exchanges.max(moment.cleaned.exchanges);
+            Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..moment.cleaned }
+                .write(storage, to)?;
+        }
+        let mut place = Place { placing: self, moment, from, to, there, dirty: false };
+        place.small_file(METADATA, metadata)?;
+        // Write this file before the copy's catalog lists more partitions.
+        place.if_valid(&here, SPREAD, |bytes| check_sum(bytes).is_ok())?;
+        place.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
+        pieces.iter_mut().try_for_each(|piece| place.piece(piece))?;
+        let mut kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
+        // Write the start of the log before any data before it is removed.
+        if !kept.contains(&moment.log_start) {
+            place.small_file(start::FILE_NAME, Some(start::start_file(moment.log_start)))?;
+        }
+        if !moment.epochs.is_empty() {
+            place.small_file(LEADER_EPOCHS, Some(epochs_text(&moment.epochs).into_bytes()))?;
+        }
+        for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
+            if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
+                && offset < moment.end
+            {
+                place.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
+            }
+        }
+        for piece in &pieces {
+            place.small_file(&name::txn_index(piece.segment.base()), place.aborted(piece)?)?;
+            place.digest(piece.segment)?;
+        }
+        if moment.end > 0 {
+            place.small_file(&name::snapshot(moment.end), Some(moment.snapshot.clone()))?;
+        }
+        place.key_index(&here);
+        // The file with the committed end is written after the data to which it refers.
+        place.settle()?;
+        place.small_file(committed_file::FILE_NAME, moment.committed())?;
+        kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
+        let damage = damage.map(|why| moment.damaged(format!("{why}, in the checkpoint too")));
+        Ok(Placed { stale: place.stale(&kept, &here, moment.end), damage })
+    }
+
+    /// Returns what the directory says about compactions, and its files. First completes what an interrupted checkpoint
+    /// has left: an exchange of segments or, if the marker does not know it, the directory of a topic with another id.
+    fn settle(&self, to: &Path, is_unknown: bool, metadata: Option<&[u8]>) -> Result<(Cleaned, Names)> {
+        let storage = self.storage;
+        match storage.list(to) {
+            Err(error) if error.is_not_found() => return Ok(Default::default()),
+            Ok(files) if dirs::is_of_user(&files) => {
+                let why = "it has the name of a partition, but other files".to_owned();
+                return Err(ErrorKind::NotACheckpoint { path: to.to_owned(), why }.into());
+            }
+            listed => drop(listed?),
+        }
+        if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
+            return remove_partition_dir(storage, to).1.map(|()| Default::default());
+        }
+        match compact::settle(storage, to, false, &mut Vec::new()) {
+            Ok(cleaned) => Ok((cleaned, names(storage, to)?)),
+            Err(Unsettled::Disk(error)) => Err(error),
+            Err(Unsettled::Neither(why)) => {
+                Err(ErrorKind::BadFile { file: to.join(compact::FILE_NAME), why }.into())
+            }
+        }
+    }
+}
+
+impl Place<'_, '_> {
+    fn storage(&self) -> &dyn Storage {
+        self.placing.storage
+    }
+
+    fn piece(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let base = piece.segment.base();
+        match piece.step {
+            Step::Keep => self.placing.done.segments_kept += 1,
+            Step::Index => {
+                self.put_indexes(piece)?;
+                self.placing.done.segments_kept += 1;
+            }
+            Step::Put => {
+                let (tmp, log) = (self.write_log(piece)?, name::log(base));
+                // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.
+                // For a new segment the indexes come first, so that the log never lacks them.
+                let is_new = !self.there.contains_key(&log);
+                if is_new {
+                    self.put_indexes(piece)?;
+                }
+                if let Some(tmp) = tmp {
+                    self.rename(&tmp, &log)?;
+                    self.settle()?;
+                }
+                if !is_new {
+                    self.put_indexes(piece)?;
+                }
+            }
+            Step::Exchange => self.exchange(piece)?,
+        }
+        Ok(())
+    }
+
+    /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
+    /// was extended instead.
+    fn write_log(&mut self, piece: &Piece<'_>) -> Result<Option<PathBuf>> {
+        let log = name::log(piece.segment.base());
+        let tmp = self.tmp(&log)?;
+        if piece.can_link && self.link(&log, &tmp)? {
+            return Ok(Some(tmp));
+        }
+        let (file, from) = match piece.copied {
+            Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
+            None => (self.storage().open(&tmp, Open::New)?, 0),
+        };
+        if piece.len > 0 {
+            copy_range(
+                piece.segment.file(Open::Read)?.as_ref(),
+                file.as_ref(),
+                from..piece.len,
+                &self.from.join(&log),
+            )?;
+        }
+        if piece.copied.is_some() && file.len()? > piece.len {
+            // This data was written by an interrupted checkpoint.
+            file.set_len(piece.len)?;
+        }
+        file.sync_data()?;
+        self.placing.done.segments_copied += 1;
+        self.placing.done.bytes_copied += piece.len - from;
+        Ok(piece.copied.is_none().then_some(tmp))
+    }
+
+    /// Gives a closed segment a second name in the copy. Returns `false` if it has to be copied instead.
+    fn link(&mut self, log: &str, tmp: &Path) -> Result<bool> {
+        if !self.placing.links {
+            return Ok(false);
+        }
+        match self.moment.storage().hard_link(&self.from.join(log), tmp) {
+            // Another process has removed the name, but the open file can still be read.
+            Err(error) if error.is_not_found() => Ok(false),
+            linked => {
+                self.placing.links = linked?;
+                self.placing.done.segments_linked += u64::from(self.placing.links);
+                Ok(self.placing.links)
+            }
+        }
+    }
+
+    /// Replaces segments with the compacted one that was made of them. This works like the exchange in the
+    /// log itself, so after a crash either the old ones or the new one are there.
+    fn exchange(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let (segment, storage) = (piece.segment, self.placing.storage);
+        self.write_log(piece)?;
+        let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(piece)?);
+        let others = [
+            (name::offset_index(base), Some(index.offsets.as_slice())),
+            (name::time_index(base), Some(index.times.as_slice())),
+            (name::txn_index(base), aborted.as_deref()),
+            (name::digest(base), segment.digest_bytes()?),
+        ];
+        for (name, bytes) in others {
+            let tmp = self.tmp(&name)?;
+            if let Some(bytes) = bytes {
+                write_new(storage, &tmp, bytes)?;
+            }
+        }
+        self.placing.begin_exchanges()?;
+        compact::exchange_for(storage, self.to, base..piece.end)?;
+        self.there = names(storage, self.to)?;
+        Ok(())
+    }
+
+    /// Returns the content of a segment's index of aborted transactions, or `None` if there are none.
+    /// That file has no checksum, so before the copy's changes, the source's is compared with its batches.
+    fn aborted(&self, piece: &Piece<'_>) -> Result<Option<Vec<u8>>> {
+        let encoded = || -> Result<_> {
+            let aborted = self.moment.aborted(piece.segment)?;
+            Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
+        };
+        let (listed, name) = (encoded()?, name::txn_index(piece.segment.base()));
+        let is_there = match &listed {
+            Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
+            None => !self.there.contains_key(&name),
+        };
+        if is_there && !piece.has_markers {
+            return Ok(listed);
+        }
+        self.moment.correct_aborted(piece.segment)?;
+        encoded()
+    }
+
+    /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and
+    /// where it lacks a segment.
+    fn digest(&mut self, segment: &Segment) -> Result<()> {
+        if let Some(base) = segment.base_to_note().filter(|base| *base < self.moment.cleaned.sparse_below) {
+            Digested::write_without_gaps(self.storage(), self.to, base)?;
+            self.dirty = true;
+        }
+        let name = name::digest(segment.base());
+        match segment.digest_bytes()? {
+            Some(bytes) if !has_content(self.storage(), &self.to.join(&name), bytes)? => {
+                self.put(&name, bytes)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Copies a small file, unless it is missing or damaged in the source.
+    fn if_valid(&mut self, here: &Names, name: &str, is_valid: impl Fn(&[u8]) -> bool) -> Result<()> {
+        if !here.contains_key(name) {
+            return Ok(());
+        }
+        match read_small(self.moment.storage(), &self.from.join(name))? {
+            Some(bytes) if is_valid(&bytes) => self.small_file(name, Some(bytes)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Writes both indexes of a segment, durably.
+    fn put_indexes(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+        let (base, index) = (piece.segment.base(), index_of(piece)?);
+        self.put(&name::offset_index(base), &index.offsets)?;
+        self.put(&name::time_index(base), &index.times)?;
+        self.settle()
+    }
+
+    /// Writes a complete, synced file under its final name. The directory is not synced yet.
+    fn put(&mut self, name: &str, bytes: &[u8]) -> Result<()> {
+        let tmp = self.tmp(name)?;
+        let file = self.storage().open(&tmp, Open::New)?;
+        file.write_at(bytes, 0)?;
+        file.sync_data()?;
+        drop(file);
+        self.rename(&tmp, name)
+    }
+
+    /// Replaces a small file if it differs. `None` removes it.
+    fn small_file(&mut self, name: &str, bytes: Option<Vec<u8>>) -> Result<()> {
+        let path = self.to.join(name);
+        match bytes {
+            Some(bytes) if read_small(self.storage(), &path)?.as_ref() != Some(&bytes) => {
+                replace(self.storage(), &path, &bytes)
+            }
+            None if self.there.contains_key(name) => {
+                self.storage().remove_file(&path)?;
+                self.storage().sync_dir(self.to)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns an unused temporary name. If such a file is left over, opening the log removes it.
+    fn tmp(&self, name: &str) -> Result<PathBuf> {
+        let tmp = format!("{name}.cleaned");
+        let path = self.to.join(&tmp);
+        if self.there.contains_key(&tmp) {
+            match self.storage().remove_file(&path) {
+                Err(error) if !error.is_not_found() => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(path)
+    }
+
+    fn rename(&mut self, from: &Path, name: &str) -> Result<()> {
+        self.dirty = true;
+        self.storage().rename(from, &self.to.join(name))
+    }
+
+    fn settle(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.dirty) {
+            self.storage().sync_dir(self.to)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the files of segments that no longer exist, and those that interrupted checkpoints have left.
+    fn stale(&self, kept: &BTreeSet<Offset>, here: &Names, end: Offset) -> Vec<PathBuf> {
+        let is_stale = |name: &&String| match SegmentFile::parse(name) {
+            Some(
+                SegmentFile::Log(base)
+                | SegmentFile::OffsetIndex(base)
+                | SegmentFile::TimeIndex(base)
+                | SegmentFile::TransactionIndex(base)
+                | SegmentFile::Digest(base),
+            ) => !kept.contains(&base),
+            Some(SegmentFile::Snapshot(offset)) => offset != end && !here.contains_key(*name),
+            Some(SegmentFile::Deleted | SegmentFile::Cleaned | SegmentFile::Swap) => true,
+            // A small file that was being replaced.
+            None => name.ends_with(".tmp"),
+        };
+        self.there.keys().filter(is_stale).map(|name| self.to.join(name)).collect()
+    }
+}
+
+fn index_of(piece: &mut Piece<'_>) -> Result<IndexBytes> {
+    piece.index.take().map_or_else(|| piece.segment.index_below(piece.len, piece.end), Ok)
+}
+
+fn names(storage: &dyn Storage, dir: &Path) -> Result<Names> {
+    Ok(storage.list(dir)?.into_iter().map(|entry| (entry.name.clone(), entry)).collect())
+}

@@ -1,0 +1,195 @@
+//! Decides what a partition's copy lacks, and checks these bytes before anything in the copy is changed.
+
+use std::path::Path;
+
+use super::Names;
+use crate::error::Result;
+use crate::log::Moment;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{IndexBytes, Segment};
+use crate::storage::{Entry, Open, Storage};
+use crate::store::checkpoint::marker::Tail;
+use crate::sync::Arc;
+use crate::types::Offset;
+
+/// How many bytes at the end of a copied segment are compared with the source before it is extended.
+const COMPARED_BYTES: u64 = 4_096;
+
+/// How much memory the indexes may have that the check makes on its way. Others are made again when they are written.
+const INDEX_BYTES_MAX: usize = 64 << 20;
+
+/// What happens to a segment in the copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    Keep,
+    /// The copy has the `.log`, but its indexes may be missing or incomplete.
+    Index,
+    /// The segment is added, or replaces a shorter one.
+    Put,
+    /// It is a compacted one, and replaces those that it was made of.
+    Exchange,
+}
+
+/// A segment, as far as it belongs to the copy.
+pub(super) struct Piece<'m> {
+    pub(super) segment: &'m Segment,
+    pub(super) len: u64,
+    /// The first offset after it.
+    pub(super) end: Offset,
+    /// Whether its file is closed and still has its name, so that it can be shared.
+    pub(super) can_link: bool,
+    /// How many of its bytes the copy has in a file that can be extended.
+    pub(super) copied: Option<u64>,
+    pub(super) step: Step,
+    pub(super) index: Option<IndexBytes>,
+    /// Whether the bytes that the copy lacks contain markers of transactions.
+    pub(super) has_markers: bool,
+}
+
+pub(super) struct Plan<'m> {
+    pub(super) pieces: Vec<Piece<'m>>,
+    /// Damage that is copied, because no sound copy is lost by that.
+    pub(super) damage: Option<String>,
+}
+
+/// The two directories of a partition.
+pub(super) struct Sides<'s> {
+    pub(super) here: &'s Names,
+    pub(super) storage: &'s dyn Storage,
+    pub(super) to: &'s Path,
+    pub(super) there: &'s Names,
+    /// The partition's entry in the marker of the previous checkpoint.
+    pub(super) known: Option<Tail>,
+}
+
+impl Sides<'_> {
+    /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if a sound copy would get damage, or lose records.
+    pub(super) fn plan<'m>(&self, moment: &'m Moment) -> Result<Plan<'m>> {
+        let mut logs: Vec<(Offset, &Entry)> = Vec::new();
+        for entry in self.there.values() {
+            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
+                logs.push((base, entry));
+            }
+        }
+        logs.sort_unstable_by_key(|(base, _)| *base);
+        let refuse = |why| moment.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"));
+        if let Some(base) = self.first_lost(moment, &logs) {
+            return Err(refuse(format!("it lacks records that the checkpoint has in {}", name::log(base))));
+        }
+        let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
+        let ends = moment.sealed.iter().chain([&moment.last]).skip(1).map(|next| next.base());
+        for (segment, end) in moment.sealed.iter().zip(ends).chain([(&moment.last, moment.end)]) {
+            let mut piece = self.piece(moment, segment, end, &logs)?;
+            if matches!(piece.step, Step::Put | Step::Exchange) {
+                // A link replaces all bytes of the copy.
+                let from = piece.copied.filter(|_| !piece.can_link).unwrap_or(0);
+                let checked = segment.check(from..piece.len, end)?;
+                piece.has_markers = checked.has_markers;
+                match checked.damage {
+                    Some(why) if !logs.is_empty() && !self.is_damaged(segment)? => return Err(refuse(why)),
+                    damage => plan.damage = plan.damage.or(damage),
+                }
+                let left = room.checked_sub(checked.index.offsets.len() + checked.index.times.len());
+                if let (0, Some(left)) = (from, left) {
+                    (piece.index, room) = (Some(checked.index), left);
+                }
+            }
+            plan.pieces.push(piece);
+        }
+        Ok(plan)
+    }
+
+    /// Returns the first segment of the copy with records that the source has neither kept, deleted nor compacted.
+    fn first_lost(&self, moment: &Moment, logs: &[(Offset, &Entry)]) -> Option<Offset> {
+        let last = moment.last.base();
+        let is_lost = |base: Offset| {
+            let after = moment.sealed.partition_point(|segment| segment.base() <= base);
+            match after.checked_sub(1).and_then(|at| moment.sealed.get(at)) {
+                _ if base > last => true,
+                _ if base == last => self.known.is_some_and(|known| known > (last, moment.position)),
+                Some(covering) => covering.base() < base && covering.is_contiguous(),
+                None => moment.log_start < moment.sealed.first().unwrap_or(&moment.last).base(),
+            }
+        };
+        logs.iter().find(|(base, entry)| entry.len > 0 && is_lost(*base)).map(|(base, _)| *base)
+    }
+
+    fn piece<'m>(
+        &self,
+        moment: &Moment,
+        segment: &'m Arc<Segment>,
+        end: Offset,
+        logs: &[(Offset, &Entry)],
+    ) -> Result<Piece<'m>> {
+        let (base, is_last) = (segment.base(), Arc::ptr_eq(segment, &moment.last));
+        let here = self.here.get(&name::log(base)).filter(|_| moment.has_name(segment));
+        let len = if is_last { moment.position } else { segment.written() };
+        let there = self.there.get(&name::log(base)).filter(|there| there.len == len);
+        let has_indexes = [name::offset_index(base), name::time_index(base)]
+            .iter()
+            .all(|name| self.there.contains_key(name));
+        // The last segment of a copy is written in place, so it never counts as complete.
+        let was_last =
+            self.known.is_some_and(|known| known.0 == base) || logs.last().is_some_and(|last| last.0 == base);
+        let is_finished = has_indexes && !was_last;
+        let is_shared = there.zip(here).is_some_and(|(there, here)| there.file == here.file);
+        let below = |offset| logs.partition_point(|(other, _)| *other < offset);
+        let covered = below(end) - below(base);
+        let step = if is_last {
+            let is_own = there.is_some_and(|there| there.links == 1);
+            if self.known == Some((base, len)) && is_own && has_indexes { Step::Keep } else { Step::Put }
+        } else if is_shared && covered == 1 {
+            if is_finished { Step::Keep } else { Step::Index }
+        } else if !segment.is_contiguous() && covered > 0 {
+            let is_same = covered == 1 && there.is_some() && self.has_digest_of(segment)?;
+            if is_same { Step::Keep } else { Step::Exchange }
+        } else {
+            let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms >= here.modified_ms);
+            if is_finished && there.is_some_and(is_newer) { Step::Keep } else { Step::Put }
+        };
+        let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
+        let can_link = !is_last && here.is_some_and(|here| here.len == len);
+        Ok(Piece { segment, len, end, can_link, copied, step, index: None, has_markers: false })
+    }
+
+    fn has_digest_of(&self, segment: &Segment) -> Result<bool> {
+        let Some(digest) = segment.digest_bytes()? else { return Ok(false) };
+        has_content(self.storage, &self.to.join(name::digest(segment.base())), digest)
+    }
+
+    /// Returns how many of the `len` bytes of a segment the previous checkpoint has copied, if its file is as expected.
+    fn copied(&self, segment: &Segment, len: u64) -> Result<Option<u64>> {
+        let log = name::log(segment.base());
+        let Some((_, known)) = self.known.filter(|(base, known)| *base == segment.base() && *known < len)
+        else {
+            return Ok(None);
+        };
+        if !self.there.get(&log).is_some_and(|there| there.len >= known && there.links == 1) {
+            return Ok(None);
+        }
+        let (copy, source) = (self.storage.open(&self.to.join(log), Open::Read)?, segment.file(Open::Read)?);
+        let from = known.saturating_sub(COMPARED_BYTES);
+        let (mut ours, mut theirs) = (vec![0; (known - from) as usize], vec![0; (known - from) as usize]);
+        let is_same = copy.read_at(&mut ours, from)? == source.read_at(&mut theirs, from)? && ours == theirs;
+        Ok(is_same.then_some(known))
+    }
+
+    /// Returns true if the copy has this segment, and it is damaged there.
+    fn is_damaged(&self, segment: &Segment) -> Result<bool> {
+        let Some(there) = self.there.get(&name::log(segment.base())) else { return Ok(false) };
+        let len =
+            self.known.filter(|(base, _)| *base == segment.base()).map_or(there.len, |(_, known)| known);
+        segment.is_damaged_in(self.storage.open(&self.to.join(&there.name), Open::Read)?.as_ref(), len)
+    }
+}
+
+/// Returns true if a file of any size exists and has exactly this content.
+pub(super) fn has_content(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<bool> {
+    let file = match storage.open(path, Open::Read) {
+        Err(error) if error.is_not_found() => return Ok(false),
+        file => file?,
+    };
+    let mut found = vec![0; bytes.len() + 1];
+    let read = file.read_at(&mut found, 0)?;
+    Ok(found.get(..read) == Some(bytes))
+}

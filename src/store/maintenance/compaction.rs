@@ -1,0 +1,278 @@
+//! Schedules compactions: chooses the next log, and limits memory and speed.
+//!
+//! Invariants:
+//! - A store compacts one log at a time. The memory is released when the compaction ends.
+//! - If the compaction of a log fails, others continue. A damaged log is not compacted again until it is
+//!   reopened. After other errors it is tried again, with a pause that doubles each time.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use crate::error::{ErrorKind, Result};
+use crate::log::Log;
+use crate::log::compact::{CompactOptions, CompactionReport};
+use crate::log::env::quota::Need;
+use crate::store::{Shared, Store, StoreOptions};
+use crate::sync::{Arc, Mutex};
+
+/// Kafka's `log.cleaner.dedupe.buffer.size`.
+const DEDUPE_BUFFER_BYTES: usize = 128 * 1024 * 1024;
+
+/// The first and the longest pause after a compaction has failed. The first is Kafka's
+/// `log.cleaner.backoff.ms`.
+const BACKOFF: Duration = Duration::from_secs(15);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+
+/// How long to wait when there was nothing to compact: Kafka's `log.cleaner.backoff.ms`.
+const PAUSE: Duration = Duration::from_secs(15);
+
+/// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
+const TIGHT_PARTS: u64 = 8;
+
+/// The settings of compaction, when to look for work next, and which logs failed.
+#[derive(Debug)]
+pub(in crate::store) struct Compactor {
+    dedupe_buffer_bytes: usize,
+    bytes_per_second: Option<u64>,
+    /// On the monotonic clock.
+    due: Mutex<Duration>,
+    /// By topic and partition: when to try again, on the monotonic clock, and the length of that pause.
+    failed: Mutex<HashMap<(String, i32), (Duration, Duration)>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(in crate::store) struct CompactorOptions {
+    pub(in crate::store) dedupe_buffer_bytes: usize,
+    pub(in crate::store) bytes_per_second: Option<u64>,
+}
+
+impl Default for CompactorOptions {
+    fn default() -> Self {
+        CompactorOptions { dedupe_buffer_bytes: DEDUPE_BUFFER_BYTES, bytes_per_second: None }
+    }
+}
+
+impl StoreOptions {
+    /// `log.cleaner.dedupe.buffer.size`: how much memory a compaction can use for the keys of one partition.
+    /// Each key needs 24 bytes. Default 128 MiB, which is enough for five million keys.
+    ///
+    /// The memory is allocated only during a compaction, and only as much as its records can need. If a
+    /// partition has more new keys, it is compacted in several passes.
+    #[must_use]
+    pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.compactor.dedupe_buffer_bytes = bytes;
+        self
+    }
+
+    /// `log.cleaner.io.max.bytes.per.second`: how much data a compaction reads and writes per second.
+    /// Default: no limit.
+    #[must_use]
+    pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
+        self.compactor.bytes_per_second = Some(bytes);
+        self
+    }
+
+    pub(in crate::store) fn compactor(&self, now: Duration) -> Compactor {
+        let CompactorOptions { dedupe_buffer_bytes, bytes_per_second } = self.compactor;
+        Compactor { dedupe_buffer_bytes, bytes_per_second, due: Mutex::new(now), failed: Mutex::default() }
+    }
+}
+
+impl Store {
+    /// Compacts a topic now, regardless of its `min.cleanable.dirty.ratio`. Only the last record of each key
+    /// is kept.
+    ///
+    /// This first closes the active segments, so that all committed records are included, except those
+    /// younger than `min.compaction.lag.ms`. Tombstones are kept for `delete.retention.ms`, and then until
+    /// the next compaction. This call removes them even if there are no new records, provided that the partition was
+    /// compacted before since it was opened. If a compaction is already running, this waits for it.
+    ///
+    /// Returns one report for each pass that changed something. A partition needs several passes if its keys
+    /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`].
+    ///
+    /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
+    ///
+    /// ```
+    /// use logstead::{Cleanup, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("position", TopicConfig::default().cleanup_policy(Cleanup::COMPACT))?;
+    /// let producer = store.producer()?;
+    /// for value in ["EWR", "ORD", "IAH"] {
+    ///     producer.send(Record::to(&topic).key("N14228").value(value))?.wait()?;
+    /// }
+    /// let report = &store.compact_now("position")?[0];
+    /// assert_eq!((report.records_before, report.records_after), (3, 1));
+    ///
+    /// let records = topic.partition(0)?.read(0, 1_000)?;
+    /// let last = records.iter().next().unwrap();
+    /// assert_eq!((last.offset(), last.value()), (2, Some(b"IAH".as_slice())));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the first error of a partition, after the others were compacted:
+    ///
+    /// - [`ErrorKind::InvalidConfig`] if the topic's `cleanup.policy` does not contain `compact`
+    /// - [`ErrorKind::Full`] if there is not enough space. Segments that were compacted stay compacted, and
+    ///   the others are unchanged.
+    /// - [`ErrorKind::Corrupt`] if a partition is damaged. It is not compacted until it is reopened.
+    pub fn compact_now(&self, topic: &str) -> Result<Vec<CompactionReport>> {
+        crate::sync::callback::check_outside("Store::compact_now")?;
+        let shared = self.shared();
+        shared.check_writable()?;
+        let topic = shared.topics.get(topic)?;
+        let config = topic.config();
+        if !config.cleanup.compact {
+            let (name, value) = ("cleanup.policy", config.cleanup.to_string());
+            let why = "it must include compact";
+            return Err(ErrorKind::InvalidConfig { name, value, why }.into());
+        }
+        let mut reports = Vec::new();
+        let mut outcome = Ok(());
+        for partition in 0..topic.partitions() {
+            let log = topic.log(i32::try_from(partition).unwrap_or(i32::MAX));
+            let compacted = log.and_then(|log| {
+                let _reserved = log.compaction.reserve();
+                log.roll_active()?;
+                loop {
+                    let before = log.size_bytes();
+                    match shared.compact(&log, true, &|| false) {
+                        // The space that was freed before the disk was full may be enough for the rest.
+                        Err(error)
+                            if matches!(error.kind(), ErrorKind::Full { .. })
+                                && log.size_bytes() < before => {}
+                        Err(error) => return Err(error),
+                        Ok(None) => return Ok(()),
+                        Ok(Some(report)) => {
+                            let more = report.map_was_full;
+                            reports.push(report);
+                            if !more {
+                                return Ok(());
+                            }
+                        }
+                    }
+                }
+            });
+            outcome = outcome.and(compacted);
+        }
+        outcome?;
+        shared.check_open()?;
+        shared.write_offset_files()?;
+        Ok(reports)
+    }
+}
+
+impl Shared {
+    /// Returns when to look for a log to compact, on the monotonic clock, or `None` if no topic uses
+    /// compaction.
+    pub(in crate::store) fn compaction_due(&self) -> Option<Duration> {
+        self.topics.sorted().iter().any(|topic| topic.config().cleanup.compact).then(|| {
+            if self.context.upkeep.is_compactable() { Duration::ZERO } else { *self.compactor.due.lock() }
+        })
+    }
+
+    /// Compacts one log, if it is time. `stop` cancels the compaction without leaving it half done.
+    pub(in crate::store) fn compaction_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        let now = self.context.clock.monotonic();
+        if crate::sync::callback::is_inside() || self.compaction_due().is_none_or(|due| due > now) {
+            return Ok(());
+        }
+        self.context.upkeep.take_compactable();
+        let done = self.compact_one(stop);
+        *self.compactor.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
+        done.map(drop)
+    }
+
+    /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of
+    /// them became smaller. If a log cannot be compacted, the others still are.
+    pub(in crate::store) fn compact_for_room(&self, need: Need) -> bool {
+        let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
+        let logs = topics.flat_map(|topic| {
+            let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
+            partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
+        });
+        let shrink = |log: Arc<Log>| -> Result<bool> {
+            let Some(what) = log.cleanable()? else { return Ok(false) };
+            let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
+            if new_bytes <= if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS } {
+                return Ok(false);
+            }
+            let _reserved = log.compaction.reserve();
+            log.roll_active()?;
+            let report = self.compact(&log, true, &|| false)?;
+            Ok(report.is_some_and(|report| report.bytes_after < report.bytes_before))
+        };
+        logs.fold(false, |any, log| shrink(log).unwrap_or(false) | any)
+    }
+
+    /// Compacts the log that needs it most. Returns `None` if there is nothing to compact.
+    fn compact_one(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<Option<CompactionReport>> {
+        let Some(log) = self.filthiest() else { return Ok(None) };
+        let key = (log.topic().to_owned(), log.partition());
+        let compacted = self.compact(&log, false, stop);
+        let now = self.context.clock.monotonic();
+        let mut failed = self.compactor.failed.lock();
+        match &compacted {
+            Ok(_) => {
+                failed.remove(&key);
+            }
+            Err(_) => {
+                let pause = failed.get(&key).map_or(BACKOFF, |(_, pause)| (*pause * 2).min(BACKOFF_MAX));
+                failed.insert(key, (now + pause, pause));
+            }
+        }
+        drop(failed);
+        if matches!(compacted, Ok(Some(_))) {
+            self.write_offset_files()?;
+        }
+        compacted
+    }
+
+    fn compact(
+        &self,
+        log: &Arc<Log>,
+        wait: bool,
+        stop: &(dyn Fn() -> bool + Sync),
+    ) -> Result<Option<CompactionReport>> {
+        let compacted = log.compact(&CompactOptions {
+            wait,
+            map_bytes: self.compactor.dedupe_buffer_bytes,
+            bytes_per_second: self.compactor.bytes_per_second,
+            stop,
+        });
+        if log.has_keys() {
+            self.context.upkeep.tell_index_news();
+        }
+        compacted
+    }
+
+    /// Among the logs that are due, returns the one with the largest share of records that were never
+    /// compacted.
+    fn filthiest(&self) -> Option<Arc<Log>> {
+        let now = self.context.clock.monotonic();
+        let mut filthiest: Option<(f64, Arc<Log>)> = None;
+        for topic in self.topics.sorted() {
+            let config = topic.config();
+            if !config.cleanup.compact {
+                continue;
+            }
+            for partition in 0..topic.partitions() {
+                // A partition that cannot be opened or read is skipped. Its users get the error.
+                let Ok(log) = topic.log(i32::try_from(partition).unwrap_or(i32::MAX)) else { continue };
+                let waits = {
+                    let failed = self.compactor.failed.lock();
+                    failed
+                        .get(&(log.topic().to_owned(), log.partition()))
+                        .is_some_and(|(until, _)| *until > now)
+                };
+                let Some(what) = log.cleanable().ok().flatten().filter(|_| !waits) else { continue };
+                let ratio = what.ratio();
+                if what.is_due(&config) && filthiest.as_ref().is_none_or(|(most, _)| ratio > *most) {
+                    filthiest = Some((ratio, log));
+                }
+            }
+        }
+        filthiest.map(|(_, log)| log)
+    }
+}

@@ -1,0 +1,632 @@
+//! The work that frees disk space: retention, `delete_records`, and removing files after
+//! `file.delete.delay.ms`.
+//!
+//! It is done in slices: by the thread `logstead-clean` when it is due, by `maintain` in a store without
+//! threads, and immediately by a thread that needs space.
+//!
+//! Invariants:
+//! - Only one thread does this at a time (`Turn`). This is a flag and not a lock, because the user's
+//!   [`GroupPositions`](crate::GroupPositions) are called meanwhile.
+//! - First the files with the starts of logs become durable. Then readers see the new start. Files are
+//!   removed last.
+//! - An error in one partition does not prevent the work in others.
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::config::TopicConfig;
+use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
+use crate::group::Positions;
+use crate::log::env::quota::Need;
+use crate::log::offset_files::{LOG_STARTS, write_offsets};
+use crate::log::retention::{Held, stamp};
+use crate::log::{Gone, GroupPositions, Log, Move};
+use crate::metrics::span;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::time_index;
+use crate::storage::{EntryKind, Open};
+use crate::store::open::holds_log;
+use crate::store::stats::size;
+use crate::store::{Shared, Store};
+use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Rank, callback};
+use crate::topic::TopicInner;
+use crate::types::Offset;
+
+/// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
+const SLICE: usize = 64;
+
+/// The default of `log.retention.check.interval.ms`.
+const INTERVAL: Duration = Duration::from_secs(300);
+
+/// The maximum delay of the first check, as in Kafka, however long the interval is.
+const FIRST: Duration = Duration::from_secs(30);
+
+/// After a failed attempt to free space, how long to wait before the next one.
+const RELIEF_PAUSE: Duration = Duration::from_secs(1);
+
+/// How many partitions the error of a full store names.
+const NAMED_MAX: usize = 5;
+
+/// The result of [`Store::run_retention_now`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RetentionRun {
+    /// The number of partitions from which something was deleted.
+    pub partitions: u64,
+    /// The number of deleted segments.
+    pub segments: u64,
+    /// The size of the deleted segments in bytes. With `file.delete.delay.ms` the disk space is released
+    /// later.
+    pub bytes: u64,
+    /// How far the wall clock is ahead of the steady clock. If this is not zero, the wall clock is not
+    /// trusted, and nothing was deleted that only appears old because of it. See [`Store::trust_clock`].
+    pub clock_ahead: Duration,
+}
+
+impl fmt::Display for RetentionRun {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let RetentionRun { partitions, segments, bytes, clock_ahead } = self;
+        write!(f, "deleted {segments} segments ({}) of {partitions} partitions", size(*bytes as f64))?;
+        match clock_ahead.is_zero() {
+            true => Ok(()),
+            false => {
+                write!(f, "; the system clock has jumped ahead by {clock_ahead:?} and is ignored")
+            }
+        }
+    }
+}
+
+impl RetentionRun {
+    fn add(&mut self, gone: Gone) {
+        self.partitions += 1;
+        self.segments += gone.segments;
+        self.bytes += gone.bytes;
+    }
+
+    fn plus(&mut self, other: RetentionRun) {
+        self.partitions += other.partitions;
+        self.segments += other.segments;
+        self.bytes += other.bytes;
+        self.clock_ahead = other.clock_ahead;
+    }
+}
+
+/// The schedule of this work, and whether a thread is doing it.
+#[derive(Debug)]
+pub(in crate::store) struct Cleaner {
+    interval: Duration,
+    /// Whether a limit in bytes is also checked when a segment is closed.
+    follows_growth: bool,
+    state: Mutex<State>,
+    ended: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    at_it: bool,
+    /// When the next check of all partitions is due, on the monotonic clock.
+    due: Duration,
+    /// The partitions that the current check has not processed yet.
+    left: VecDeque<(Arc<TopicInner>, i32)>,
+    /// The last attempt to free space, if it failed.
+    relief_failed: Option<Attempt>,
+    /// The first error of the current check, or of the last one if none is running.
+    failure: Option<Error>,
+}
+
+/// An attempt to free space.
+#[derive(Clone, Copy, Debug)]
+struct Attempt {
+    /// On the monotonic clock.
+    at: Duration,
+    need: Need,
+    /// How much of the store's limit was used.
+    used: u64,
+}
+
+impl Attempt {
+    /// Returns `true` if this attempt would fail like an earlier one.
+    fn repeats(&self, failed: Attempt) -> bool {
+        let is_same = self.need == Need::Soon || (self.need, self.used) == (failed.need, failed.used);
+        is_same && self.at < failed.at + RELIEF_PAUSE
+    }
+}
+
+/// The right to do this work. Only one thread has it at a time.
+struct Turn<'c>(&'c Cleaner);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        self.0.state.lock().at_it = false;
+        self.0.ended.notify_all();
+    }
+}
+
+impl Cleaner {
+    pub(in crate::store) fn new(interval: Option<Duration>, now: Duration) -> Cleaner {
+        let (follows_growth, interval) = (interval.is_none(), interval.unwrap_or(INTERVAL));
+        let state = State {
+            at_it: false,
+            due: now + interval.min(FIRST),
+            left: VecDeque::new(),
+            relief_failed: None,
+            failure: None,
+        };
+        Cleaner {
+            interval,
+            follows_growth,
+            state: Mutex::ranked(Rank::Cleaner, state),
+            ended: Condvar::new(),
+        }
+    }
+
+    /// Waits until no other thread does this work.
+    fn turn(&self) -> Turn<'_> {
+        let mut state = self.state.lock();
+        while state.at_it {
+            self.ended.wait(&mut state);
+        }
+        state.at_it = true;
+        Turn(self)
+    }
+
+    /// Keeps the first error of a check.
+    fn note(&self, error: &Error) {
+        self.state.lock().failure.get_or_insert_with(|| error.clone());
+    }
+
+    pub(in crate::store) fn failure(&self) -> Option<Error> {
+        self.state.lock().failure.clone()
+    }
+}
+
+/// Sets up the functions that free space and that return groups' positions, in a store that was just opened
+/// for writing.
+pub(in crate::store) fn begin(
+    shared: &Arc<Shared>,
+    positions: Option<Arc<dyn GroupPositions>>,
+    max_store_bytes: Option<u64>,
+) {
+    let upkeep = &shared.context.upkeep;
+    let own = || Arc::new(Positions(Arc::downgrade(&shared.groups))) as Arc<dyn GroupPositions>;
+    // This is the only place that sets the value.
+    let _ = upkeep.positions.set(positions.unwrap_or_else(own));
+    if let Some(limit) = max_store_bytes {
+        upkeep.quota.begin(limit, shared.measure());
+    }
+    let weak = Arc::downgrade(shared);
+    upkeep.relieve_by(move |need| weak.upgrade().is_some_and(|shared| shared.relieve(need)));
+}
+
+impl Store {
+    /// Runs retention for all topics now, without waiting for the next check. [`Store::explain_retention`]
+    /// tells what is kept and why.
+    ///
+    /// # Errors
+    /// Returns the first error. The other partitions are processed nevertheless. Returns
+    /// [`ErrorKind::ReadOnly`] for a read-only store, and [`ErrorKind::WouldWaitForItself`] if a delivery
+    /// hook or a [`GroupPositions`](crate::GroupPositions) calls this.
+    pub fn run_retention_now(&self) -> Result<RetentionRun> {
+        callback::check_outside("Store::run_retention_now")?;
+        self.shared().check_writable()?;
+        let run = self.shared().clean_all(false);
+        // The deletion comes first, because it may free the space for this.
+        self.shared().expire_transactional_ids();
+        run
+    }
+
+    /// Deletes the records before an offset, and returns the new start of the log. The deletion is durable
+    /// when this returns. With -1, this deletes all committed records. If the log already starts at or after
+    /// the offset, nothing changes.
+    ///
+    /// Disk space is released when whole segments are deleted. Records before the offset that are in the same
+    /// segment can no longer be read, but need space until the segment is deleted. Unless `segment.bytes` is set,
+    /// an active segment of at least 1 MiB is closed for that. Records that were read
+    /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
+    /// settings that keep records for groups have no effect here.
+    ///
+    /// ```
+    /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("t", TopicConfig::default())?;
+    /// let partition = topic.partition(0)?;
+    /// for value in ["a", "b", "c"] {
+    ///     partition.append([Record::to(&topic).value(value)], None, Acks::All)?;
+    /// }
+    /// assert_eq!(store.delete_records("t", 0, 2)?, 2);
+    /// assert_eq!((partition.log_start_offset(), partition.high_watermark()), (2, 3));
+    /// assert!(matches!(partition.read(1, 100).unwrap_err().kind(), ErrorKind::OffsetOutOfRange { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::OffsetOutOfRange`] if the offset is above the high watermark
+    /// - [`ErrorKind::NotDeletable`] if the topic's `cleanup.policy` does not contain `delete`
+    /// - [`ErrorKind::InvalidTopic`] if the topic is append-only
+    /// - [`ErrorKind::UnknownTopic`], [`ErrorKind::UnknownPartition`], [`ErrorKind::Poisoned`] or
+    ///   [`ErrorKind::ReadOnly`]
+    /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
+    ///
+    /// After any other error the records may or may not be deleted. Call this again to make sure.
+    pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
+        self.shared().check_writable()?;
+        let log = self.shared().topics.get(topic)?.log(partition)?;
+        if let Some(before) = log.check_before(before)? {
+            span!("delete_records", topic, partition, before);
+            log.close_before_deleting(before)?;
+            let plan = log.plan_to(before)?;
+            let (_, done) = self.shared().carry_out(&[(Arc::clone(&log), plan)], true);
+            done?;
+        }
+        Ok(log.log_start())
+    }
+
+    /// Trusts the wall clock again after it was corrected.
+    ///
+    /// Retention compares the wall clock with a steady clock that nobody can set. If the wall clock jumps
+    /// forward by more than five minutes, it is not trusted, because all records would suddenly be old. The
+    /// age of records is then measured by the steady clock. This ends when you call this method, when the
+    /// wall clock is set back, or when the store is reopened.
+    pub fn trust_clock(&self) {
+        let context = &self.shared().context;
+        context.upkeep.believe(context.clock.as_ref());
+    }
+}
+
+impl Shared {
+    /// Returns when the next work is due, on the monotonic clock.
+    pub(in crate::store) fn clean_due(&self) -> Duration {
+        let has_grown = self.cleaner.follows_growth && self.context.upkeep.has_grown();
+        let state = self.cleaner.state.lock();
+        if !state.left.is_empty() || self.context.upkeep.is_asked() || has_grown {
+            return Duration::ZERO;
+        }
+        let unlink = self.context.upkeep.next_due();
+        unlink.map_or(state.due, |unlink| unlink.min(state.due))
+    }
+
+    /// Does one slice of the work that is due. Returns `true` if more is due now.
+    pub(in crate::store) fn clean_slice(&self) -> Result<bool> {
+        if callback::is_inside() {
+            return Ok(false);
+        }
+        let _still = self.context.hold_clock();
+        let _turn = self.cleaner.turn();
+        let asked = self.context.upkeep.take_asked();
+        let (_, unlinked) = self.unlink_due(asked);
+        let now = self.context.clock.monotonic();
+        let begins = {
+            let state = self.cleaner.state.lock();
+            state.left.is_empty() && (asked || state.due <= now)
+        };
+        let all = begins.then(|| self.partitions());
+        let grown = self.take_grown();
+        let slice: Vec<_> = {
+            let mut state = self.cleaner.state.lock();
+            if let Some(all) = all {
+                state.left = all.into();
+                state.failure = None;
+                state.due = now + self.cleaner.interval;
+            }
+            for (topic, partition) in grown {
+                if !state
+                    .left
+                    .iter()
+                    .any(|(other, number)| Arc::ptr_eq(other, &topic) && *number == partition)
+                {
+                    state.left.push_back((topic, partition));
+                }
+            }
+            let count = state.left.len().min(SLICE);
+            state.left.drain(..count).collect()
+        };
+        let (_, retained) = self.retain(&slice);
+        let more = !self.cleaner.state.lock().left.is_empty();
+        if let Err(error) = &retained {
+            self.cleaner.note(error);
+        }
+        unlinked.and(retained).map(|()| more)
+    }
+
+    /// Returns the partitions that are to be checked because they have closed a segment.
+    fn take_grown(&self) -> Vec<(Arc<TopicInner>, i32)> {
+        let grown = self.context.upkeep.take_grown().into_iter().filter(|_| self.cleaner.follows_growth);
+        grown.filter_map(|(topic, partition)| Some((self.topics.known(&topic).ok()?, partition))).collect()
+    }
+
+    /// Checks all partitions now. If space is needed, also removes files that are still waiting for
+    /// `file.delete.delay.ms`.
+    fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
+        let _still = self.context.hold_clock();
+        let _turn = self.cleaner.turn();
+        let (freed, unlinked) = self.unlink_due(in_need);
+        let mut run = RetentionRun { bytes: freed, ..RetentionRun::default() };
+        if !in_need {
+            // These files were counted when they were deleted from their logs.
+            run.bytes = 0;
+        }
+        let mut done = unlinked;
+        for slice in self.partitions().chunks(SLICE) {
+            let (more, retained) = self.retain(slice);
+            run.plus(more);
+            done = done.and(retained);
+        }
+        if in_need {
+            // With `file.delete.delay.ms`, no space is released before this.
+            done = done.and(self.unlink_due(true).1);
+        }
+        done.map(|()| run)
+    }
+
+    /// Frees space for a thread that waits for it. Returns `true` if any was freed.
+    pub(in crate::store) fn relieve(&self, need: Need) -> bool {
+        let quota = &self.context.upkeep.quota;
+        let attempt = Attempt { at: self.context.clock.monotonic(), need, used: quota.used() };
+        if self.cleaner.state.lock().relief_failed.is_some_and(|failed| attempt.repeats(failed))
+            && self.context.upkeep.next_due().is_none()
+        {
+            return false;
+        }
+        let has_shrunk = || quota.used() < attempt.used;
+        let free = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
+        // Records that are not committed yet cannot be deleted.
+        let mut freed = free() || self.commit_all() && free();
+        // On a full disk there is no space for new segments, so this is only for the limit of the store.
+        if !freed && quota.limit().is_some() {
+            freed = self.close_deleted() && free() || self.compact_for_room(need) || has_shrunk();
+        }
+        if quota.is_tight() {
+            quota.note_held(self.space_held());
+        }
+        self.cleaner.state.lock().relief_failed = (!freed).then_some(attempt);
+        freed
+    }
+
+    /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
+    fn close_deleted(&self) -> bool {
+        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        let deleted = logs.filter(|(_, log)| log.log_start() == log.log_end() && log.size_bytes() > 0);
+        // If this fails, the users of the partition get the error.
+        deleted.fold(false, |any, (_, log)| log.roll_active().is_ok() | any)
+    }
+
+    /// Commits everything that was written. Returns `true` if there was anything to commit. If the sync of a
+    /// partition fails, its users get the error.
+    fn commit_all(&self) -> bool {
+        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        logs.fold(false, |any, (_, log)| {
+            let end = log.log_end();
+            let has_news = log.high_watermark() < end && log.wait_committed(end, None).is_ok();
+            any | has_news
+        })
+    }
+
+    fn partitions(&self) -> Vec<(Arc<TopicInner>, i32)> {
+        let of = |topic: Arc<TopicInner>| {
+            let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(0);
+            partitions.map(move |partition| (Arc::clone(&topic), partition))
+        };
+        self.topics.sorted().into_iter().flat_map(of).collect()
+    }
+
+    /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
+    /// records in bytes.
+    fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
+        let due = self.context.upkeep.take_due(self.context.clock.monotonic(), all);
+        let mut bytes = 0;
+        let removed = each(due.into_iter().map(|doomed| match doomed.log.upgrade() {
+            Some(log) => {
+                bytes += doomed.bytes;
+                log.remove_doomed(doomed)
+            }
+            None => Ok(()),
+        }));
+        (bytes, removed)
+    }
+
+    fn retain(&self, partitions: &[(Arc<TopicInner>, i32)]) -> (RetentionRun, Result<()>) {
+        let trusted = self.context.upkeep.now(self.context.clock.as_ref());
+        let mut plans = Vec::new();
+        let mut done = Ok(());
+        for (topic, partition) in partitions {
+            let config = topic.config();
+            let worth = |dir: &Path| self.is_worth_opening(dir, &config, trusted.now_ms);
+            let Some(log) = topic.log_to_clean(*partition, worth) else { continue };
+            span!("retain", topic = %topic.name, partition);
+            match log.plan_retention(trusted.now_ms, self.held(topic, *partition, &config)) {
+                Ok(Some(plan)) => plans.push((log, plan)),
+                Ok(None) => {}
+                // Users of the partition get this error.
+                Err(_) if log.failure().is_some() || log.is_closed() => {}
+                Err(error) => done = done.and(Err(error)),
+            }
+        }
+        let (mut run, carried) = self.carry_out(&plans, false);
+        run.clock_ahead = Duration::from_millis(trusted.ahead_ms);
+        (run, done.and(carried))
+    }
+
+    /// If the topic keeps records for groups, returns the group for which most is kept.
+    pub(in crate::store) fn held(
+        &self,
+        topic: &TopicInner,
+        partition: i32,
+        config: &TopicConfig,
+    ) -> Option<Held> {
+        let positions = self.context.upkeep.positions.get();
+        Held::by(&config.retention.hold, |group| {
+            let mut found = Ok(None);
+            if let Some(positions) = positions {
+                // This calls the user's code. It must not wait for the store, and a panic must not end this
+                // thread.
+                callback::run(|| found = positions.position(group, topic.name.as_str(), partition));
+            }
+            found.unwrap_or_else(|error| {
+                self.cleaner.note(&error);
+                None
+            })
+        })
+    }
+
+    /// Checks whether a partition that is not open has something to delete, by looking at its oldest segment.
+    /// After a clean shutdown, the last entry of the segment's time index contains its newest timestamp.
+    fn is_worth_opening(&self, dir: &Path, config: &TopicConfig, now_ms: i64) -> bool {
+        let limits = &config.retention;
+        if !config.cleanup.delete || (limits.ms, limits.bytes) == (None, None) {
+            return false;
+        }
+        let entries = self.context.storage.list(dir).unwrap_or_default();
+        let logs = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name) {
+            Some(SegmentFile::Log(base)) if entry.kind == EntryKind::File && entry.len > 0 => {
+                Some((base, entry))
+            }
+            _ => None,
+        });
+        let logs: Vec<_> = logs.collect();
+        let total: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
+        let Some((base, oldest)) = logs.iter().min_by_key(|(base, _)| *base) else { return false };
+        let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= oldest.len);
+        if limits.bytes.is_some_and(over) {
+            return true;
+        }
+        let Some(ms) = limits.ms else { return false };
+        let youngest = self.last_time(dir, *base).unwrap_or(-1);
+        let aged = stamp(youngest, || Ok(oldest.modified_ms), now_ms, now_ms);
+        aged.is_ok_and(|aged| i128::from(now_ms) - i128::from(aged.ms) > i128::from(ms))
+    }
+
+    /// Returns the last timestamp in a segment's time index, or `None` if it cannot be read.
+    fn last_time(&self, dir: &Path, base: Offset) -> Option<i64> {
+        let file = self.context.storage.open(&dir.join(name::time_index(base)), Open::Read).ok()?;
+        let mut entry = [0; time_index::ENTRY_BYTES];
+        let at = file.len().ok()?.checked_sub(entry.len() as u64)?;
+        let read = file.read_at(&mut entry, at).ok()?;
+        time_index::last(entry.get(..read)?, base).map(|last| last.timestamp)
+    }
+
+    /// Durably moves the starts of logs, and removes the segments before them. If another thread is replacing
+    /// or copying segments of a log, this waits for it if `wait` is set, and otherwise skips the log until
+    /// the next check.
+    fn carry_out(&self, plans: &[(Arc<Log>, Move)], wait: bool) -> (RetentionRun, Result<()>) {
+        let mut done = Ok(());
+        let mut run = RetentionRun::default();
+        let still = self.context.hold_clock();
+        let mut locked: Vec<(&Arc<Log>, Move, MutexGuard<'_, ()>)> = Vec::new();
+        for (log, plan) in plans {
+            match log.lock_file_names(wait) {
+                Ok(Some(names)) => locked.push((log, *plan, names)),
+                Ok(None) => {}
+                Err(error) => done = done.and(Err(error)),
+            }
+        }
+        locked.retain(|(log, plan, _)| {
+            match with_space_freed(|| log.begin_move(*plan), || log.drop_hints(*plan)) {
+                Ok(()) => true,
+                Err(error) => {
+                    done = std::mem::replace(&mut done, Ok(())).and(Err(error));
+                    false
+                }
+            }
+        });
+        if locked.is_empty() {
+            return (run, done);
+        }
+        let free = || locked.iter().for_each(|(log, plan, _)| log.drop_hints(*plan));
+        if let Err(error) = with_space_freed(|| self.move_log_starts(&locked), free) {
+            return (run, done.and(Err(error)));
+        }
+        let mut told = Vec::new();
+        for (log, plan, _names) in &locked {
+            let (gone, removed) = log.remove_front(*plan);
+            run.add(gone);
+            told.push((Arc::clone(log), plan.to, gone));
+            done = done.and(removed);
+        }
+        // A `tracing` subscriber is the user's code, so the locks are released first.
+        drop(locked);
+        drop(still);
+        told.iter().for_each(|(log, start, gone)| log.tell_of(*start, *gone));
+        (run, done)
+    }
+
+    /// Saves the new starts in the store's file, and then makes them visible to readers.
+    fn move_log_starts(&self, moves: &[(&Arc<Log>, Move, MutexGuard<'_, ()>)]) -> Result<()> {
+        let mut offset_files = self.offset_files.lock();
+        let mut log_starts = offset_files.saved.log_starts.clone();
+        for (log, plan, _) in moves {
+            let start = log_starts.entry(log.key()).or_insert(0);
+            *start = plan.to.max(*start);
+        }
+        if log_starts != offset_files.saved.log_starts {
+            let path = self.context.root.join(LOG_STARTS);
+            write_offsets(self.context.storage.as_ref(), &path, &log_starts)?;
+            offset_files.saved.log_starts = log_starts;
+        }
+        // Publish the starts before `offset_files` is unlocked. The next write of the file uses the starts
+        // that the logs report.
+        for (log, plan, _) in moves {
+            log.publish_start(plan.to);
+        }
+        Ok(())
+    }
+
+    /// Returns the largest partitions, and why their data is kept.
+    fn space_held(&self) -> Vec<HeldSpace> {
+        let now_ms = self.context.upkeep.now(self.context.clock.as_ref()).now_ms;
+        let mut all: Vec<_> = (self.partitions().into_iter())
+            .map(|(topic, partition)| {
+                let log = topic.opened_log(partition);
+                (self.partition_bytes(&topic, partition), topic, partition, log)
+            })
+            .collect();
+        all.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+        all.truncate(NAMED_MAX);
+        let named = all.into_iter().map(|(bytes, topic, partition, log)| {
+            let held = self.held(&topic, partition, &topic.config());
+            let judged = log.map(|log| log.judge(&log.look_for_retention(now_ms, held), false));
+            let why = match judged {
+                Some(Ok(judged)) => judged.last().map(|oldest| oldest.fate.to_string()),
+                Some(Err(error)) => Some(error.to_string()),
+                None => Some("it is not opened".to_owned()),
+            };
+            HeldSpace::new(topic.name.as_str(), partition, bytes, why.unwrap_or_default())
+        });
+        named.filter(|held| held.bytes > 0).collect()
+    }
+
+    /// Returns the size of the records of a partition, whether it is open or not.
+    pub(in crate::store) fn partition_bytes(&self, topic: &TopicInner, partition: i32) -> u64 {
+        match topic.opened_log(partition) {
+            Some(log) => log.size_bytes(),
+            None => bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name))),
+        }
+    }
+
+    /// Returns the size of all records, including those whose files are about to be removed.
+    pub(in crate::store) fn measure(&self) -> u64 {
+        let dirs = self.partitions().into_iter();
+        dirs.map(|(topic, partition)| {
+            bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name)))
+        })
+        .sum()
+    }
+}
+
+fn bytes_in(shared: &Shared, dir: &Path) -> u64 {
+    let entries = shared.context.storage.list(dir).unwrap_or_default();
+    entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()
+}
+
+/// Writes something that needs a little space. On a full disk, calls `free` and tries once more.
+fn with_space_freed(write: impl Fn() -> Result<()>, free: impl FnOnce()) -> Result<()> {
+    match write() {
+        Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
+            free();
+            write()
+        }
+        written => written,
+    }
+}
