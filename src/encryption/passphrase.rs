@@ -154,7 +154,7 @@ fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
             offsets.extend(records?.iter().map(|record| record.offset()));
         }
         offsets.pop();
-        partition.log()?.erase("PassphraseKey::change", &offsets)
+        partition.log()?.compactor().erase("PassphraseKey::change", &offsets)
     }))
 }
 

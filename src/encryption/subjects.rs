@@ -268,7 +268,7 @@ impl SubjectKeysInner {
         self.empty_large_segments()?;
         let mut left = self.known.read().left.clone();
         left.sort_unstable();
-        self.partition.log()?.erase("SubjectKeys::forget", &left)?;
+        self.partition.log()?.compactor().erase("SubjectKeys::forget", &left)?;
         self.known.write().left.retain(|offset| left.binary_search(offset).is_err());
         Ok(())
     }

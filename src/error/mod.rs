@@ -97,6 +97,11 @@ impl Error {
     pub(crate) fn is_not_found(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::NotFound, .. })
     }
+
+    /// Returns true if a file is gone, or if another one has taken its name.
+    pub(crate) fn is_moved(&self) -> bool {
+        self.is_not_found() || matches!(self.kind(), ErrorKind::BadFile { .. })
+    }
 }
 
 /// Runs all steps, also after one has failed. Returns the first error.

@@ -109,7 +109,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
             let erased = snapshots.filter(|record| record.key().is_some_and(is_erased));
             offsets.extend(erased.map(|record| record.offset()));
         }
-        partition.log()?.erase("Events::erase", &offsets)?;
+        partition.log()?.compactor().erase("Events::erase", &offsets)?;
     }
     Ok(())
 }

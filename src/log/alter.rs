@@ -8,7 +8,6 @@
 //!   first record that must be synced, and cleared once records need no sync.
 
 use super::Log;
-use super::append::jittered_segment_ms;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::sync::{Arc, Ordering};
@@ -24,30 +23,23 @@ impl Log {
         let was_indexed = self.config().index.is_on();
         let becomes = Some(config.durability).filter(|new| *new != self.config().durability);
         if becomes == Some(Durability::Disk) {
-            self.open_committed_file();
+            self.flush.committed_file.open(self);
             self.begin_to_tell();
         }
-        {
-            let mut tail = self.tail.lock();
+        self.writer.set_config(config, |next_offset| {
             self.settings.replace(config);
-            let before = std::mem::replace(&mut tail.config, Arc::clone(config));
-            if (before.roll_ms(), before.segment_jitter_ms) != (config.roll_ms(), config.segment_jitter_ms) {
-                tail.segment_ms = jittered_segment_ms(config);
-            }
-            tail.active.set_index_settings(config.index_interval_bytes, config.segment_index_bytes);
-            tail.fill = tail.active.fill();
             // After a failed sync it is not known what the system still has.
             if config.durability == Durability::PageCache && self.failure().is_none() {
                 for segment in self.segments.all() {
                     segment.show(segment.written());
                 }
-                self.ends.high_watermark.fetch_max(tail.next_offset, Ordering::SeqCst);
+                self.ends.high_watermark.fetch_max(next_offset, Ordering::SeqCst);
             }
-        }
+        });
         if becomes == Some(Durability::PageCache) {
             self.cease_to_tell();
         }
-        self.note_index_settings(was_indexed);
+        self.key_index().settings_changed(was_indexed);
         self.flush.wake_all();
         self.bells.ring();
         self.run_completions();

@@ -4,17 +4,88 @@ use super::producers::state::goes_on;
 use super::producers::{First, refusal};
 use super::roll::{RollCheck, should_roll};
 use super::sizes::RollLimits;
-use super::{Context, Log, Tail};
+use super::{Context, Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
-use crate::segment::Segment;
-use crate::sync::{Arc, MutexGuard, Ordering, callback};
+use crate::segment::{Fill, Segment};
+use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 
-/// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.
-const SEALED_MAX: usize = 16;
+/// The end of a log, and the lock under which records are appended.
+#[derive(Debug)]
+pub(super) struct LogWriter {
+    tail: Mutex<Tail>,
+    rolled: Condvar,
+}
+
+/// The end of the log, where records are appended.
+#[derive(Debug)]
+struct Tail {
+    active: Arc<Segment>,
+    next_offset: Offset,
+    config: Arc<TopicConfig>,
+    /// `segment.ms` minus this segment's jitter.
+    segment_ms: u64,
+    /// How full the active segment's indexes are.
+    fill: Fill,
+    rolling: bool,
+}
+
+impl LogWriter {
+    pub(super) fn new(active: Arc<Segment>, next_offset: Offset, config: &Arc<TopicConfig>) -> Self {
+        let (fill, segment_ms, config) = (active.fill(), jittered_segment_ms(config), Arc::clone(config));
+        let tail = Tail { active, next_offset, config, segment_ms, fill, rolling: false };
+        LogWriter { tail: Mutex::ranked(Rank::LogEnd, tail), rolled: Condvar::new() }
+    }
+
+    /// Calls `read` with the active segment and the next offset, while no append runs.
+    pub(super) fn with_end<T>(&self, read: impl FnOnce(&Arc<Segment>, Offset) -> T) -> T {
+        let tail = self.tail.lock();
+        read(&tail.active, tail.next_offset)
+    }
+
+    /// Keeps appends waiting until the result is dropped. The order of locks is not checked, so that one thread can
+    /// pause several logs.
+    pub(super) fn pause(&self) -> impl Sized + '_ {
+        self.tail.lock_apart()
+    }
+
+    /// Waits until no new segment is being created, and returns the active one.
+    pub(super) fn wait_for_roll(&self) -> Arc<Segment> {
+        Arc::clone(&self.after_roll(self.tail.lock()).active)
+    }
+
+    fn after_roll<'l>(&'l self, mut tail: MutexGuard<'l, Tail>) -> MutexGuard<'l, Tail> {
+        while tail.rolling {
+            self.rolled.wait(&mut tail);
+        }
+        tail
+    }
+
+    /// For a read-only store, whose files were opened again.
+    pub(super) fn set_active(&self, active: &Arc<Segment>) {
+        self.tail.lock().active = Arc::clone(active);
+    }
+
+    /// Uses `config` from the next append on. Before that append, `also` is called with the next offset.
+    pub(super) fn set_config(&self, config: &Arc<TopicConfig>, also: impl FnOnce(Offset)) {
+        let mut tail = self.tail.lock();
+        let before = std::mem::replace(&mut tail.config, Arc::clone(config));
+        if (before.roll_ms(), before.segment_jitter_ms) != (config.roll_ms(), config.segment_jitter_ms) {
+            tail.segment_ms = jittered_segment_ms(config);
+        }
+        tail.active.set_index_settings(config.index_interval_bytes, config.segment_index_bytes);
+        tail.fill = tail.active.fill();
+        also(tail.next_offset);
+    }
+
+    #[cfg(test)]
+    pub(super) fn segment_ms(&self) -> u64 {
+        self.tail.lock().segment_ms
+    }
+}
 
 impl Log {
     /// Appends the first of `batches`, and as many more as fit into the same segment, with one write. Returns
@@ -135,9 +206,9 @@ impl Log {
         expected_end: Option<Offset>,
         now_ms: i64,
     ) -> Result<usize> {
-        let mut tail = self.tail.lock();
+        let mut tail = self.writer.tail.lock();
         loop {
-            tail = self.wait_for_roll(tail);
+            tail = self.writer.after_roll(tail);
             self.check_writable()?;
             let fitting = fitting(&tail.config, batches)?;
             let batches = batches.get_mut(..fitting).unwrap_or_default();
@@ -167,13 +238,6 @@ impl Log {
         }
     }
 
-    fn wait_for_roll<'l>(&'l self, mut tail: MutexGuard<'l, Tail>) -> MutexGuard<'l, Tail> {
-        while tail.rolling {
-            self.rolled.wait(&mut tail);
-        }
-        tail
-    }
-
     /// The log of a broker can end at any offset, so there may not be enough offsets left.
     fn check_offsets_left(&self, next: Offset, batches: &[Sealed]) -> Result<()> {
         let wanted: Offset =
@@ -182,13 +246,13 @@ impl Log {
             return Ok(());
         }
         let why = format!("it ends at offset {next}, and there are not enough larger offsets");
-        Err(ErrorKind::Damaged { topic: self.topic.to_string(), partition: self.partition, why }.into())
+        Err(self.damaged(why))
     }
 
     /// Gives offsets to the batches that can be written together: they fit into the active segment, and not
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
     fn place(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
-        let room = self.unsynced.room(&tail.config);
+        let room = self.flush.unsynced.room(&tail.config);
         let (mut next, mut bytes, mut count) = (tail.next_offset, 0, 0);
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
@@ -218,11 +282,11 @@ impl Log {
         tail.next_offset = last.header().next_offset();
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
-        self.written.add_alone(records, bytes);
+        self.counters.written.add_alone(records, bytes);
         self.context.upkeep.quota.took(bytes);
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {
-            self.unsynced.add(bytes);
+            self.flush.unsynced.add(bytes);
         } else {
             tail.active.show(position + bytes);
             self.ends.high_watermark.store(tail.next_offset, Ordering::SeqCst);
@@ -236,16 +300,16 @@ impl Log {
         let (base, old, config) = (tail.next_offset, Arc::clone(&tail.active), Arc::clone(&tail.config));
         drop(tail);
         let rolled = self.roll(&config, &old, base, now_ms);
-        tail = self.tail.lock();
+        tail = self.writer.tail.lock();
         tail.rolling = false;
         if let Ok(new) = &rolled {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {
-            self.unsynced.remove_unfinished(&old);
+            self.flush.unsynced.remove_unfinished(&old);
         }
-        self.rolled.notify_all();
+        self.writer.rolled.notify_all();
         rolled.map(|_| tail)
     }
 
@@ -261,7 +325,7 @@ impl Log {
         // that it is read from may be removed soon.
         self.producers.prepare_to_write()?;
         let now_ms = self.context.clock.now_ms();
-        let tail = self.wait_for_roll(self.tail.lock());
+        let tail = self.writer.after_roll(self.writer.tail.lock());
         self.check_writable()?;
         if tail.active.written() == 0 || !wanted(tail.next_offset) {
             return Ok(tail.active.written() == 0);
@@ -290,7 +354,7 @@ impl Log {
             let _ = self.producers.take_snapshot(false);
             let _ = old.flush_aborted(false);
             // This comes before the check, because another thread's sync can move the recovery point after it.
-            self.unsynced.add_unfinished(old.base()..base);
+            self.flush.unsynced.add_unfinished(old.base()..base);
             // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {
                 old.sync().map_err(|error| match error.kind() {
@@ -304,7 +368,7 @@ impl Log {
             &self.context.storage,
             &self.dir,
             base,
-            Self::segment_config(config, self.contiguous),
+            LogCore::segment_config(config, self.contiguous),
             &self.source.pins,
             now_ms,
         )?;
@@ -312,42 +376,11 @@ impl Log {
         // An empty segment whose indexes are full is created again with the same base.
         if base != old.base() {
             old.seal();
-            self.unsynced.add_sealed(old);
+            self.flush.unsynced.add_sealed(old);
         }
         self.segments.roll(&new);
         self.tell_closed(config);
         Ok(new)
-    }
-
-    /// Called after an append whose caller does not wait for the commit, and may hold a lock of its own. Has the
-    /// maintenance threads sync what [`Log::bound_unsynced`] would sync. This waits only if too many files would stay
-    /// open otherwise.
-    pub(crate) fn ask_to_bound_unsynced(self: &Arc<Self>) -> Result<()> {
-        let sealed = self.unsynced.sealed_len();
-        if sealed > 2 * SEALED_MAX {
-            return self.bound_unsynced();
-        }
-        if sealed > SEALED_MAX || self.unsynced.bytes() > self.config().flush_bytes {
-            self.ask_for_sync();
-        }
-        self.context.bound_dirty();
-        Ok(())
-    }
-
-    /// Called after an append. If more than `flush_bytes` are unsynced, leads a sync or waits for the thread
-    /// that does. The leader of a sync must not call this.
-    pub(crate) fn bound_unsynced(self: &Arc<Self>) -> Result<()> {
-        // An append from inside a delivery hook must not wait for a sync. The next append does it.
-        if !callback::is_inside() {
-            if self.unsynced.bytes() > self.config().flush_bytes {
-                self.wait_committed(self.log_end(), None)?;
-            }
-            if self.unsynced.sealed_len() > SEALED_MAX {
-                self.sync_all()?;
-            }
-        }
-        self.context.bound_dirty();
-        Ok(())
     }
 }
 
@@ -387,7 +420,7 @@ impl Context {
 }
 
 /// Returns `segment.ms`, or `segment.roll.ms`, minus a random part of `segment.jitter.ms`.
-pub(super) fn jittered_segment_ms(config: &TopicConfig) -> u64 {
+fn jittered_segment_ms(config: &TopicConfig) -> u64 {
     let roll_ms = config.roll_ms();
     let jitter = config.segment_jitter_ms.min(roll_ms);
     if jitter == 0 {

@@ -6,7 +6,7 @@
 //!   copy has.
 //! - It does not change: all segments but the last are closed, and the last one only grows after `position`. Segments
 //!   that retention or compaction remove later stay readable.
-//! - In a read-only store, only a log that [`Log::open_still`] has opened is copied, because its files do not
+//! - In a read-only store, only a log that [`open_still`](super::open_still) has opened is copied, because its files do not
 //!   change.
 
 use std::path::Path;
@@ -119,10 +119,10 @@ impl Noted {
     pub(crate) fn at_one_instant(mut all: Vec<&mut Noted>) {
         let logs: Vec<Arc<Log>> = all.iter().map(|noted| Arc::clone(&noted.log)).collect();
         // No other thread waits for the end of one log while it holds that of another.
-        let tails: Vec<_> = logs.iter().map(|log| log.tail.lock_apart()).collect();
+        let paused: Vec<_> = logs.iter().map(|log| log.writer.pause()).collect();
         // Freeing a segment can close a file, so that happens after the ends are unlocked.
         let mut outdated = Vec::new();
-        for ((noted, log), tail) in all.iter_mut().zip(&logs).zip(&tails) {
+        for (noted, log) in all.iter_mut().zip(&logs) {
             let is_last =
                 |last: Arc<Segment>| noted.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
             if !(log.segments.last().is_some_and(is_last) && log.segments.hold(&noted.segments)) {
@@ -130,7 +130,7 @@ impl Noted {
             }
             // A roll changes the list before it changes the active segment of the tail.
             noted.position = noted.segments.last().map_or(0, |last| last.written());
-            noted.end = tail.next_offset;
+            noted.end = log.log_end();
             // Retention and compaction change these before they change the list.
             (noted.log_start, noted.cleaned) = (log.log_start(), log.compaction.cleaned());
             let whole_from = noted.log_start.max(noted.cleaned.sparse_below);
@@ -138,7 +138,7 @@ impl Noted {
                 noted.producers = log.producers.state();
             }
         }
-        drop(tails);
+        drop(paused);
     }
 
     /// Commits and syncs what was noted, whatever the durability. Otherwise a power cut could remove records that a
@@ -224,17 +224,15 @@ impl Moment {
     /// Returns the error that says why the partition cannot be copied.
     #[cold]
     pub(crate) fn damaged(&self, why: String) -> Error {
-        self.log.damaged_for_copy(why)
+        self.log.damaged(why)
     }
-}
 
-impl Log {
     /// Commits and syncs everything that was written before the call, and returns it.
-    pub(crate) fn moment(self: &Arc<Self>) -> Result<Moment> {
+    pub(crate) fn take(log: &Arc<Log>) -> Result<Moment> {
         callback::check_outside("copying a partition")?;
-        let mut noted = Noted::begin(self)?;
-        if !self.context.read_only {
-            let _still = self.hold_clock();
+        let mut noted = Noted::begin(log)?;
+        if !log.context.read_only {
+            let _still = log.hold_clock();
             Noted::at_one_instant(vec![&mut noted]);
         }
         noted.finish()
@@ -242,8 +240,8 @@ impl Log {
 
     /// Returns what a log of a read-only store had when it ended at `end`. Returns `None` if records from there on
     /// were deleted or compacted since, because then the earlier ones are not what they were.
-    pub(crate) fn moment_at(self: &Arc<Self>, end: Offset) -> Result<Option<Moment>> {
-        let mut noted = Noted::begin(self)?;
+    pub(crate) fn at(log: &Arc<Log>, end: Offset) -> Result<Option<Moment>> {
+        let mut noted = Noted::begin(log)?;
         if end >= noted.end {
             return noted.finish().map(Some);
         }
@@ -257,23 +255,10 @@ impl Log {
             Err(Fault::Disk(error)) => return Err(error),
             Err(Fault::Bytes { position, why }) => {
                 let why = format!("{} is damaged at byte {position}: {why}", last.path().display());
-                return Err(self.damaged_for_copy(why));
+                return Err(log.damaged(why));
             }
         };
-        (noted.end, noted.producers) = (end, self.producers.state_at(end));
+        (noted.end, noted.producers) = (end, log.producers.state_at(end));
         noted.finish().map(Some)
-    }
-
-    /// Returns an error if the log has failed or was closed: another log may use its files then.
-    fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
-        let names = self.file_names.lock();
-        if !self.context.read_only {
-            self.check_writable()?;
-        }
-        Ok(names)
-    }
-
-    fn damaged_for_copy(&self, why: String) -> Error {
-        ErrorKind::Damaged { topic: self.topic.to_string(), partition: self.partition, why }.into()
     }
 }

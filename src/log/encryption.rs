@@ -71,6 +71,12 @@ pub(super) fn is_marker(header: &BatchHeader, batch: &[u8]) -> bool {
 }
 
 impl Log {
+    /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
+    #[cfg(feature = "encryption")]
+    pub(crate) fn check_keyring(&self) -> Result<()> {
+        self.encryption.as_ref().map_or(Ok(()), |encryption| encryption.check_keyring(self))
+    }
+
     /// Chooses the keys for records with these record keys, for callers that append under a lock.
     #[cfg(feature = "events")]
     pub(crate) fn prepare_keys<'k>(
@@ -79,7 +85,7 @@ impl Log {
     ) -> Result<Prepared> {
         let Some(encryption) = &self.encryption else { return Ok(Prepared::default()) };
         #[cfg(feature = "encryption")]
-        self.check_keyring()?;
+        encryption.check_keyring(self)?;
         encryption.cipher.prepare_keys(record_keys)
     }
 
@@ -98,10 +104,10 @@ impl Log {
         now_ms: i64,
     ) -> Result<usize> {
         #[cfg(feature = "encryption")]
-        self.check_keyring()?;
+        encryption.check_keyring(self)?;
         let keys = encryption.cipher.choose_keys(batches)?;
         #[cfg(feature = "encryption")]
-        self.note_first_key(encryption, keys.first());
+        encryption.note_first_key(self, keys.first());
         let _turn = encryption.turn.lock();
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());

@@ -1,21 +1,21 @@
 //! Opens a partition's log. Recovery examines the directory, and a read-only log starts to follow its writer.
 
-use super::append::jittered_segment_ms;
+use super::append::LogWriter;
 use super::encryption::Encryption;
 use super::ends::Ends;
-use super::flush::group_commit::Flush;
-use super::flush::unsynced::Unsynced;
-use super::follower::{Follow, while_moving};
+use super::flush::LogFlush;
+use super::follower::while_moving;
+use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
 use super::records::Source;
 use super::recovery::open::{OpenHints, Opening};
 use super::segments::Segments;
 use super::settings::Settings;
-use super::{Context, Log, RecoveryEvent, Tail, compact};
+use super::{Context, Log, LogCore, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
-use crate::metrics::{SyncCounter, TrafficCounter};
-use crate::sync::{Arc, AtomicBool, Bells, Condvar, Mutex, OnceLock, Rank};
+use crate::metrics::TrafficCounter;
+use crate::sync::{Arc, Bells, Mutex, Rank};
 use crate::types::{Durability, Offset, TopicName};
 
 impl Log {
@@ -60,72 +60,50 @@ impl Log {
         };
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
+        let producers = Producers::new(context, &dir, hints.contiguous, &segments, &ends, producers);
+        let source =
+            Source { topic: topic.shared(), partition, instance, pins, read: TrafficCounter::default() };
         let log = Arc::new(Log {
-            context: Arc::clone(context),
-            topic: topic.clone(),
-            partition,
-            contiguous: hints.contiguous,
-            leader_epoch,
-            tail: Mutex::ranked(
-                Rank::LogEnd,
-                Tail {
-                    active: Arc::clone(&active),
-                    next_offset,
-                    config: Arc::clone(config),
-                    segment_ms: config.segment_ms,
-                    fill: active.fill(),
-                    rolling: false,
-                },
-            ),
-            rolled: Condvar::new(),
-            file_names: Mutex::ranked(Rank::FileNames, ()),
-            producers: Producers::new(context, &dir, hints.contiguous, &segments, &ends, producers),
-            segments,
-            ends,
-            written: TrafficCounter::default(),
-            deleted: TrafficCounter::default(),
-            missed: Default::default(),
-            syncs: SyncCounter::default(),
-            unsynced: Unsynced::default(),
-            flush: Flush::default(),
-            committed_file: OnceLock::new(),
-            failure: OnceLock::new(),
-            closed: AtomicBool::new(false),
-            lacks_index: AtomicBool::new(false),
-            follow: context.read_only.then(Box::<Follow>::default),
-            compaction: compact::State::new(cleaned, hints.cleaned_to),
-            bells,
-            source: Arc::new(Source {
-                topic: topic.shared(),
+            core: LogCore {
+                context: Arc::clone(context),
+                topic: topic.clone(),
                 partition,
-                instance,
-                pins,
-                read: TrafficCounter::default(),
-            }),
-            settings: Settings::new(config),
+                dir,
+                settings: Settings::new(config),
+                contiguous: hints.contiguous,
+                leader_epoch,
+                file_names: Mutex::ranked(Rank::FileNames, ()),
+                segments,
+                ends,
+                source: Arc::new(source),
+                counters: Default::default(),
+                health: Default::default(),
+            },
+            writer: LogWriter::new(Arc::clone(&active), next_offset, config),
+            flush: LogFlush::default(),
+            producers,
+            bells,
+            compaction: compact::State::new(cleaned, hints.cleaned_to),
             // A reader cannot know whether its writer has crashed.
-            durable_when_opened: if context.read_only { Offset::MAX } else { proven },
-            keys: OnceLock::new(),
+            key_index: LazyKeyIndex::new(if context.read_only { Offset::MAX } else { proven }),
+            follow: context.read_only.then(Box::default),
             encryption: config
                 .encrypted
                 .then(|| Box::new(Encryption::new(&context.keyring, topic, partition))),
-            dir,
         });
         if has_markers && !hints.clean && !context.read_only {
             log.producers.recover_aborted()?;
         }
         if config.durability == Durability::Disk && !context.read_only {
-            log.open_committed_file();
+            log.flush.committed_file.open(&log);
             // Written at once, for readers in other processes.
-            log.note_committed(&active, active.written(), next_offset);
+            log.flush.committed_file.write(&active, active.written(), next_offset);
         } else if slot.is_some() && !context.read_only {
             // The topic was a `Disk` one before, and a crash came before this file was cleared.
-            log.open_committed_file();
+            log.flush.committed_file.open(&log);
             log.cease_to_tell();
         }
-        let jittered = jittered_segment_ms(config);
-        log.tail.lock().segment_ms = jittered;
-        Follow::begin(&log)?;
+        log.follower().map_or(Ok(()), |follower| follower.begin())?;
         if !context.read_only && config.index.is_on() {
             context.upkeep.tell_index_news();
         }

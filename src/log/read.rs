@@ -286,7 +286,25 @@ impl Log {
 
     fn segment_of(&self, offset: Offset) -> Option<Chosen> {
         let chosen = self.segments.of(offset);
-        chosen.inspect(|chosen| self.note_read(&chosen.segment))
+        chosen
+            .inspect(|chosen| self.follower().iter().for_each(|follower| follower.note_read(&chosen.segment)))
+    }
+
+    /// Repeats a read that failed only because files have changed meanwhile, by retention or by another process.
+    fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut left = RETRIES_MAX;
+        loop {
+            let result = read();
+            let Some(error) = result.as_ref().err().filter(|_| left > 0) else { return result };
+            left -= 1;
+            let may_succeed = match self.follower() {
+                Some(follower) => follower.reload_after(error, left == 0)?,
+                None => error.is_moved(),
+            };
+            if !may_succeed {
+                return result;
+            }
+        }
     }
 
     fn read_segment(
@@ -433,16 +451,6 @@ impl Log {
         })
     }
 
-    pub(crate) fn out_of_range(&self, requested: Offset, valid: Range<Offset>) -> Error {
-        ErrorKind::OffsetOutOfRange {
-            topic: self.topic.to_string(),
-            partition: self.partition,
-            requested,
-            valid,
-        }
-        .into()
-    }
-
     /// Turns invalid bytes into an error that says which offsets are lost and where reading can continue.
     #[cold]
     fn explain(&self, chosen: &Chosen, from: Offset, end: Offset, fault: Fault) -> Error {
@@ -514,6 +522,9 @@ fn record_start(
 
 /// For reads of this size, checking the length of the file first costs no measurable time.
 const LARGE_READ_BYTES: usize = 256 * 1024;
+
+/// How often a read is repeated while files change.
+const RETRIES_MAX: usize = 100;
 
 /// This many bytes stay in the CPU's cache until they are used.
 const CACHED_BYTES: usize = 64 * 1024;

@@ -11,12 +11,14 @@ use std::ops::Range;
 
 use super::maxima::Maxima;
 use crate::segment::Segment;
-use crate::sync::{Arc, Rank, RwLock};
+use crate::sync::{Arc, AtomicU64, Ordering, Rank, RwLock};
 use crate::types::Offset;
 
 #[derive(Debug)]
 pub(super) struct Segments {
     list: RwLock<Vec<Arc<Segment>>>,
+    /// The size of the closed segments. Each append to a compacted log needs it.
+    closed_bytes: AtomicU64,
     pub(super) maxima: Maxima,
 }
 
@@ -29,7 +31,8 @@ pub(super) struct Chosen {
 
 impl Segments {
     pub(super) fn new(list: Vec<Arc<Segment>>) -> Self {
-        Segments { list: RwLock::ranked(Rank::Segments, list), maxima: Maxima::default() }
+        let closed_bytes = AtomicU64::new(closed_bytes(&list));
+        Segments { list: RwLock::ranked(Rank::Segments, list), closed_bytes, maxima: Maxima::default() }
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Segment>> {
@@ -58,7 +61,7 @@ impl Segments {
 
     /// Returns the total size of the `.log` files without the active one.
     pub(super) fn closed_bytes(&self) -> u64 {
-        self.list.read().iter().rev().skip(1).map(|segment| segment.written()).sum()
+        self.closed_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the last segment that begins at or before `offset`, or the first segment if none does.
@@ -100,12 +103,13 @@ impl Segments {
             list.pop();
         }
         list.push(Arc::clone(new));
+        self.closed_bytes.store(closed_bytes(&list), Ordering::Relaxed);
     }
 
     pub(super) fn remove(&self, gone: &[Arc<Segment>]) {
         let mut list = self.list.write();
         list.retain(|segment| !gone.iter().any(|gone| Arc::ptr_eq(gone, segment)));
-        self.maxima.forget();
+        self.changed(&list);
     }
 
     /// Returns true if these segments are neighbours in the list.
@@ -123,7 +127,7 @@ impl Segments {
         let at = list.partition_point(|segment| segment.base() < new.base());
         let end = (at + old.len()).min(list.len());
         list.splice(at..end, [Arc::clone(new)]);
-        self.maxima.forget();
+        self.changed(&list);
     }
 
     /// Replaces the whole list. If `keeps_known` is set, sealed segments that did not change keep their maps
@@ -140,6 +144,16 @@ impl Segments {
             }
         }
         *list = found;
+        self.changed(&list);
+    }
+
+    /// Updates what is derived from the list, after segments were removed or replaced.
+    fn changed(&self, list: &[Arc<Segment>]) {
+        self.closed_bytes.store(closed_bytes(list), Ordering::Relaxed);
         self.maxima.forget();
     }
+}
+
+fn closed_bytes(list: &[Arc<Segment>]) -> u64 {
+    list.iter().rev().skip(1).map(|segment| segment.written()).sum()
 }

@@ -5,7 +5,7 @@
 //! - `segment.bytes` stays the upper limit, and a segment takes at least one batch of any allowed size.
 //! - Nothing of this is stored. The default value of `segment.bytes` stands for "not set", also in older stores.
 
-use super::Log;
+use super::LogCore;
 use crate::config::TopicConfig;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
@@ -78,7 +78,7 @@ impl RollLimits {
     }
 }
 
-impl Log {
+impl LogCore {
     pub(super) fn has_automatic_sizes(&self, config: &TopicConfig) -> bool {
         is_automatic(self.topic(), config)
     }

@@ -28,33 +28,28 @@ pub(crate) struct LogFigures {
     pub(crate) failure: Option<Error>,
 }
 
-impl Log {
-    /// Counts offsets that a reader has skipped, because they were deleted.
-    pub(crate) fn note_missed(&self, offsets: u64) {
-        self.missed.fetch_add(offsets, Ordering::Relaxed);
-    }
-
-    pub(crate) fn figures(&self) -> LogFigures {
-        let unstable = self.producers.first_unstable_now();
+impl LogFigures {
+    pub(crate) fn of(log: &Log) -> LogFigures {
+        let unstable = log.producers.first_unstable_now();
         // Read in this order, so that each end is at or after the one before it.
-        let (log_start, high_watermark, log_end) = (self.log_start(), self.high_watermark(), self.log_end());
-        let (segments, bytes) = self.segments.size();
+        let (log_start, high_watermark, log_end) = (log.log_start(), log.high_watermark(), log.log_end());
+        let (segments, bytes) = log.segments.size();
         LogFigures {
-            instance: self.source.instance,
+            instance: log.source.instance,
             log_start,
             last_stable_offset: unstable.map_or(high_watermark, |first| first.min(high_watermark)),
             high_watermark,
             log_end,
             segments,
             bytes,
-            pinned_bytes: self.source.pins.bytes(),
-            index: self.key_figures(),
-            written: self.written.get(),
-            read: self.source.read.get(),
-            deleted: self.deleted.get(),
-            missed: self.missed.load(Ordering::Relaxed),
-            syncs: self.syncs.get(),
-            failure: self.failure().cloned(),
+            pinned_bytes: log.source.pins.bytes(),
+            index: log.key_index.figures(),
+            written: log.counters.written.get(),
+            read: log.source.read.get(),
+            deleted: log.counters.deleted.get(),
+            missed: log.counters.missed.load(Ordering::Relaxed),
+            syncs: log.flush.times.get(),
+            failure: log.failure().cloned(),
         }
     }
 }

@@ -10,10 +10,11 @@ use super::flush::unsynced::UnsyncedLogs;
 use super::*;
 use crate::config::TopicConfig;
 use crate::record::{BatchBuilder, Compression, Sealed, TimestampType};
-use crate::storage::{Disk, EntryKind, Open, SimDisk, Storage, read_small};
+use crate::storage::{Disk, EntryKind, File, Open, SimDisk, Storage, read_small};
+use crate::sync::{AtomicBool, Mutex, OnceLock, Ordering};
 use crate::time::{Clock, ManualClock};
-use crate::types::ReadOnly;
-use std::path::PathBuf;
+use crate::types::{Durability, ReadOnly, TopicName};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod producers;
@@ -378,7 +379,7 @@ fn a_cut_removes_index_entries_and_the_largest_timestamp() {
         bench.damage(&log_name(40), size + 65, &[0xff]);
         let (log, _) = bench.open_with(&config, OpenHints { log_start: Some(40), ..OpenHints::default() });
         assert_eq!(log.log_end(), 41);
-        assert_eq!(log.tail.lock().active.max_timestamp().unwrap(), 400);
+        assert_eq!(log.segments.last().unwrap().max_timestamp().unwrap(), 400);
         assert_eq!(log.offset_for_time(401).unwrap(), None);
         log.close().unwrap();
         // Only the entry that closes the segment is left.
@@ -501,7 +502,7 @@ fn segment_jitter_ms_makes_a_segment_younger_by_at_most_that_time() {
         let (segment_ms, jitter_ms) = (1_000, 500);
         let (log, _) = bench.open(&page_cache().segment_ms(segment_ms).segment_jitter_ms(jitter_ms));
         append(&log, -1);
-        let real_ms = log.tail.lock().segment_ms;
+        let real_ms = log.writer.segment_ms();
         assert!((segment_ms - jitter_ms..=segment_ms).contains(&real_ms), "{real_ms}");
         bench.clock.advance(Duration::from_millis(segment_ms - jitter_ms));
         append(&log, -1);
@@ -1084,7 +1085,7 @@ fn one_thread_syncs_for_all_who_wait_for_several_logs() {
         assert_eq!(context.rounds.waiting(), 5);
         drop(lead);
     });
-    assert_eq!((log.high_watermark(), log.figures().syncs.count()), (7, 1));
+    assert_eq!((log.high_watermark(), LogFigures::of(&log).syncs.count()), (7, 1));
 }
 
 #[test]
@@ -1139,7 +1140,7 @@ fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
     log.note_unsynced();
     assert!(Arc::strong_count(&log) > 1);
     log.abandon(ErrorKind::Closed);
-    log.unsynced.forget_listed();
+    log.flush.unsynced.forget_listed();
     log.note_unsynced();
     assert_eq!(Arc::strong_count(&log), 1);
 }

@@ -161,6 +161,7 @@ impl Completion for BatchCell {
 }
 
 /// Wakes the tasks of a batch when it is committed or has failed.
+#[derive(Debug)]
 struct WakeTasks(Arc<BatchCell>);
 
 impl Completion for WakeTasks {

@@ -93,7 +93,8 @@ impl Store {
         let mut all: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
         for topic in self.encrypted_topics() {
             for partition in partitions(&topic) {
-                for id in unless_deleted(topic.log(partition).and_then(|log| log.keys_in_use()))? {
+                for id in unless_deleted(topic.log(partition).and_then(|log| topic_keys::keys_in_use(&log)))?
+                {
                     let topics = all.entry(id).or_default();
                     if topics.last().is_none_or(|last| last != topic.name.as_str()) {
                         topics.push(topic.name.to_string());
@@ -110,7 +111,7 @@ impl Store {
 
     fn reencrypt_where(&self, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
         let reencrypt = |topic: &TopicInner| {
-            each(partitions(topic).map(|partition| topic.log(partition)?.reencrypt()))?;
+            each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
             // A topic without records has not noticed a wrong key so far.
             topic.log(0)?.check_keyring()?;
             match topic_keys::note_newest(&topic.context, &topic.name) {

@@ -582,7 +582,7 @@ impl Shared {
                 let key = (topic.name.to_string(), partition);
                 recovery_points.insert(key.clone(), log.recovery_point_to_remember());
                 high_watermarks.insert(key.clone(), log.high_watermark());
-                cleaned.extend(log.cleaned_to().map(|to| (key.clone(), to)));
+                cleaned.extend(log.compaction.cleaned_to().map(|to| (key.clone(), to)));
                 match log.log_start_to_remember() {
                     Some(start) => log_starts.insert(key, start),
                     None => log_starts.remove(&key),

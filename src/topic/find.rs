@@ -35,7 +35,7 @@ impl Partition {
     /// otherwise the errors of [`Partition::read`]. In a read-only store, and on a full disk, it can also return
     /// [`ErrorKind::IndexBehind`](crate::ErrorKind::IndexBehind).
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        self.log()?.last_of(Wanted::Key(key.as_ref().to_vec()), self.isolation_level)
+        self.log()?.key_index().last_of(Wanted::Key(key.as_ref().to_vec()), self.isolation_level)
     }
 
     /// Returns the records with this key and with offsets in `offsets`, in order. `rev()` returns the last one
@@ -66,7 +66,11 @@ impl Partition {
         key: &K,
         offsets: impl RangeBounds<Offset>,
     ) -> Result<OfKey> {
-        self.log()?.find(Wanted::Key(key.as_ref().to_vec()), offset_range(&offsets), self.isolation_level)
+        self.log()?.key_index().find(
+            Wanted::Key(key.as_ref().to_vec()),
+            offset_range(&offsets),
+            self.isolation_level,
+        )
     }
 
     /// Returns the records that have a header with this name and value, like [`Partition::of_key`]. The topic needs
@@ -92,7 +96,7 @@ impl Partition {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<OfKey> {
         let wanted = Wanted::Header(name.to_owned(), value.as_ref().to_vec());
-        self.log()?.find(wanted, offset_range(&offsets), self.isolation_level)
+        self.log()?.key_index().find(wanted, offset_range(&offsets), self.isolation_level)
     }
 }
 

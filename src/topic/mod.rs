@@ -24,7 +24,7 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{AtRest, Context, Log, OpenHints, PartitionReport, RecoveryEvent};
+use crate::log::{AtRest, Context, Log, OpenHints, PartitionReport, RecoveryEvent, open_still};
 use crate::metrics::span;
 use crate::storage::read_small;
 use crate::sync::{
@@ -201,7 +201,7 @@ impl TopicInner {
 
     /// Returns `true` if the files of an opened partition were deleted.
     pub(crate) fn has_gone_logs(&self) -> bool {
-        self.opened_logs().iter().any(|(_, log)| log.is_gone())
+        self.opened_logs().iter().any(|(_, log)| log.follower().is_some_and(|follower| follower.is_gone()))
     }
 
     /// Takes over settings and partitions that another process has changed.
@@ -264,7 +264,7 @@ impl TopicInner {
         match open {
             Some(log) if self.context.read_only => {
                 log.look()?;
-                if log.is_unsure() && self.reread_config()? {
+                if log.follower().is_some_and(|follower| follower.is_unsure()) && self.reread_config()? {
                     log.look()?;
                 }
                 Ok(log)
@@ -353,7 +353,7 @@ impl TopicInner {
     }
 
     /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it. See
-    /// [`Log::open_still`].
+    /// [`open_still`].
     pub(crate) fn still_log(&self, partition: i32, room: &mut usize) -> Result<Arc<Log>> {
         let hints = match &*self.slot(partition)?.state.read() {
             State::NotOpened(hints) => (**hints).clone(),
@@ -361,7 +361,7 @@ impl TopicInner {
             _ => return Err(ErrorKind::Closed.into()),
         };
         let (context, config) = (&self.context, self.config());
-        match Log::open_still(context, &self.name, partition, config, &hints, room) {
+        match open_still(context, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_retriable() => Err(error),
             Err(error) if error.is_not_found() && self.is_deleted_elsewhere() => Err(self.deleted()),
@@ -441,7 +441,7 @@ impl TopicInner {
                     log_start: log.log_start_to_remember(),
                     clean: false,
                     contiguous: log.is_contiguous(),
-                    cleaned_to: log.cleaned_to(),
+                    cleaned_to: log.compaction.cleaned_to(),
                 };
                 *state = State::NotOpened(Box::new(hints));
             }

@@ -25,7 +25,7 @@ impl TopicInner {
     fn found(&self, number: i32, slot: &Slot) -> Option<Found> {
         let Some(state) = slot.state.try_read() else { return Some(Found::NotOpened(None)) };
         let hints = match &*state {
-            State::Open(log) | State::Closed(Some(log)) => return Some(Found::Open(log.figures())),
+            State::Open(log) | State::Closed(Some(log)) => return Some(Found::Open(LogFigures::of(log))),
             State::Damaged(error, _) => return Some(Found::Damaged(error.clone())),
             State::Closed(None) => return Some(Found::NotOpened(None)),
             State::Absent | State::Deleted => return None,

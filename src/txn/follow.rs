@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::states::read_states;
 use super::{Coordinator, STATE_TOPIC, StateValue};
 use crate::error::Result;
-use crate::log::{Decided, Decision, Log};
+use crate::log::{Decided, Decision, Log, open_written};
 use crate::storage::{Entry, LOCK_FILE};
 use crate::sync::{Arc, Mutex, Rank};
 use crate::types::{Offset, TopicName};
@@ -102,7 +102,7 @@ impl Coordinator {
         }
         let (topic, mut last) = (TopicName::new(STATE_TOPIC)?, State::default());
         for log in logs {
-            last.read(&Log::open_written(&self.context, &topic, log.partition(), log.config())?)?;
+            last.read(&open_written(&self.context, &topic, log.partition(), log.config())?)?;
         }
         if last.is_damaged || self.has_writer() || files()? != before {
             return Ok(None);

@@ -19,7 +19,7 @@ use super::{Coordinator, Listed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::ProducerEntry;
-use crate::log::{Log, show_commits};
+use crate::log::{Log, Markers, show_commits};
 use crate::record::ControlType;
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
@@ -286,7 +286,7 @@ fn end_in(
     for (producer_id, entry) in open_in(log)? {
         let Some((kind, epoch)) = verdict(producer_id, &entry) else { continue };
         // Partitions refuse markers of an earlier coordinator.
-        log.append_markers(&[(producer_id, epoch)], kind, entry.coordinator_epoch.max(0))?;
+        Markers::append(&log, &[(producer_id, epoch)], kind, entry.coordinator_epoch.max(0))?;
         ended.push(Ended { topic: log.topic().to_owned(), partition: log.partition(), producer_id });
     }
     if !ended.is_empty() {

@@ -142,7 +142,7 @@ fn mark(context: &Context, commits: &[&Arc<Commit>]) {
     }
     let written = parts
         .into_values()
-        .filter_map(|(log, producers)| log.write_markers(&producers, ControlType::Commit, 0).ok());
+        .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
     show_commits(context, producers, &written);

@@ -18,7 +18,7 @@ use std::time::Duration;
 use super::codec::{StateValue, Status, by_topic};
 use super::states::{Reread, States};
 use crate::error::{Error, ErrorKind, Result, each};
-use crate::log::{Identity, Log};
+use crate::log::{Identity, Log, Markers};
 use crate::record::ControlType;
 use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::topic::Topics;
@@ -611,7 +611,7 @@ impl Part {
         }
         // What a log has when it is opened is synced.
         let is_there = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
-        self.marker = Some(if is_there { 0 } else { log.append_markers(&[producer], kind, 0)? });
+        self.marker = Some(if is_there { 0 } else { Markers::append(&log, &[producer], kind, 0)? });
         self.log = log;
         Ok(())
     }

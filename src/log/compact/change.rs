@@ -8,38 +8,27 @@ use std::collections::HashMap;
 #[cfg(feature = "encryption")]
 use std::ops::Range;
 
-use super::filter::{Filter, Rules};
+use super::filter::{Change, Filter, Rules};
 use super::map::OffsetMap;
 use super::plan::{self, Cleanable, Limits};
 #[cfg(feature = "encryption")]
 use super::source::Source;
 use super::throttle::Throttle;
 use super::transactions::Walked;
-use super::{CompactOptions, Pass, Stopped};
+use super::{CompactOptions, Compactor, Pass, Stopped};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
-use crate::log::Log;
 use crate::sync::{Arc, callback};
 use crate::types::Offset;
 
-/// What happens to the records of closed segments.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Change<'c> {
-    /// The records at these offsets are removed. They are sorted.
-    Erase(&'c [Offset]),
-    /// All records are encrypted with the keys that new ones get.
-    #[cfg(feature = "encryption")]
-    Encrypt(&'c LogCipher),
-}
-
-impl Log {
+impl Compactor<'_> {
     /// Erases the records at these offsets, which must be sorted. Begins a new segment if some of them are in the
     /// active one. Neighbouring segments that fit into one are merged.
     ///
     /// After an error or a crash, some of the records are erased and others not. A repeated call erases the rest.
     /// `call` is the name of the user's call.
-    pub(crate) fn erase(self: &Arc<Self>, call: &'static str, offsets: &[Offset]) -> Result<()> {
+    pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
         offsets.last().map_or(Ok(()), |last| self.change(Change::Erase(offsets), *last))
     }
@@ -49,22 +38,24 @@ impl Log {
     ///
     /// After an error or a crash, some of the segments have the new keys and others not. A repeated call does the rest.
     #[cfg(feature = "encryption")]
-    pub(crate) fn reencrypt(self: &Arc<Self>) -> Result<()> {
-        match &self.encryption {
-            Some(encryption) => self.change(Change::Encrypt(encryption.cipher()), self.log_end() - 1),
+    pub(crate) fn reencrypt(&self) -> Result<()> {
+        match &self.log.encryption {
+            Some(encryption) => self.change(Change::Encrypt(encryption.cipher()), self.log.log_end() - 1),
             None => Ok(()),
         }
     }
 
     /// Changes the records up to the offset `last`. Begins a new segment if some of them are in the active one.
-    fn change(self: &Arc<Self>, change: Change<'_>, last: Offset) -> Result<()> {
+    fn change(&self, change: Change<'_>, last: Offset) -> Result<()> {
         loop {
-            self.check_writable()?;
-            self.roll_active_if(|_| self.segments.all().last().is_some_and(|active| active.base() <= last))?;
+            self.log.check_writable()?;
+            self.log.roll_active_if(|_| {
+                self.log.segments.all().last().is_some_and(|active| active.base() <= last)
+            })?;
             // This can run user code, so it comes before other threads can wait for the pass.
             self.sync_closed()?;
-            let _still = self.context.hold_clock();
-            let _running = self.compaction.running.lock();
+            let _still = self.log.context.hold_clock();
+            let _running = self.log.compaction.running.lock();
             match self.change_once(change) {
                 // The segments have changed since they were listed.
                 Err(Stopped::Told | Stopped::Overtaken) => {}
@@ -74,20 +65,20 @@ impl Log {
         }
     }
 
-    fn change_once(self: &Arc<Self>, change: Change<'_>) -> Result<(), Stopped> {
+    fn change_once(&self, change: Change<'_>) -> Result<(), Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
-        self.check_writable()?;
-        let config = self.config();
+        self.log.check_writable()?;
+        let config = self.log.config();
         let closed = self.closed(&config, true)?;
         let limits =
-            Limits { segment_bytes: self.merged_bytes(&config), index_bytes: config.segment_index_bytes };
+            Limits { segment_bytes: self.log.merged_bytes(&config), index_bytes: config.segment_index_bytes };
         let groups = plan::groups(&closed.pieces, limits, closed.active_base);
-        let aborted = self.producers.aborted_in(self.log_start()..closed.active_base)?;
-        let producers = self.producers.last_of_each()?;
+        let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
+        let producers = self.log.producers.last_of_each()?;
         let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
-        let (now_ms, throttle) = (self.trusted_now_ms(), Throttle::new(None));
+        let (now_ms, throttle) = (self.log.context.trusted_now().now_ms, Throttle::new(None));
         let mut pass = Pass {
-            log: self,
+            log: self.log,
             options: &options,
             config,
             closed,
@@ -105,7 +96,7 @@ impl Log {
             now_ms,
             delete_retention_ms: 0,
             drops_commits: false,
-            high_watermark: self.high_watermark(),
+            high_watermark: self.log.high_watermark(),
         });
         for group in groups {
             let base = pass.closed.pieces.get(group.start).map_or(0, |piece| piece.base);

@@ -11,10 +11,10 @@
 
 use std::collections::HashMap;
 
-#[cfg(any(feature = "events", feature = "encryption"))]
-use super::change::Change;
 use super::map::OffsetMap;
 use super::transactions::Walked;
+#[cfg(feature = "encryption")]
+use crate::cipher::LogCipher;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::LastOfProducer;
@@ -23,6 +23,17 @@ use crate::record::{
     empty_batch,
 };
 use crate::types::Offset;
+
+/// What happens to the records of closed segments.
+#[cfg(any(feature = "events", feature = "encryption"))]
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Change<'c> {
+    /// The records at these offsets are removed. They are sorted.
+    Erase(&'c [Offset]),
+    /// All records are encrypted with the keys that new ones get.
+    #[cfg(feature = "encryption")]
+    Encrypt(&'c LogCipher),
+}
 
 /// What a pass uses to filter all of its batches.
 #[derive(Debug)]

@@ -31,8 +31,8 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::Log;
 use super::producers::state::LastOfProducer;
+use super::{Log, LogCore};
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
@@ -97,7 +97,7 @@ pub struct CompactionReport {
 /// What a log remembers about its compactions.
 #[derive(Debug)]
 pub(crate) struct State {
-    pub(super) running: Mutex<()>,
+    running: Mutex<()>,
     /// The number of [`Reservation`]s.
     reservations: AtomicUsize,
     /// `None` if the log was never compacted, which is the usual case.
@@ -141,6 +141,27 @@ impl State {
 
     pub(crate) fn set_cleaned(&self, cleaned: Cleaned) {
         *self.cleaned.lock() = (cleaned != Cleaned::default()).then(|| Box::new(cleaned));
+    }
+
+    pub(crate) fn cleaned_to(&self) -> Option<Offset> {
+        Some(self.cleaned_to.load(Ordering::Acquire)).filter(|to| *to >= 0)
+    }
+
+    /// Returns a number that changes whenever segments are replaced.
+    #[cfg(feature = "events")]
+    pub(crate) fn exchanges(&self) -> u64 {
+        self.cleaned().exchanges
+    }
+
+    /// Returns the reason why the log is no longer compacted, if there is one.
+    pub(crate) fn uncleanable(&self) -> Option<Error> {
+        self.given_up.lock().clone()
+    }
+
+    /// Keeps passes from running, as a running one does.
+    #[cfg(test)]
+    pub(super) fn block(&self) -> impl Sized + '_ {
+        self.running.lock()
     }
 }
 
@@ -203,60 +224,49 @@ impl From<Error> for Stopped {
     }
 }
 
-impl Log {
-    pub(crate) fn cleaned_to(&self) -> Option<Offset> {
-        Some(self.compaction.cleaned_to.load(Ordering::Acquire)).filter(|to| *to >= 0)
-    }
+/// Compacts a log, and rewrites records that are erased or get another key.
+pub(crate) struct Compactor<'l> {
+    log: &'l Arc<Log>,
+}
 
-    /// Returns a number that changes whenever segments are replaced.
-    #[cfg(feature = "events")]
-    pub(crate) fn exchanges(&self) -> u64 {
-        self.compaction.cleaned().exchanges
+impl<'l> Compactor<'l> {
+    pub(super) fn of(log: &'l Arc<Log>) -> Self {
+        Compactor { log }
     }
 
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
     pub(crate) fn cleanable(&self) -> Result<Option<Cleanable>> {
-        let config = self.config();
-        if !config.cleanup.compact || self.context.read_only || self.failure().is_some() {
+        let config = self.log.config();
+        if !config.cleanup.compact || self.log.context.read_only || self.log.failure().is_some() {
             return Ok(None);
         }
-        if self.compaction.given_up.lock().is_some() {
+        if self.log.compaction.given_up.lock().is_some() {
             return Ok(None);
         }
         let closed = self.closed(&config, false)?;
-        Ok(Some(plan::cleanable(&self.view(&closed)?, &config, self.trusted_now_ms())))
-    }
-
-    /// Returns the time that determines the age of records and tombstones.
-    pub(crate) fn trusted_now_ms(&self) -> i64 {
-        self.context.upkeep.now(self.context.clock.as_ref()).now_ms
-    }
-
-    /// Returns the reason why the log is no longer compacted, if there is one.
-    pub(crate) fn uncleanable(&self) -> Option<Error> {
-        self.compaction.given_up.lock().clone()
+        Ok(Some(plan::cleanable(&self.view(&closed)?, &config, self.log.context.trusted_now().now_ms)))
     }
 
     fn view<'v>(&self, closed: &'v Closed) -> Result<View<'v>> {
         Ok(View {
             closed: &closed.pieces,
             active_base: closed.active_base,
-            log_start: self.log_start(),
-            log_end: self.log_end(),
-            stable_end: self.read_end(IsolationLevel::ReadCommitted)?,
-            cleaned_to: self.cleaned_to(),
+            log_start: self.log.log_start(),
+            log_end: self.log.log_end(),
+            stable_end: self.log.read_end(IsolationLevel::ReadCommitted)?,
+            cleaned_to: self.log.compaction.cleaned_to(),
         })
     }
 
     /// Returns the closed segments. The sizes of their indexes are only set if `with_indexes` is true.
     fn closed(&self, config: &TopicConfig, with_indexes: bool) -> Result<Closed> {
-        let mut segments = self.segments.all();
+        let mut segments = self.log.segments.all();
         let Some(active) = segments.pop() else {
             return Err(ErrorKind::Closed.into());
         };
         let mut index_bytes: HashMap<String, u64> = HashMap::new();
         if with_indexes {
-            let entries = self.context.storage.list(&self.dir)?;
+            let entries = self.log.context.storage.list(&self.log.dir)?;
             index_bytes.extend(entries.into_iter().map(|entry| (entry.name, entry.len)));
         }
         let len = |name: String| index_bytes.get(&name).copied().unwrap_or(0);
@@ -294,23 +304,20 @@ impl Log {
     ///
     /// After an error, the log is unchanged or compacted up to some segment. A damaged log is not compacted
     /// again until it is reopened.
-    pub(crate) fn compact(
-        self: &Arc<Self>,
-        options: &CompactOptions<'_>,
-    ) -> Result<Option<CompactionReport>> {
-        if !self.config().cleanup.compact {
+    pub(crate) fn compact(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
+        if !self.log.config().cleanup.compact {
             return Ok(None);
         }
-        if let Some(why) = self.uncleanable() {
+        if let Some(why) = self.log.compaction.uncleanable() {
             return Err(why);
         }
-        self.check_writable()?;
+        self.log.check_writable()?;
         // This can run user code, so it comes before other threads can wait for the pass.
         self.sync_closed()?;
-        let _still = self.context.hold_clock();
+        let _still = self.log.context.hold_clock();
         let running = match options.wait {
-            true => Some(self.compaction.running.lock()),
-            false => self.compaction.running.try_lock(),
+            true => Some(self.log.compaction.running.lock()),
+            false => self.log.compaction.running.try_lock(),
         };
         let Some(_running) = running else { return Ok(None) };
         match self.compact_once(options) {
@@ -322,45 +329,42 @@ impl Log {
                     ErrorKind::CodecMissing { .. } | ErrorKind::UnpackedTooLarge { .. }
                 );
                 if error.is_corrupt() || unreadable {
-                    *self.compaction.given_up.lock() = Some(error.clone());
+                    *self.log.compaction.given_up.lock() = Some(error.clone());
                 }
                 Err(error)
             }
         }
     }
 
-    fn compact_once(
-        self: &Arc<Self>,
-        options: &CompactOptions<'_>,
-    ) -> Result<Option<CompactionReport>, Stopped> {
+    fn compact_once(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>, Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
-        self.check_writable()?;
-        let (config, now_ms) = (self.config(), self.trusted_now_ms());
+        self.log.check_writable()?;
+        let (config, now_ms) = (self.log.config(), self.log.context.trusted_now().now_ms);
         let mut closed = self.closed(&config, true)?;
         // Checked after the segments were listed, so that none of them was closed under a reservation.
-        if !options.wait && self.compaction.reservations.load(Ordering::SeqCst) > 0 {
+        if !options.wait && self.log.compaction.reservations.load(Ordering::SeqCst) > 0 {
             return Ok(None);
         }
         closed.keep_synced();
         let what = plan::cleanable(&self.view(&closed)?, &config, now_ms);
         if what.reset {
-            self.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
-            self.context.ask_for_offset_files();
+            self.log.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
+            self.log.context.ask_for_offset_files();
         }
-        if what.cleanable_bytes == 0 && now_ms < self.compaction.first_horizon.load(Ordering::Relaxed) {
+        if what.cleanable_bytes == 0 && now_ms < self.log.compaction.first_horizon.load(Ordering::Relaxed) {
             return Ok(None);
         }
         let began = Instant::now();
-        let aborted = self.producers.aborted_in(self.log_start()..what.first_uncleanable)?;
-        let producers = self.producers.last_of_each()?;
+        let aborted = self.log.producers.aborted_in(self.log.log_start()..what.first_uncleanable)?;
+        let producers = self.log.producers.last_of_each()?;
         let throttle = Throttle::new(options.bytes_per_second);
         let mut pass =
-            Pass { log: self, options, config, closed, what, aborted, producers, now_ms, throttle };
+            Pass { log: self.log, options, config, closed, what, aborted, producers, now_ms, throttle };
         let (map, map_was_full) = pass.gather()?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {
-            topic: self.topic.to_string(),
-            partition: self.partition,
+            topic: self.log.topic.to_string(),
+            partition: self.log.partition,
             from: what.first_dirty,
             to: end,
             segments_before: 0,
@@ -374,19 +378,19 @@ impl Log {
             time: Duration::ZERO,
         };
         pass.rewrite(&map, end, &mut report)?;
-        self.compaction.cleaned_to.store(end, Ordering::Release);
-        self.context.ask_for_offset_files();
+        self.log.compaction.cleaned_to.store(end, Ordering::Release);
+        self.log.context.ask_for_offset_files();
         report.time = began.elapsed();
         Ok(Some(report))
     }
 
     /// Syncs closed segments and their indexes. In a `Disk` topic everything is synced, so that nothing in
     /// them is uncommitted.
-    fn sync_closed(self: &Arc<Self>) -> Result<()> {
-        let Some(lead) = self.lead_until(None) else { return Ok(()) };
-        match self.config().durability {
+    fn sync_closed(&self) -> Result<()> {
+        let Some(lead) = self.log.lead_until(None) else { return Ok(()) };
+        match self.log.config().durability {
             Durability::Disk => lead.commit(),
-            Durability::PageCache => self.sync(false).map(drop),
+            Durability::PageCache => self.log.sync(false).map(drop),
         }
     }
 }
@@ -571,7 +575,7 @@ impl Pass<'_> {
     }
 
     fn segment_config(&self) -> SegmentConfig {
-        let config = Log::segment_config(&self.config, self.log.contiguous);
+        let config = LogCore::segment_config(&self.config, self.log.contiguous);
         SegmentConfig { contiguous: false, ..config }
     }
 

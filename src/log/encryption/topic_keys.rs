@@ -16,12 +16,12 @@ use std::path::{Path, PathBuf};
 use super::{Encryption, TOPIC_KEYS};
 use crate::cipher::{Found, KeyId, LogCipher, key_ids};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Context, Log};
+use crate::log::{Context, Log, LogCore, Moment};
 use crate::segment::name::SegmentFile;
 use crate::segment::{self, Scan, Step};
 use crate::storage::{Open, Storage, check_sum, read_small, replace_summed};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
-use crate::types::{Offset, TopicName};
+use crate::types::TopicName;
 
 const VERSION_LINE: &str = "logstead-keys 1";
 
@@ -37,10 +37,10 @@ pub(super) struct Checked {
     unknown: Mutex<BTreeSet<KeyId>>,
 }
 
-impl Log {
+impl Encryption {
     /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
-    pub(crate) fn check_keyring(&self) -> Result<()> {
-        let Some(Encryption { cipher, checked, .. }) = self.encryption.as_deref() else { return Ok(()) };
+    pub(super) fn check_keyring(&self, log: &LogCore) -> Result<()> {
+        let Encryption { cipher, checked, .. } = self;
         if checked.is_accepted.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -48,7 +48,7 @@ impl Log {
         let before = checked.unknown.lock().clone();
         let mut search = Search { cipher, unknown: BTreeSet::new() };
         let is_known = match before.is_empty() {
-            true => search.topic(&self.context, &self.topic)?,
+            true => search.topic(&log.context, &log.topic)?,
             false => search.any_of(before)?,
         };
         let Some(key) = search.unknown.first().filter(|_| !is_known).map(KeyId::to_string) else {
@@ -56,52 +56,47 @@ impl Log {
             return Ok(());
         };
         *checked.unknown.lock() = search.unknown;
-        Err(ErrorKind::WrongKey { topic: self.topic.to_string(), key }.into())
+        Err(ErrorKind::WrongKey { topic: log.topic.to_string(), key }.into())
     }
 
     /// Notes the key of a record that is about to be written, if it is the topic's first since the store was opened.
-    pub(super) fn note_first_key(&self, encryption: &Encryption, id: Option<KeyId>) {
-        if let Some(id) = id.filter(|_| !encryption.checked.is_noted.load(Ordering::Relaxed))
-            && self.check_writable().is_ok()
+    pub(super) fn note_first_key(&self, log: &LogCore, id: Option<KeyId>) {
+        if let Some(id) = id.filter(|_| !self.checked.is_noted.load(Ordering::Relaxed))
+            && log.check_writable().is_ok()
         {
-            encryption.checked.is_noted.store(true, Ordering::Relaxed);
-            if self.context.keyring.is_first_use(self.topic()) {
+            self.checked.is_noted.store(true, Ordering::Relaxed);
+            if log.context.keyring.is_first_use(log.topic()) {
                 // If this fails, the records tell the key.
-                let _ = write(&self.context, &self.topic, id);
+                let _ = write(&log.context, &log.topic, id);
             }
         }
     }
+}
 
-    /// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
-    pub(crate) fn keys_in_use(self: &Arc<Self>) -> Result<BTreeSet<KeyId>> {
-        let (moment, mut ids) = (self.moment()?, BTreeSet::new());
-        let _names = moment.keep_file_names()?;
-        let sealed = moment.sealed.iter().map(|segment| (segment, segment.written()));
-        for (segment, len) in sealed.chain([(&moment.last, moment.position)]).filter(|(_, len)| *len > 0) {
-            let file = segment.file(Open::Read)?;
-            let mut batches = segment.batches(file.as_ref(), 0..len, segment.base(), true)?.reading_ahead();
-            loop {
-                match batches.next()? {
-                    segment::Found::Batch { position, header } => {
-                        key_ids(&header, batches.batch(position, &header)?, |id| ids.extend([id]))?;
-                    }
-                    segment::Found::Damage { position, why } => {
-                        let path = segment.path();
-                        return Err(moment
-                            .damaged(format!("{} is damaged at byte {position}: {why}", path.display())));
-                    }
-                    segment::Found::End => break,
+/// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
+pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<BTreeSet<KeyId>> {
+    let (moment, mut ids) = (Moment::take(log)?, BTreeSet::new());
+    let _names = moment.keep_file_names()?;
+    let sealed = moment.sealed.iter().map(|segment| (segment, segment.written()));
+    for (segment, len) in sealed.chain([(&moment.last, moment.position)]).filter(|(_, len)| *len > 0) {
+        let file = segment.file(Open::Read)?;
+        let mut batches = segment.batches(file.as_ref(), 0..len, segment.base(), true)?.reading_ahead();
+        loop {
+            match batches.next()? {
+                segment::Found::Batch { position, header } => {
+                    key_ids(&header, batches.batch(position, &header)?, |id| ids.extend([id]))?;
                 }
+                segment::Found::Damage { position, why } => {
+                    let path = segment.path();
+                    return Err(
+                        moment.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
+                    );
+                }
+                segment::Found::End => break,
             }
         }
-        Ok(ids)
     }
-
-    /// Returns the offset after the last segment that is larger than `bytes`, or 0 if there is none.
-    pub(crate) fn end_of_segments_above(&self, bytes: u64) -> Offset {
-        let large = self.segments.all().into_iter().rfind(|segment| segment.written() > bytes);
-        large.map_or(0, |large| self.segments.next_base(large.base()).unwrap_or_else(|| self.log_end()))
-    }
+    Ok(ids)
 }
 
 /// Notes the key that new records of a topic get, in place of the one that was noted before.

@@ -17,7 +17,7 @@ use crate::error::{Error, ErrorKind};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{Arc, AtomicBool, Helpers, Mutex, Ordering, Wake, callback};
-use crate::time::{Clock, Still};
+use crate::time::{Clock, Still, Trusted};
 use crate::types::ReadOnly;
 use quota::Upkeep;
 
@@ -125,6 +125,11 @@ impl Context {
         if !matches!(error.kind(), ErrorKind::TopicDeleted { .. }) {
             self.unheard.lock().get_or_insert(error);
         }
+    }
+
+    /// Returns the time that determines the age of records.
+    pub(crate) fn trusted_now(&self) -> Trusted {
+        self.upkeep.now(self.clock.as_ref())
     }
 }
 

@@ -12,7 +12,6 @@
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 
-use crate::log::Log;
 use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
 use crate::types::Offset;
 
@@ -95,15 +94,6 @@ impl Opened {
     pub(crate) fn forget(&self, topic: &str) {
         self.ends.lock().remove(topic);
         // What was noted stays in the list, without effect: offsets of the topic are removed too.
-    }
-}
-
-impl Log {
-    /// Returns true if an offset that does not exist was lost, in a log without retention. Compaction leaves
-    /// gaps, but never moves the start. A broker's log may start anywhere.
-    pub(crate) fn is_lost(&self, offset: Offset) -> bool {
-        let chosen = self.segments.of(offset).filter(|chosen| chosen.segment.base() <= offset);
-        self.contiguous && chosen.is_none_or(|chosen| chosen.segment.is_contiguous())
     }
 }
 

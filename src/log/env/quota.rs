@@ -10,9 +10,9 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, HeldSpace, Result};
-use crate::log::Log;
 use crate::log::env::opened::Opened;
 use crate::log::retention::GroupPositions;
+use crate::log::{Log, LogCore};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering, Wake, Weak, callback};
 use crate::time::{Clock, Steady, Trusted};
 
@@ -285,7 +285,7 @@ impl Quota {
     }
 }
 
-impl Log {
+impl LogCore {
     /// Returns an error if the store has no room for this many more bytes in this log.
     #[inline]
     pub(in crate::log) fn admit(&self, bytes: u64) -> Result<()> {

@@ -14,10 +14,11 @@ use std::path::Path;
 
 use crate::error::Result;
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::Log;
+use crate::log::LogCore;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
 use crate::storage::{EntryKind, File, Open, Storage, read_small};
+use crate::sync::{Arc, OnceLock};
 use crate::types::Offset;
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
@@ -230,33 +231,59 @@ fn header_sum(file: &dyn File, position: u32) -> Result<u32> {
     Ok(crc32fast::hash(header.get(..read).unwrap_or_default()))
 }
 
-impl Log {
+/// The open file of a log: in a `Disk` topic, if it could be opened.
+#[derive(Debug, Default)]
+pub(in crate::log) struct CommittedFile(OnceLock<Arc<dyn File>>);
+
+impl CommittedFile {
     /// Opens the file. Errors are ignored: without it recovery only reads more, and a full disk must not keep
     /// a log from opening.
-    pub(in crate::log) fn open_committed_file(&self) {
-        let path = self.dir.join(FILE_NAME);
-        let file = match self.context.storage.open(&path, Open::Write) {
-            Err(error) if error.is_not_found() => self.context.storage.open(&path, Open::New),
+    pub(in crate::log) fn open(&self, log: &LogCore) {
+        let path = log.dir.join(FILE_NAME);
+        let file = match log.context.storage.open(&path, Open::Write) {
+            Err(error) if error.is_not_found() => log.context.storage.open(&path, Open::New),
             other => other,
         };
         if let Ok(file) = file {
             // If it was already set, it is the same file.
-            let _ = self.committed_file.set(file);
+            let _ = self.0.set(file);
         }
     }
 
+    /// Writes the committed end.
+    pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
+        let Some(file) = self.0.get() else { return };
+        let position = u32::try_from(position).unwrap_or(u32::MAX);
+        let slot = Committed { segment_base: active.base(), position, end_offset };
+        // If this fails, recovery reads more but loses nothing.
+        let _ = file.write_hint(&slot.encode(), 0);
+    }
+
+    /// Removes the committed end, so that readers in other processes return everything that is written.
+    pub(super) fn clear(&self) {
+        let Some(file) = self.0.get() else { return };
+        // If this fails, these readers see no new records until the next open.
+        let _ = file.write_hint(&[0; Committed::BYTES], 0);
+        // If a power cut after the next orderly stop brought the old content back, it would be taken for valid.
+        let _ = file.sync_data();
+    }
+
+    pub(in crate::log) fn sync(&self) -> Result<()> {
+        self.0.get().map_or(Ok(()), |file| file.sync_data())
+    }
+
     /// Writes down how the log ended, for the next open. Without this, the next open may miss some damage.
-    pub(in crate::log) fn note_stop(&self, active: &Segment) -> Result<()> {
-        if !self.contiguous {
+    pub(in crate::log) fn write_stop(&self, log: &LogCore, active: &Segment) -> Result<()> {
+        if !log.contiguous {
             return Ok(());
         }
-        if self.committed_file.get().is_none() {
-            self.open_committed_file();
+        if self.0.get().is_none() {
+            self.open(log);
         }
-        let (Some(word), Ok(position)) = (self.committed_file.get(), u32::try_from(active.written())) else {
+        let (Some(file), Ok(position)) = (self.0.get(), u32::try_from(active.written())) else {
             return Ok(());
         };
-        let end = Committed { segment_base: active.base(), position, end_offset: self.log_end() };
+        let end = Committed { segment_base: active.base(), position, end_offset: log.log_end() };
         let last = match active.find(end.end_offset - 1) {
             Ok(last) => last.and_then(|last| u32::try_from(last.position).ok()),
             Err(Fault::Bytes { .. }) => None,
@@ -264,7 +291,7 @@ impl Log {
         };
         let sum = last.map_or(Ok(0), |last| header_sum(active.file(Open::Read)?.as_ref(), last))?;
         let stop = Stop { end, last: last.unwrap_or(u32::MAX), sum };
-        word.write_hint(&stop.encode(), Committed::BYTES as u64)
+        file.write_hint(&stop.encode(), Committed::BYTES as u64)
     }
 }
 

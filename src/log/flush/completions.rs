@@ -8,17 +8,17 @@ use crate::sync::{Arc, AtomicUsize, Mutex, Ordering, callback};
 use crate::types::{Durability, Offset};
 
 /// Called once, with no lock held, when its records are committed or can no longer be.
-pub(crate) trait Completion: Send + Sync {
+pub(crate) trait Completion: std::fmt::Debug + Send + Sync {
     fn complete(&self, outcome: Result<Durability>);
 }
 
-#[derive(Default)]
-pub(in crate::log) struct Completions {
+#[derive(Debug, Default)]
+pub(super) struct Completions {
     queue: Mutex<Queue>,
     len: AtomicUsize,
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct Queue {
     waiting: VecDeque<(Offset, Arc<dyn Completion>)>,
     /// Whether a thread is calling completions.

@@ -7,8 +7,6 @@
 
 use std::time::{Duration, Instant};
 
-use super::committed_file::Committed;
-use super::completions::Completions;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Log;
 use crate::segment::Segment;
@@ -19,8 +17,8 @@ use crate::types::Offset;
 const GATHER_MAX: Duration = Duration::from_millis(1);
 
 /// Whether a thread leads a sync, and who waits for it.
-#[derive(Default)]
-pub(in crate::log) struct Flush {
+#[derive(Debug, Default)]
+pub(super) struct Flush {
     leading: AtomicBool,
     /// How often a thread has become the leader.
     leads: AtomicU64,
@@ -32,14 +30,6 @@ pub(in crate::log) struct Flush {
     /// How long the last sync took, in microseconds.
     sync_micros: AtomicU64,
     done: Condvar,
-    /// The functions to call when the high watermark reaches an offset.
-    pub(in crate::log) completions: Completions,
-}
-
-impl std::fmt::Debug for Flush {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Flush").field("leading", &self.leading).finish_non_exhaustive()
-    }
 }
 
 impl Flush {
@@ -60,7 +50,7 @@ impl Flush {
     }
 
     /// Wakes all threads that wait for the leader.
-    pub(in crate::log) fn wake_all(&self) {
+    pub(super) fn wake_all(&self) {
         // Without the lock, a thread that is about to sleep would miss this.
         let _waiting = self.waiting.lock();
         self.done.notify_all();
@@ -93,7 +83,7 @@ pub(crate) struct Lead<'l> {
 
 impl Drop for Lead<'_> {
     fn drop(&mut self) {
-        self.log.flush.end_lead();
+        self.log.flush.leader.end_lead();
         self.log.run_completions();
     }
 }
@@ -102,7 +92,7 @@ impl Lead<'_> {
     /// Gives the threads that the last leader has woken time to append again, so that the next sync covers
     /// all of them and not only the first. This takes no longer than a quarter of a sync.
     pub(crate) fn gather(&self) {
-        let flush = &self.log.flush;
+        let flush = &self.log.flush.leader;
         let expected = flush.woken.load(Ordering::Relaxed);
         if expected < 2 || cfg!(logstead_shuttle) {
             return;
@@ -123,14 +113,14 @@ impl Lead<'_> {
 impl Log {
     /// Makes this thread the leader, unless there is one.
     pub(crate) fn try_lead(self: &Arc<Self>) -> Option<Lead<'_>> {
-        self.flush.try_lead().then(|| Lead { log: self, _busy: callback::Busy::begin() })
+        self.flush.leader.try_lead().then(|| Lead { log: self, _busy: callback::Busy::begin() })
     }
 
     pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Lead<'_>> {
         loop {
             match self.try_lead() {
                 Some(lead) => return Some(lead),
-                None if self.flush.wait(deadline) => {}
+                None if self.flush.leader.wait(deadline) => {}
                 None => return None,
             }
         }
@@ -138,12 +128,12 @@ impl Log {
 
     /// Identifies the current sync, or the last one.
     pub(crate) fn last_lead(&self) -> u64 {
-        self.flush.leads.load(Ordering::Relaxed)
+        self.flush.leader.leads.load(Ordering::Relaxed)
     }
 
     /// Waits until the leader is done. Returns at once if there is none, and false if the time was up.
     pub(crate) fn wait_for_leader(&self, deadline: Option<Instant>) -> bool {
-        self.flush.wait(deadline)
+        self.flush.leader.wait(deadline)
     }
 
     /// Waits until everything below `end` is committed, and syncs if no other thread does. Returns false if
@@ -172,7 +162,7 @@ impl Log {
         callback::check_outside("an append that has to wait for a sync")?;
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         // Another thread may have synced in the meantime, so that there is room again.
-        if self.unsynced.bytes() <= self.config().flush_bytes {
+        if self.flush.unsynced.bytes() <= self.config().flush_bytes {
             return Ok(true);
         }
         match self.sync(true) {
@@ -203,12 +193,13 @@ impl Log {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
-        let ((active, position, end), covered) = self.unsynced.begin(|| {
-            let tail = self.tail.lock();
-            if active_too || !self.settings.on_disk() {
-                self.unsynced.cover_bytes();
-            }
-            (Arc::clone(&tail.active), tail.active.written(), tail.next_offset)
+        let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
+            self.writer.with_end(|active, next_offset| {
+                if active_too || !self.settings.on_disk() {
+                    self.flush.unsynced.cover_bytes();
+                }
+                (Arc::clone(active), active.written(), next_offset)
+            })
         });
         let also = (active_too && active.is_dirty()).then_some(&active);
         let work = also.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
@@ -217,25 +208,28 @@ impl Log {
             if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
                 return Err(self.sync_failed(&error));
             }
-            self.unsynced.put_back(covered);
+            self.flush.unsynced.put_back(covered);
             return Err(error);
         }
         if let Some(began) = began {
             let took = began.elapsed();
-            self.flush.sync_micros.store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
-            self.syncs.add(took);
+            self.flush
+                .leader
+                .sync_micros
+                .store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
+            self.flush.times.add(took);
         }
         // Errors do not matter here: a missing index is rebuilt, and that of the active segment is only a
         // hint.
         for segment in &covered.sealed {
             segment.close_index();
-            self.unsynced.remove_unfinished(segment);
+            self.flush.unsynced.remove_unfinished(segment);
         }
         also.into_iter().for_each(|active| drop(active.flush_index(false)));
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
         if commits {
-            self.note_committed(&active, position, end);
+            self.flush.committed_file.write(&active, position, end);
         }
         // Set after the file was written. So a transaction is decided only when readers in other processes know all
         // of its records.
@@ -243,7 +237,7 @@ impl Log {
         if self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel) < proven {
             self.context.ask_for_offset_files();
         }
-        self.unsynced.end();
+        self.flush.unsynced.end();
         if commits {
             for segment in &covered.sealed {
                 segment.show(segment.written());
@@ -264,7 +258,7 @@ impl Log {
         // After other errors, the files may belong to another program.
         if matches!(error.kind(), ErrorKind::Io { .. }) {
             // Waits for a running append. Later ones see the failure.
-            drop(self.tail.lock());
+            self.writer.with_end(|_, _| ());
             for segment in self.segments.all() {
                 // If this fails, recovery checks these bytes as it does after a crash.
                 let _ = segment.cut_uncommitted();
@@ -280,7 +274,7 @@ impl Log {
         let Some(_lead) = self.lead_until(None) else { return };
         // If the sync fails, the next append returns the error.
         if let Ok((active, position, end)) = self.sync(true) {
-            self.note_committed(&active, position, end);
+            self.flush.committed_file.write(&active, position, end);
         }
     }
 
@@ -288,21 +282,6 @@ impl Log {
     pub(in crate::log) fn cease_to_tell(self: &Arc<Self>) {
         // Waits for the current leader, because it may be about to write the file.
         let Some(_lead) = self.lead_until(None) else { return };
-        if let Some(file) = self.committed_file.get() {
-            // If this fails, these readers see no new records until the next open.
-            let _ = file.write_hint(&[0; Committed::BYTES], 0);
-            // If a power cut after the next orderly stop brought the old content back, it would be taken for
-            // valid.
-            let _ = file.sync_data();
-        }
-    }
-
-    /// Writes the committed end to `logstead-committed`.
-    pub(in crate::log) fn note_committed(&self, active: &Segment, position: u64, end_offset: Offset) {
-        let Some(file) = self.committed_file.get() else { return };
-        let position = u32::try_from(position).unwrap_or(u32::MAX);
-        let slot = Committed { segment_base: active.base(), position, end_offset };
-        // If this fails, recovery reads more but loses nothing.
-        let _ = file.write_hint(&slot.encode(), 0);
+        self.flush.committed_file.clear();
     }
 }

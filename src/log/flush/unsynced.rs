@@ -11,9 +11,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use crate::config::TopicConfig;
+use crate::error::Result;
 use crate::log::Log;
 use crate::segment::Segment;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, callback};
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
@@ -35,6 +36,9 @@ pub(in crate::log) struct Unsynced {
     listed: AtomicBool,
 }
 
+/// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.
+const SEALED_MAX: usize = 16;
+
 /// A value of `since_ms`.
 const AT_ONCE: u64 = 1;
 
@@ -46,7 +50,7 @@ pub(in crate::log) struct Covered {
 
 impl Unsynced {
     /// Returns how many bytes were written since the last sync began.
-    pub(in crate::log) fn bytes(&self) -> u64 {
+    pub(super) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
@@ -68,7 +72,7 @@ impl Unsynced {
         self.sealed_len.store(sealed.len(), Ordering::SeqCst);
     }
 
-    pub(in crate::log) fn sealed_len(&self) -> usize {
+    pub(super) fn sealed_len(&self) -> usize {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
@@ -89,7 +93,7 @@ impl Unsynced {
 
     /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the
     /// leader calls this. `look` locks the tail and calls [`Unsynced::cover_bytes`].
-    pub(in crate::log) fn begin<T>(&self, look: impl FnOnce() -> T) -> (T, Covered) {
+    pub(super) fn begin<T>(&self, look: impl FnOnce() -> T) -> (T, Covered) {
         // Reset before the end of the log is read, so that later writes make another sync due.
         let since_ms = self.since_ms.swap(0, Ordering::SeqCst);
         let found = look();
@@ -107,12 +111,12 @@ impl Unsynced {
     }
 
     /// Notes that the sync that begins now covers all bytes written so far. The tail must be locked.
-    pub(in crate::log) fn cover_bytes(&self) {
+    pub(super) fn cover_bytes(&self) {
         self.in_sync_bytes.store(self.bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
     }
 
     /// Undoes [`Unsynced::begin`] if the sync was not possible, so that the next one covers the same data.
-    pub(in crate::log) fn put_back(&self, covered: Covered) {
+    pub(super) fn put_back(&self, covered: Covered) {
         {
             let mut sealed = self.sealed.lock();
             sealed.splice(0..0, covered.sealed);
@@ -125,7 +129,7 @@ impl Unsynced {
     }
 
     /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count.
-    pub(in crate::log) fn end(&self) {
+    pub(super) fn end(&self) {
         self.in_sync_bytes.store(0, Ordering::Release);
     }
 }
@@ -141,20 +145,21 @@ impl Unsynced {
 impl Log {
     /// Returns true if the log has data that was not synced.
     fn has_unsynced(&self) -> bool {
-        self.failure().is_none() && (self.recovery_point() < self.log_end() || self.unsynced.sealed_len() > 0)
+        self.failure().is_none()
+            && (self.recovery_point() < self.log_end() || self.flush.unsynced.sealed_len() > 0)
     }
 
     /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` in a `Disk` topic, and at
     /// once if a segment of a `PageCache` topic was sealed.
     pub(in crate::log) fn note_unsynced(self: &Arc<Self>) {
-        let is_due = self.settings.on_disk() || self.unsynced.sealed_len() > 0;
-        let is_new = !self.unsynced.listed.load(Ordering::SeqCst) && self.context.unsynced.add(self);
+        let is_due = self.settings.on_disk() || self.flush.unsynced.sealed_len() > 0;
+        let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.context.unsynced.add(self);
         if !is_due {
             return;
         }
         let now = self.context.clock.monotonic();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
-        let since_ms = &self.unsynced.since_ms;
+        let since_ms = &self.flush.unsynced.since_ms;
         let is_first = since_ms.load(Ordering::SeqCst) == 0
             && since_ms.compare_exchange(0, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
         if (is_new || is_first)
@@ -166,7 +171,7 @@ impl Log {
 
     /// Has the maintenance threads sync the log at once. To be called after an append.
     pub(crate) fn ask_for_sync(&self) {
-        self.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
+        self.flush.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
         self.context.wake.wake();
     }
 
@@ -180,19 +185,50 @@ impl Log {
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
         let is_later = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
-        if self.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
+        if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
             self.context.wake.wake_by(now, now + wait);
         }
     }
 
     /// Returns the time of the monotonic clock at which a sync is due even if no caller waits for it.
     fn sync_due_at(&self) -> Option<Duration> {
-        let due = match self.unsynced.since_ms.load(Ordering::SeqCst) {
+        let due = match self.flush.unsynced.since_ms.load(Ordering::SeqCst) {
             0 => return None,
             AT_ONCE => 0,
             since => (since - 1).saturating_add(self.settings.flush_ms()),
         };
         self.failure().is_none().then_some(Duration::from_millis(due))
+    }
+
+    /// Called after an append whose caller does not wait for the commit, and may hold a lock of its own. Has the
+    /// maintenance threads sync what [`Log::bound_unsynced`] would sync. This waits only if too many files would stay
+    /// open otherwise.
+    pub(crate) fn ask_to_bound_unsynced(self: &Arc<Self>) -> Result<()> {
+        let sealed = self.flush.unsynced.sealed_len();
+        if sealed > 2 * SEALED_MAX {
+            return self.bound_unsynced();
+        }
+        if sealed > SEALED_MAX || self.flush.unsynced.bytes() > self.config().flush_bytes {
+            self.ask_for_sync();
+        }
+        self.context.bound_dirty();
+        Ok(())
+    }
+
+    /// Called after an append. If more than `flush_bytes` are unsynced, leads a sync or waits for the thread
+    /// that does. The leader of a sync must not call this.
+    pub(crate) fn bound_unsynced(self: &Arc<Self>) -> Result<()> {
+        // An append from inside a delivery hook must not wait for a sync. The next append does it.
+        if !callback::is_inside() {
+            if self.flush.unsynced.bytes() > self.config().flush_bytes {
+                self.wait_committed(self.log_end(), None)?;
+            }
+            if self.flush.unsynced.sealed_len() > SEALED_MAX {
+                self.sync_all()?;
+            }
+        }
+        self.context.bound_dirty();
+        Ok(())
     }
 }
 
@@ -230,7 +266,7 @@ impl UnsyncedLogs {
 
     fn retain_unsynced(&self, logs: &mut VecDeque<Arc<Log>>) {
         logs.retain(|log| {
-            let listed = &log.unsynced.listed;
+            let listed = &log.flush.unsynced.listed;
             log.has_unsynced() || {
                 listed.store(false, Ordering::SeqCst);
                 // Check again: an append may have written just before, and did not add the log because it was
@@ -246,7 +282,7 @@ impl UnsyncedLogs {
         let mut logs = self.logs.lock();
         // Checked with the list locked, because a log that was abandoned after the write must not get into
         // it.
-        if log.failure().is_some() || log.unsynced.listed.swap(true, Ordering::SeqCst) {
+        if log.failure().is_some() || log.flush.unsynced.listed.swap(true, Ordering::SeqCst) {
             return false;
         }
         logs.push_back(Arc::clone(log));

@@ -17,7 +17,7 @@
 //! - In a checkpoint, files are replaced under their names, so each check opens them by name. While a refresh
 //!   replaces segments by compacted ones, a reader keeps the segments that it has.
 
-mod snapshot;
+pub(super) mod snapshot;
 pub(super) mod watcher;
 
 use std::collections::VecDeque;
@@ -58,7 +58,7 @@ const INDEXES_MAX: usize = 8;
 pub(super) struct Follow {
     state: Mutex<State>,
     /// Whether the [`Lookout`](watcher::Lookout) knows that readers wait for this log.
-    pub(super) announced: AtomicBool,
+    announced: AtomicBool,
     /// The closed segments that were read last, whose indexes may be in memory.
     recent: Mutex<VecDeque<Arc<Segment>>>,
 }
@@ -115,37 +115,73 @@ enum Reload {
     Cut,
 }
 
-impl Follow {
-    /// Prepares a log that was just opened to follow its writer.
-    pub(super) fn begin(log: &Log) -> Result<()> {
-        let Some(follow) = &log.follow else { return Ok(()) };
-        let _still = log.context.hold_clock();
-        let mut state = follow.state.lock();
-        state.compared_at = log.context.clock.monotonic();
-        state.is_copy = checkpoint::is_finished(log.context.storage.as_ref(), &log.context.root)?.is_some();
-        state.identity = log.identity()?;
-        // The start that the store read when it was opened may be outdated.
-        log.take_start()?;
-        log.remember_last(&mut state)
-    }
+/// Keeps a log up to date with the process that writes it.
+pub(crate) struct Follower<'l> {
+    log: &'l Log,
+    follow: &'l Follow,
 }
 
-impl Log {
-    /// Takes over what the writer has done since the last check. Does nothing in a writable store.
-    pub(crate) fn look(&self) -> Result<()> {
+impl<'l> Follower<'l> {
+    pub(super) fn of(log: &'l Log, follow: &'l Follow) -> Self {
+        Follower { log, follow }
+    }
+
+    /// Prepares a log that was just opened.
+    pub(super) fn begin(&self) -> Result<()> {
+        let context = &self.log.context;
+        let _still = context.hold_clock();
+        let mut state = self.follow.state.lock();
+        state.compared_at = context.clock.monotonic();
+        state.is_copy = checkpoint::is_finished(context.storage.as_ref(), &context.root)?.is_some();
+        state.identity = self.identity()?;
+        // The start that the store read when it was opened may be outdated.
+        self.take_start()?;
+        self.remember_last(&mut state)
+    }
+
+    /// Called after a read has failed. Returns true if it should be repeated, because the writer has moved, replaced
+    /// or cut files meanwhile. If a checkpoint is being refreshed, this waits for a moment.
+    #[cold]
+    pub(super) fn reload_after(&self, error: &Error, is_last_attempt: bool) -> Result<bool> {
+        let context = &self.log.context;
+        if !error.is_moved() && !matches!(error.kind(), ErrorKind::Corrupt { .. }) {
+            return Ok(false);
+        }
+        let _still = context.hold_clock();
+        let mut state = self.follow.state.lock();
+        let reloads = state.reloads;
+        match error.is_moved() {
+            true => self.reload(&mut state, Reload::Moved)?,
+            false => self.look_with(&mut state, Duration::ZERO)?,
+        }
+        if state.reloads != reloads {
+            return Ok(true);
+        }
+        if !(error.is_moved() && state.is_copy && checkpoint::is_unfinished(context)) {
+            return Ok(false);
+        }
+        if is_last_attempt {
+            return Err(checkpoint::unfinished(&context.root));
+        }
+        drop(state);
+        std::thread::sleep(PAUSE);
+        Ok(true)
+    }
+
+    /// Takes over what the writer has done since the last check.
+    pub(super) fn look(&self) -> Result<()> {
         self.look_closely(NAMES_AGE)
     }
 
-    /// Like [`Log::look`]. Compares the names in the directory if the last comparison is `names_age` old.
-    pub(super) fn look_closely(&self, names_age: Duration) -> Result<()> {
-        let Some(follow) = &self.follow else { return Ok(()) };
-        let before = self.high_watermark();
+    /// Like [`Follower::look`]. Compares the names in the directory if the last comparison is `names_age` old.
+    fn look_closely(&self, names_age: Duration) -> Result<()> {
+        let before = self.log.high_watermark();
         let looked = {
-            let _still = self.context.hold_clock();
-            self.look_with(&mut follow.state.lock(), names_age)
+            let _still = self.log.context.hold_clock();
+            self.look_with(&mut self.follow.state.lock(), names_age)
         };
-        if self.high_watermark() != before || looked.is_err() {
-            self.bells.ring();
+        if self.log.high_watermark() != before || looked.is_err() {
+            self.log.bells.ring();
         }
         looked
     }
@@ -153,14 +189,14 @@ impl Log {
     /// Returns true if there are records after the known end but no committed end, although these settings
     /// require one. The settings may have changed.
     pub(crate) fn is_unsure(&self) -> bool {
-        self.follow.as_ref().is_some_and(|follow| follow.state.lock().unsure)
+        self.follow.state.lock().unsure
     }
 
     fn look_with(&self, state: &mut State, names_age: Duration) -> Result<()> {
         if state.gone {
             return Err(self.deleted());
         }
-        let compares = self.context.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
+        let compares = self.log.context.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
         if compares || state.is_copy {
             // The name may now lead to another file.
             state.slot = None;
@@ -172,62 +208,24 @@ impl Log {
         match reload {
             Ok(None) => Ok(()),
             Ok(Some(why)) => self.reload(state, why),
-            Err(error) if is_moved(&error) => self.reload(state, Reload::Moved),
+            Err(error) if error.is_moved() => self.reload(state, Reload::Moved),
             Err(error) => Err(error),
-        }
-    }
-
-    /// Repeats a read that failed only because files were moved, replaced or cut meanwhile, by the writer or
-    /// by retention in this process. If a checkpoint is being refreshed, this waits for a moment.
-    pub(super) fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
-        let mut left = ATTEMPTS;
-        loop {
-            let result = read();
-            let Err(error) = &result else { return result };
-            let (moved, damaged) = (is_moved(error), matches!(error.kind(), ErrorKind::Corrupt { .. }));
-            if left == 0 || !(moved || damaged) {
-                return result;
-            }
-            left -= 1;
-            let Some(follow) = &self.follow else {
-                if moved {
-                    continue;
-                }
-                return result;
-            };
-            let _still = self.context.hold_clock();
-            let mut state = follow.state.lock();
-            let reloads = state.reloads;
-            match moved {
-                true => self.reload(&mut state, Reload::Moved)?,
-                false => self.look_with(&mut state, Duration::ZERO)?,
-            }
-            if state.reloads == reloads {
-                if !(moved && state.is_copy && checkpoint::is_unfinished(&self.context)) {
-                    return result;
-                }
-                if left == 0 {
-                    return Err(checkpoint::unfinished(&self.context.root));
-                }
-                drop(state);
-                std::thread::sleep(PAUSE);
-            }
         }
     }
 
     /// Adds what comes after the known end, or returns why the files must be opened again.
     fn take_news(&self, state: &mut State) -> Result<Option<Reload>> {
         (state.told, state.unsure) = (false, false);
-        if !self.contiguous || self.context.shows == ReadOnly::Written {
+        if !self.log.contiguous || self.log.context.shows == ReadOnly::Written {
             return self.take_written(state);
         }
         let slot = self.read_slot(state)?;
         state.told = matches!(slot, Slot::At(_));
         match slot {
             Slot::At(committed) => self.take_committed(state, committed),
-            Slot::Absent if self.config().durability == Durability::Disk => {
+            Slot::Absent if self.log.config().durability == Durability::Disk => {
                 // The writer creates this file before the first record, unless that failed.
-                let active = self.segments.last();
+                let active = self.log.segments.last();
                 state.unsure = active.is_some_and(|active| active.is_outgrown().unwrap_or(false));
                 Ok(None)
             }
@@ -239,7 +237,7 @@ impl Log {
     fn read_slot(&self, state: &mut State) -> Result<Slot> {
         let file = match &state.slot {
             Some(file) => file,
-            None => match self.context.storage.open(&self.dir.join(FILE_NAME), Open::Read) {
+            None => match self.log.context.storage.open(&self.log.dir.join(FILE_NAME), Open::Read) {
                 Ok(file) => state.slot.insert(file),
                 Err(error) if error.is_not_found() => return Ok(Slot::Absent),
                 Err(error) => return Err(error),
@@ -253,10 +251,10 @@ impl Log {
     }
 
     fn take_committed(&self, state: &mut State, committed: Committed) -> Result<Option<Reload>> {
-        if committed.end_offset <= self.high_watermark() {
+        if committed.end_offset <= self.log.high_watermark() {
             return Ok(None);
         }
-        let Some(active) = self.segments.last() else { return Ok(Some(Reload::Names)) };
+        let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
         let (from, to) = (active.written(), u64::from(committed.position));
         // A file that is too short for its committed end was replaced by another one.
         if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
@@ -279,7 +277,7 @@ impl Log {
     }
 
     fn take_written(&self, state: &mut State) -> Result<Option<Reload>> {
-        let Some(active) = self.segments.last() else { return Ok(Some(Reload::Names)) };
+        let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
         let file = match active.file(Open::Read) {
             // If there is no file, nothing was ever written.
             Err(error) if error.is_not_found() && active.written() == 0 => return Ok(None),
@@ -304,13 +302,13 @@ impl Log {
         if state.is_copy && len == from && self.is_longer_by_name(&active, len)? {
             return Ok(Some(Reload::Names));
         }
-        let end = self.high_watermark();
+        let end = self.log.high_watermark();
         // Bytes after the last whole batch are still being written, or damaged, and the log ends there.
         if end == active.base() || active.written() < len {
             return Ok(None);
         }
         // The next segment begins where this one ends.
-        match self.context.storage.open(&self.dir.join(name::log(end)), Open::Read) {
+        match self.log.context.storage.open(&self.log.dir.join(name::log(end)), Open::Read) {
             Ok(_) => Ok(Some(Reload::Names)),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
@@ -319,12 +317,12 @@ impl Log {
 
     /// Returns true if the name of a segment leads to a longer file than the open one.
     fn is_longer_by_name(&self, segment: &Segment, len: u64) -> Result<bool> {
-        Ok(self.context.storage.open(&segment.path(), Open::Read)?.len()? > len)
+        Ok(self.log.context.storage.open(&segment.path(), Open::Read)?.len()? > len)
     }
 
     /// Counts the batches in `bytes`, up to the first one that is not whole or not in its place.
     fn note_batches(&self, active: &Segment, bytes: Range<u64>, checked: bool) -> Result<Noted> {
-        let mut noted = Noted { end: bytes.start, next_offset: self.high_watermark(), last: None };
+        let mut noted = Noted { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
         let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
             match scan.next(checked)? {
@@ -343,17 +341,18 @@ impl Log {
 
     fn follows(&self, active: &Segment, header: &BatchHeader, next: Offset) -> bool {
         let in_reach = header.last_offset() - active.base() <= Offset::from(i32::MAX);
-        let behind = if self.contiguous { header.base_offset == next } else { header.base_offset >= next };
+        let behind =
+            if self.log.contiguous { header.base_offset == next } else { header.base_offset >= next };
         in_reach && behind
     }
 
     /// Remembers the last batch, to detect later if the log was cut.
     fn remember_last(&self, state: &mut State) -> Result<()> {
-        let Some(active) = self.segments.last().filter(|active| active.written() > 0) else {
+        let Some(active) = self.log.segments.last().filter(|active| active.written() > 0) else {
             state.last = None;
             return Ok(());
         };
-        state.last = match active.find(self.high_watermark() - 1) {
+        state.last = match active.find(self.log.high_watermark() - 1) {
             Ok(Some(found)) => header_at(active.file(Open::Read)?.as_ref(), found.position)?,
             Err(Fault::Disk(error)) => return Err(error),
             Ok(None) | Err(Fault::Bytes { .. }) => None,
@@ -362,21 +361,23 @@ impl Log {
     }
 
     fn publish(&self, end: Offset) {
-        self.ends.log_end.store(end, Ordering::SeqCst);
-        self.ends.high_watermark.store(end, Ordering::SeqCst);
+        self.log.ends.log_end.store(end, Ordering::SeqCst);
+        self.log.ends.high_watermark.store(end, Ordering::SeqCst);
     }
 
     /// Checks whether the directory has other segments than the known ones.
     fn compare_names(&self, state: &mut State) -> Result<Option<Reload>> {
-        state.compared_at = self.context.clock.monotonic();
-        let (now, known) =
-            (compact::readable(self.context.storage.as_ref(), &self.dir)?, self.compaction.cleaned());
+        state.compared_at = self.log.context.clock.monotonic();
+        let (now, known) = (
+            compact::readable(self.log.context.storage.as_ref(), &self.log.dir)?,
+            self.log.compaction.cleaned(),
+        );
         // The other fields are not known if the file is lost.
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
         }
         self.check_identity(state)?;
-        let entries = match self.context.storage.list(&self.dir) {
+        let entries = match self.log.context.storage.list(&self.log.dir) {
             Err(error) if error.is_not_found() => {
                 state.gone = true;
                 return Err(self.deleted());
@@ -396,7 +397,7 @@ impl Log {
             }
         }
         listed.sort_unstable();
-        let known = self.segments.all();
+        let known = self.log.segments.all();
         let last = known.last().map_or(-1, |last| last.base());
         // If a committed end is published, later segments do not count yet.
         let is_longer = !state.told && listed.last().is_some_and(|(base, _)| *base > last);
@@ -421,35 +422,35 @@ impl Log {
     /// may be changing them.
     fn take_start(&self) -> Result<bool> {
         let epochs = unreadable_is_none(
-            read_epochs(self.context.storage.as_ref(), &self.dir.join(LEADER_EPOCHS)).map(Some),
+            read_epochs(self.log.context.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
         )?;
         let first = epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
-        if first <= self.log_start() {
+        if first <= self.log.log_start() {
             return Ok(true);
         }
         let told = self.told(LOG_STARTS)?;
-        let start = match self.contiguous {
+        let start = match self.log.contiguous {
             true => {
-                let segments = self.segments.all();
+                let segments = self.log.segments.all();
                 confirmed(told, epochs.as_deref(), segments.iter().map(|segment| segment.base()))
             }
             false => told,
         };
         let start = start.unwrap_or(0);
         // The new start may be after the last record that is known here.
-        self.ends.log_start.fetch_max(start.min(self.high_watermark()), Ordering::AcqRel);
-        Ok(self.log_start() >= start && told.unwrap_or(0) >= first)
+        self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
+        Ok(self.log.log_start() >= start && told.unwrap_or(0) >= first)
     }
 
     /// Returns what one of the store's offset files says about this partition.
     fn told(&self, file: &str) -> Result<Option<Offset>> {
-        let offsets = read_offsets(self.context.storage.as_ref(), &self.context.root.join(file));
-        let key = (self.topic.to_string(), self.partition);
+        let offsets = read_offsets(self.log.context.storage.as_ref(), &self.log.context.root.join(file));
+        let key = (self.log.topic.to_string(), self.log.partition);
         unreadable_is_none(offsets.map(|offsets| offsets.get(&key).copied()))
     }
 
     fn identity(&self) -> Result<Option<Vec<u8>>> {
-        read_small(self.context.storage.as_ref(), &self.dir.join("partition.metadata"))
+        read_small(self.log.context.storage.as_ref(), &self.log.dir.join("partition.metadata"))
     }
 
     /// Returns an error if the directory belongs to another topic with the same name. Must be called after
@@ -463,25 +464,31 @@ impl Log {
     }
 
     fn deleted(&self) -> Error {
-        ErrorKind::TopicDeleted { topic: self.topic.to_string() }.into()
+        ErrorKind::TopicDeleted { topic: self.log.topic.to_string() }.into()
     }
 
     /// Returns true if the directory no longer belongs to this topic.
     pub(crate) fn is_gone(&self) -> bool {
-        self.follow.as_ref().is_some_and(|follow| follow.state.lock().gone)
+        self.follow.state.lock().gone
     }
 
     /// Opens the files again and continues with their content. While another process moves them, nothing
     /// changes here, and the next check comes soon.
     fn reload(&self, state: &mut State, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            if state.is_copy && checkpoint::is_unfinished(&self.context) {
+            if state.is_copy && checkpoint::is_unfinished(&self.log.context) {
                 return Ok(());
             }
-            let (hints, config) = (self.hints(why)?, self.config());
-            let found =
-                Opening::new(&self.context, &self.topic, self.partition, &config, hints, &self.source.pins)
-                    .and_then(|mut opening| Ok((opening.segments()?, opening)));
+            let (hints, config) = (self.hints(why)?, self.log.config());
+            let found = Opening::new(
+                &self.log.context,
+                &self.log.topic,
+                self.log.partition,
+                &config,
+                hints,
+                &self.log.source.pins,
+            )
+            .and_then(|mut opening| Ok((opening.segments()?, opening)));
             let ((segments, next), mut opening) = match found {
                 Ok((_, opening)) if opening.is_in_flux() => {
                     std::thread::sleep(PAUSE);
@@ -489,32 +496,32 @@ impl Log {
                 }
                 Ok(found) => found,
                 // If the directory is gone, the next comparison of names reports it.
-                Err(error) if is_moved(&error) && self.is_there() => {
+                Err(error) if error.is_moved() && self.is_there() => {
                     std::thread::sleep(PAUSE);
                     continue;
                 }
-                Err(error) if is_moved(&error) => break,
+                Err(error) if error.is_moved() => break,
                 Err(error) => return Err(error),
             };
-            if opening.is_limited() && next < self.high_watermark() {
+            if opening.is_limited() && next < self.log.high_watermark() {
                 return Ok(());
             }
-            if state.is_copy && checkpoint::is_unfinished(&self.context) {
+            if state.is_copy && checkpoint::is_unfinished(&self.log.context) {
                 // A refresh has started meanwhile, so the segments that were found may be incomplete.
                 return Ok(());
             }
             self.check_identity(state)?;
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
-            self.producers.replace(opening.producers(&segments, log_start, next)?);
+            self.log.producers.replace(opening.producers(&segments, log_start, next)?);
             if why == Reload::Cut {
-                self.distrust_keys();
+                self.log.key_index.distrust();
             }
             // A segment may have the same length as the one that it has replaced.
-            let is_exchanged = opening.cleaned.exchanges != self.compaction.cleaned().exchanges;
+            let is_exchanged = opening.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
             self.go_on_with(segments, why == Reload::Names && !is_exchanged);
-            self.compaction.set_cleaned(opening.cleaned);
-            self.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
+            self.log.compaction.set_cleaned(opening.cleaned);
+            self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(next);
             state.reloads += 1;
             state.slot = None;
@@ -525,7 +532,7 @@ impl Log {
     }
 
     fn is_there(&self) -> bool {
-        self.context.storage.list(&self.dir).is_ok()
+        self.log.context.storage.list(&self.log.dir).is_ok()
     }
 
     /// What is known already: all that was read so far or, after a cut, what the offset files prove.
@@ -533,32 +540,32 @@ impl Log {
         Ok(OpenHints {
             recovery_point: match why {
                 // Up to the last record and not after it, so that the end of its segment is checked again.
-                Reload::Names | Reload::Moved => Some(self.high_watermark().saturating_sub(1)),
+                Reload::Names | Reload::Moved => Some(self.log.high_watermark().saturating_sub(1)),
                 Reload::Cut => self.told(RECOVERY_POINTS)?,
             },
             log_start: self.told(LOG_STARTS)?,
             clean: false,
-            contiguous: self.contiguous,
-            cleaned_to: self.cleaned_to(),
+            contiguous: self.log.contiguous,
+            cleaned_to: self.log.compaction.cleaned_to(),
         })
     }
 
     fn go_on_with(&self, segments: Vec<Arc<Segment>>, keeps_known: bool) {
-        if let (Some(follow), Some(last)) = (&self.follow, segments.last()) {
-            self.tail.lock().active = Arc::clone(last);
+        if let Some(last) = segments.last() {
+            self.log.writer.set_active(last);
             // These segments would keep removed files open.
-            follow.recent.lock().clear();
+            self.follow.recent.lock().clear();
         }
-        self.segments.take_over(segments, keeps_known);
+        self.log.segments.take_over(segments, keeps_known);
     }
 
     /// Notes that a segment is read. If indexes cannot be mapped, that of the segment which was not read for
     /// longest is dropped from memory.
     pub(super) fn note_read(&self, segment: &Arc<Segment>) {
-        let Some(follow) = self.follow.as_ref().filter(|_| segment.is_sealed() && !segment.maps()) else {
+        if !segment.is_sealed() || segment.maps() {
             return;
-        };
-        let mut recent = follow.recent.lock();
+        }
+        let mut recent = self.follow.recent.lock();
         if recent.iter().any(|other| Arc::ptr_eq(other, segment)) {
             return;
         }
@@ -583,7 +590,7 @@ pub(super) fn while_moving<T>(context: &Context, open: impl Fn() -> Result<T>) -
         let opened = open();
         // Checked again afterwards: if a refresh has started meanwhile, the log may be incomplete.
         let is_unfinished = was_unfinished || checkpoint::is_unfinished(context);
-        if !is_unfinished && !opened.as_ref().is_err_and(is_moved) {
+        if !is_unfinished && !opened.as_ref().is_err_and(Error::is_moved) {
             return opened;
         }
         if left == 0 {
@@ -599,11 +606,6 @@ fn unreadable_is_none<T>(result: Result<Option<T>>) -> Result<Option<T>> {
         Err(error) if error.is_corrupt() => Ok(None),
         other => other,
     }
-}
-
-/// Returns true if a file is gone, or if another one took its place.
-fn is_moved(error: &Error) -> bool {
-    error.is_not_found() || matches!(error.kind(), ErrorKind::BadFile { .. })
 }
 
 fn header_at(file: &dyn File, position: u64) -> Result<Option<(u64, [u8; BATCH_HEADER_BYTES])>> {

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
 
-use super::{PAUSE, is_moved};
+use super::PAUSE;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key_index::range_of;
@@ -33,87 +33,83 @@ const ATTEMPTS: usize = 1_000;
 /// Between the first attempts there is no pause: most changes take less time than that.
 const QUICK_ATTEMPTS: usize = 20;
 
-impl Log {
-    /// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
-    /// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
-    pub(crate) fn open_still(
-        context: &Context,
-        topic: &TopicName,
-        partition: i32,
-        config: Arc<TopicConfig>,
-        hints: &OpenHints,
-        room: &mut usize,
-    ) -> Result<Arc<Log>> {
-        let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
-        let storage = &context.storage;
-        let mut taking =
-            Taking { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
-        let mut last = None;
-        for attempt in 0..ATTEMPTS {
-            if attempt >= QUICK_ATTEMPTS {
-                std::thread::sleep(PAUSE);
-            }
-            let files = match taking.take() {
-                Ok(Some(files)) => files,
-                Ok(None) => continue,
-                Err(error) if is_moved(&error) && storage.list(&dir).is_ok() => {
-                    last = Some(error);
-                    continue;
-                }
-                Err(error) => return Err(error),
-            };
-            let still = Arc::new(
-                context.with_storage(Arc::new(Frozen::new(storage, &dir, files)), ReadOnly::Committed),
-            );
-            let hints = OpenHints { clean: false, ..hints.clone() };
-            let opened = Log::open_once(&still, topic, partition, &config, hints.clone(), Arc::default());
-            if checkpoint::is_unfinished(context) {
-                return Err(checkpoint::unfinished(&context.root));
-            }
-            match opened {
-                Ok((log, _)) => {
-                    log.sync_unproven(hints.recovery_point.unwrap_or(0))?;
-                    *room -= taking.open.len();
-                    return Ok(log);
-                }
-                Err(error) if is_moved(&error) => last = Some(error),
-                Err(error) => return Err(error),
-            }
+/// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
+/// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
+pub(crate) fn open_still(
+    context: &Context,
+    topic: &TopicName,
+    partition: i32,
+    config: Arc<TopicConfig>,
+    hints: &OpenHints,
+    room: &mut usize,
+) -> Result<Arc<Log>> {
+    let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
+    let storage = &context.storage;
+    let mut taking = Taking { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
+    let mut last = None;
+    for attempt in 0..ATTEMPTS {
+        if attempt >= QUICK_ATTEMPTS {
+            std::thread::sleep(PAUSE);
         }
-        let why = "another process changes its files all the time; try again".to_owned();
-        let busy = || ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into();
-        Err(last.unwrap_or_else(busy))
+        let files = match taking.take() {
+            Ok(Some(files)) => files,
+            Ok(None) => continue,
+            Err(error) if error.is_moved() && storage.list(&dir).is_ok() => {
+                last = Some(error);
+                continue;
+            }
+            Err(error) => return Err(error),
+        };
+        let still =
+            Arc::new(context.with_storage(Arc::new(Frozen::new(storage, &dir, files)), ReadOnly::Committed));
+        let hints = OpenHints { clean: false, ..hints.clone() };
+        let opened = Log::open_once(&still, topic, partition, &config, hints.clone(), Arc::default());
+        if checkpoint::is_unfinished(context) {
+            return Err(checkpoint::unfinished(&context.root));
+        }
+        match opened {
+            Ok((log, _)) => {
+                sync_unproven(&log, hints.recovery_point.unwrap_or(0))?;
+                *room -= taking.open.len();
+                return Ok(log);
+            }
+            Err(error) if error.is_moved() => last = Some(error),
+            Err(error) => return Err(error),
+        }
     }
+    let why = "another process changes its files all the time; try again".to_owned();
+    let busy = || ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into();
+    Err(last.unwrap_or_else(busy))
+}
 
-    /// Opens a partition with everything that its writer has written, whether it was committed or not. The writer must
-    /// not exist any more. Everything is durable when this returns.
-    pub(crate) fn open_written(
-        context: &Context,
-        topic: &TopicName,
-        partition: i32,
-        config: Arc<TopicConfig>,
-    ) -> Result<Arc<Log>> {
-        let all = Arc::new(context.with_storage(Arc::clone(&context.storage), ReadOnly::Written));
-        let hints = OpenHints { contiguous: true, ..OpenHints::default() };
-        let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
-        log.sync_unproven(0)?;
-        Ok(log)
-    }
+/// Opens a partition with everything that its writer has written, whether it was committed or not. The writer must
+/// not exist any more. Everything is durable when this returns.
+pub(crate) fn open_written(
+    context: &Context,
+    topic: &TopicName,
+    partition: i32,
+    config: Arc<TopicConfig>,
+) -> Result<Arc<Log>> {
+    let all = Arc::new(context.with_storage(Arc::clone(&context.storage), ReadOnly::Written));
+    let hints = OpenHints { contiguous: true, ..OpenHints::default() };
+    let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
+    sync_unproven(&log, 0)?;
+    Ok(log)
+}
 
-    /// Syncs what the writer may not have synced yet. Otherwise a power cut could remove records that a copy
-    /// already has, and other records would get their offsets.
-    fn sync_unproven(&self, recovery_point: Offset) -> Result<()> {
-        let storage = self.context.storage.as_ref();
-        if Committed::read(storage, &self.dir)?.is_some_and(|told| told.end_offset >= self.high_watermark()) {
-            return Ok(());
-        }
-        let segments = self.segments.all();
-        let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
-        for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
-            segment.file(Open::Read)?.sync_data()?;
-        }
-        storage.sync_dir(&self.dir)
+/// Syncs what the writer may not have synced yet. Otherwise a power cut could remove records that a copy
+/// already has, and other records would get their offsets.
+fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
+    let storage = log.context.storage.as_ref();
+    if Committed::read(storage, &log.dir)?.is_some_and(|told| told.end_offset >= log.high_watermark()) {
+        return Ok(());
     }
+    let segments = log.segments.all();
+    let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
+    for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
+        segment.file(Open::Read)?.sync_data()?;
+    }
+    storage.sync_dir(&log.dir)
 }
 
 /// Takes the files of a directory as they are at one moment.

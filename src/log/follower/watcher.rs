@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use crate::limits::FOLLOW_INTERVAL;
 use crate::log::Log;
-use crate::log::follower::{NAMES_AGE, NAMES_AGE_ASLEEP};
+use crate::log::follower::{Follower, NAMES_AGE, NAMES_AGE_ASLEEP};
 use crate::storage::{Changes, Storage, Watch};
 use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, Rank, Weak};
 
@@ -104,7 +104,7 @@ impl Lookout {
             self.start();
             if !self.take_on(log, &log.dir) {
                 // If the directory was removed, nothing would be reported. The error wakes the reader.
-                let _ = log.look_closely(Duration::ZERO);
+                let _ = Follower::of(log, follow).look_closely(Duration::ZERO);
             }
         }
     }
@@ -235,8 +235,9 @@ fn keep_if_slept_on(log: &Weak<Log>, slept_on: &mut Vec<Arc<Log>>) -> bool {
 /// so that they find out themselves. This must not wake readers that check for themselves, or they would
 /// never sleep.
 fn look_for_sleepers(log: &Log, names_age: Duration) {
-    let _ = log.look_closely(names_age);
-    if log.is_unsure() {
+    let Some(follower) = log.follower() else { return };
+    let _ = follower.look_closely(names_age);
+    if follower.is_unsure() {
         log.bells.ring();
     }
 }

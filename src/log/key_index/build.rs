@@ -38,59 +38,57 @@ impl Plan {
     }
 }
 
-impl Log {
-    /// Passes the entries of the committed records in `offsets` to `take`. Goes on with records that were read
-    /// together with the last of these, but not to `limit`.
-    pub(super) fn index_records(
-        &self,
-        plan: &Plan,
-        place: &mut Option<Place>,
-        offsets: Range<Offset>,
-        limit: Offset,
-        take: &mut Take<'_>,
-    ) -> Result<()> {
-        let piece = self.context.index_memory.run_entries.min(PIECE);
-        let mut entries = Vec::new();
-        // Keys are not encrypted.
-        let options = match plan.by.headers.is_empty() {
-            true => ReadOptions::without_values(READ_BYTES),
-            false => ReadOptions::max_bytes(READ_BYTES),
-        };
-        let (mut at, mut mark) = (offsets.start, Mark::NONE);
-        while at < offsets.end {
-            if !self.context.read_only && self.is_closed() {
-                return Err(ErrorKind::Closed.into());
-            }
-            let records = match self.read_on(place, at, options) {
-                Ok(records) => records,
-                Err(error) => {
-                    at = match (behind_damage(&error, at), error.kind()) {
-                        (Some(next), _) => plan.add_unread(at..next.min(limit), &mut entries),
-                        // They were deleted in the meantime.
-                        (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
-                            valid.start.min(limit)
-                        }
-                        _ => return Err(error),
-                    };
-                    take(&mut entries, at, mark)?;
-                    continue;
-                }
-            };
-            for batch in records.batches().take_while(|batch| batch.base_offset() < limit) {
-                mark = Mark { base_offset: batch.base_offset(), crc: batch.crc() };
-                if batch.is_control() {
-                    continue;
-                }
-                for record in batch.records().take_while(|record| record.offset() < limit) {
-                    plan.add(&record, batch.position(), &mut entries);
-                    if entries.len() >= piece {
-                        take(&mut entries, record.offset() + 1, mark)?;
-                    }
-                }
-            }
-            at = records.next_offset().unwrap_or(offsets.end).min(limit);
-            take(&mut entries, at, mark)?;
+/// Passes the entries of the committed records in `offsets` to `take`. Goes on with records that were read
+/// together with the last of these, but not to `limit`.
+pub(super) fn index_records(
+    log: &Log,
+    plan: &Plan,
+    place: &mut Option<Place>,
+    offsets: Range<Offset>,
+    limit: Offset,
+    take: &mut Take<'_>,
+) -> Result<()> {
+    let piece = log.context.index_memory.run_entries.min(PIECE);
+    let mut entries = Vec::new();
+    // Keys are not encrypted.
+    let options = match plan.by.headers.is_empty() {
+        true => ReadOptions::without_values(READ_BYTES),
+        false => ReadOptions::max_bytes(READ_BYTES),
+    };
+    let (mut at, mut mark) = (offsets.start, Mark::NONE);
+    while at < offsets.end {
+        if !log.context.read_only && log.is_closed() {
+            return Err(ErrorKind::Closed.into());
         }
-        Ok(())
+        let records = match log.read_on(place, at, options) {
+            Ok(records) => records,
+            Err(error) => {
+                at = match (behind_damage(&error, at), error.kind()) {
+                    (Some(next), _) => plan.add_unread(at..next.min(limit), &mut entries),
+                    // They were deleted in the meantime.
+                    (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
+                        valid.start.min(limit)
+                    }
+                    _ => return Err(error),
+                };
+                take(&mut entries, at, mark)?;
+                continue;
+            }
+        };
+        for batch in records.batches().take_while(|batch| batch.base_offset() < limit) {
+            mark = Mark { base_offset: batch.base_offset(), crc: batch.crc() };
+            if batch.is_control() {
+                continue;
+            }
+            for record in batch.records().take_while(|record| record.offset() < limit) {
+                plan.add(&record, batch.position(), &mut entries);
+                if entries.len() >= piece {
+                    take(&mut entries, record.offset() + 1, mark)?;
+                }
+            }
+        }
+        at = records.next_offset().unwrap_or(offsets.end).min(limit);
+        take(&mut entries, at, mark)?;
     }
+    Ok(())
 }

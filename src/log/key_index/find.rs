@@ -4,7 +4,8 @@ use std::collections::VecDeque;
 use std::iter::FusedIterator;
 use std::ops::Range;
 
-use super::{Plan, State};
+use super::unread::search_unread;
+use super::{KeyIndex, Plan, State};
 use crate::config::{IndexedBy, IsolationLevel};
 use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
@@ -143,10 +144,10 @@ impl Places {
     }
 }
 
-impl Log {
+impl KeyIndex<'_> {
     /// Returns the last committed record with this value.
     pub(crate) fn last_of(
-        self: &Arc<Self>,
+        &self,
         wanted: Wanted,
         isolation_level: IsolationLevel,
     ) -> Result<Option<SharedRecord>> {
@@ -165,7 +166,7 @@ impl Log {
         };
         // Usually the latest entry leads to the record, and the others need not be collected.
         if let Some(latest) = latest
-            && let Some(records) = self.read_place((latest.offset, latest.position), isolation_level)?
+            && let Some(records) = read_place(self.log, (latest.offset, latest.position), isolation_level)?
             && let Some(record) = records.iter().next().filter(|record| record.offset() == latest.offset)
             && wanted.is_in(&record)
         {
@@ -176,16 +177,16 @@ impl Log {
 
     /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
     /// program must find what it has committed, whatever other transactions do.
-    fn last_behind_open(self: &Arc<Self>, wanted: &Wanted) -> Result<Option<SharedRecord>> {
-        let stable = self.stable_end()?;
-        if stable >= self.high_watermark() {
+    fn last_behind_open(&self, wanted: &Wanted) -> Result<Option<SharedRecord>> {
+        let stable = self.log.stable_end()?;
+        if stable >= self.log.high_watermark() {
             return Ok(None);
         }
-        let (end, undecided) = self.undecided()?;
+        let (end, undecided) = self.log.undecided()?;
         for record in self.find(wanted.clone(), stable..end, IsolationLevel::ReadUncommitted)?.rev() {
             let record = record?;
             let offset = record.record().offset();
-            let records = self.read(offset, ReadOptions::without_values(1))?;
+            let records = self.log.read(offset, ReadOptions::without_values(1))?;
             // A compaction may have removed it meanwhile.
             let Some(batch) = records.batches().next().filter(|batch| batch.base_offset() <= offset) else {
                 continue;
@@ -194,7 +195,7 @@ impl Log {
             let is_undecided = undecided.iter().any(|(first, producer)| *producer == id && *first <= offset);
             if !batch.is_transactional()
                 || !is_undecided
-                    && !self.producers.ends_in(offset..offset + 1)?.is_aborted(id, offset..offset + 1)?
+                    && !self.log.producers.ends_in(offset..offset + 1)?.is_aborted(id, offset..offset + 1)?
             {
                 return Ok(Some(record));
             }
@@ -204,16 +205,16 @@ impl Log {
 
     /// Returns the committed records with this value.
     pub(crate) fn find(
-        self: &Arc<Self>,
+        &self,
         wanted: Wanted,
         offsets: Range<Offset>,
         isolation_level: IsolationLevel,
     ) -> Result<OfKey> {
         self.check_indexed(&wanted)?;
-        let offsets = offsets.start.max(self.log_start())..offsets.end;
+        let offsets = offsets.start.max(self.log.log_start())..offsets.end;
         let state = self.keys_up_to_date()?;
         let search = |offsets: Range<Offset>, is_indexed: bool| Search {
-            log: Arc::clone(self),
+            log: Arc::clone(self.log),
             wanted: wanted.clone(),
             isolation_level,
             places: state.places(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
@@ -232,25 +233,25 @@ impl Log {
     }
 
     fn check_indexed(&self, wanted: &Wanted) -> Result<()> {
-        if wanted.is_indexed(&self.config().index) {
+        if wanted.is_indexed(&self.log.config().index) {
             return Ok(());
         }
         let by = match wanted {
             Wanted::Key(_) => "key".to_owned(),
             Wanted::Header(name, _) => format!("the header {name:?}"),
         };
-        Err(ErrorKind::NotIndexed { topic: self.topic.to_string(), by }.into())
+        Err(ErrorKind::NotIndexed { topic: self.log.topic.to_string(), by }.into())
     }
+}
 
-    /// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
-    fn read_place(&self, (offset, position): Place, level: IsolationLevel) -> Result<Option<Records>> {
-        match self.read_near(offset, position, level) {
-            Ok(records) => Ok(Some(records)),
-            Err(error) => match error.kind() {
-                ErrorKind::OffsetOutOfRange { valid, .. } if offset < valid.start => Ok(None),
-                _ => Err(error),
-            },
-        }
+/// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
+fn read_place(log: &Log, (offset, position): Place, level: IsolationLevel) -> Result<Option<Records>> {
+    match log.read_near(offset, position, level) {
+        Ok(records) => Ok(Some(records)),
+        Err(error) => match error.kind() {
+            ErrorKind::OffsetOutOfRange { valid, .. } if offset < valid.start => Ok(None),
+            _ => Err(error),
+        },
     }
 }
 
@@ -298,7 +299,7 @@ impl Search {
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
-            self.found = self.log.search_unread(&self.wanted, unread, self.isolation_level);
+            self.found = search_unread(&self.log, &self.wanted, unread, self.isolation_level);
         }
         loop {
             let place = match self.places.take(from_back) {
@@ -322,16 +323,16 @@ impl Search {
         if self.repairs > REPAIRS_MAX {
             return Err(damaged.damaged());
         }
-        if let Some(keys) = self.log.keys.get() {
+        if let Some(keys) = self.log.key_index.loaded.get() {
             keys.drop_run(&self.log, damaged);
         }
         let offsets = self.places.offsets.start.max(self.log.log_start())..self.places.offsets.end;
-        let state = self.log.keys_up_to_date()?;
+        let state = self.log.key_index().keys_up_to_date()?;
         if state.plan.as_ref().is_some_and(|plan| !plan.unread.within(&offsets).is_empty()) {
             // The records are damaged too, so the rest of the range is searched without the index.
             self.places = state.places(&self.wanted, 0..0);
             drop(state);
-            self.found = self.log.search_unread(&self.wanted, offsets, self.isolation_level);
+            self.found = search_unread(&self.log, &self.wanted, offsets, self.isolation_level);
         } else {
             self.places = state.places(&self.wanted, offsets);
         }
@@ -346,7 +347,7 @@ impl Search {
                 Some(found) => found,
                 None => {
                     let first = batch.offsets.start.max(self.log.log_start());
-                    let records = match self.log.read_place((first, place.1), level) {
+                    let records = match read_place(&self.log, (first, place.1), level) {
                         Err(_) if self.log.encryption.is_some() => None,
                         records => records?,
                     };
@@ -366,7 +367,7 @@ impl Search {
                 return Ok(record);
             }
         }
-        let Some(records) = self.log.read_place(place, level)? else { return Ok(None) };
+        let Some(records) = read_place(&self.log, place, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
         self.batch =
             batch.map(|batch| Batch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });

@@ -6,7 +6,8 @@
 //!   used only if the runs that it replaces are still in use.
 //! - The file of a merged run is synced before its parts are removed. Others can be indexed again quickly.
 
-use super::Keys;
+use super::files::{may_write_index, merge_runs, remove_runs};
+use super::{KeyIndex, Keys};
 use crate::error::Result;
 use crate::key_index::{Run, range_of};
 use crate::log::Log;
@@ -19,7 +20,7 @@ const MERGED: usize = 8;
 /// With more files than this, they are merged even if records arrive faster than they are indexed.
 const RUNS_MAX: usize = 64;
 
-/// What [`Log::tend_keys`] found.
+/// What [`KeyIndex::maintain`] found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tended {
     /// Records were committed since the last call.
@@ -28,62 +29,66 @@ pub(crate) struct Tended {
     pub(crate) has_more: bool,
 }
 
-impl Log {
+impl KeyIndex<'_> {
     /// Does a part of the work that is due. For one maintenance thread at a time.
-    pub(crate) fn tend_keys(self: &Arc<Self>) -> Result<Tended> {
-        let config = self.config();
-        if !self.may_write_index() {
+    pub(crate) fn maintain(&self) -> Result<Tended> {
+        let config = self.log.config();
+        if !may_write_index(self.log) {
             return Ok(Tended::default());
         }
         if !config.index.is_on() {
-            self.keys.get().into_iter().for_each(|keys| keys.discard(self));
+            self.log.key_index.loaded.get().into_iter().for_each(|keys| keys.discard(self.log));
             return Ok(Tended::default());
         }
         let keys = self.keys();
-        let end = self.high_watermark();
+        let end = self.log.high_watermark();
         // A search may have to wait for one step. An index that lags behind by less than half a file is left to it.
         let run_entries = keys.memory.run_entries as Offset;
         let (behind_min, step) = (run_entries / 2, run_entries * 4);
         let has_grown = keys.tended_to.swap(end, Ordering::Relaxed) != end;
-        let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log_start()));
+        let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
         let is_behind = indexed.is_none_or(|to| end - to >= behind_min);
         if is_behind {
             keys.update(
-                self,
+                self.log,
                 &config.index,
-                indexed.unwrap_or(self.log_start()).saturating_add(step).min(end),
+                indexed.unwrap_or(self.log.log_start()).saturating_add(step).min(end),
             )?;
         }
         let _merging = keys.merging.lock();
-        if !self.may_write_index() {
+        if !may_write_index(self.log) {
             return Ok(Tended::default());
         }
-        keys.remove_deleted(self);
-        let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.high_watermark() - to);
+        keys.remove_deleted(self.log);
+        let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
         let may_merge = behind < behind_min || keys.state.read().runs.len() > RUNS_MAX;
-        let has_worked = keys.rebuild_compacted(self)? || may_merge && keys.merge(self);
+        let has_worked = keys.rebuild_compacted(self.log)? || may_merge && keys.merge(self.log);
         Ok(Tended { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
     }
 
     /// Whether the log has an index, or had one that was switched off.
-    pub(crate) fn has_keys(&self) -> bool {
-        self.config().index.is_on() || self.keys.get().is_some()
+    pub(crate) fn exists(&self) -> bool {
+        self.log.config().index.is_on() || self.log.key_index.loaded.get().is_some()
     }
 
-    /// Whether records were committed since the last call of [`Log::tend_keys`].
+    /// Whether records were committed since the last call of [`KeyIndex::maintain`].
     pub(crate) fn has_grown(&self) -> bool {
-        self.keys.get().is_some_and(|keys| keys.tended_to.load(Ordering::Relaxed) != self.high_watermark())
+        self.log
+            .key_index
+            .loaded
+            .get()
+            .is_some_and(|keys| keys.tended_to.load(Ordering::Relaxed) != self.log.high_watermark())
     }
 
     /// Has a maintenance thread remove the index after it was switched off.
-    pub(in crate::log) fn note_index_settings(&self, was_on: bool) {
-        let is_on = self.config().index.is_on();
+    pub(in crate::log) fn settings_changed(&self, was_on: bool) {
+        let is_on = self.log.config().index.is_on();
         if was_on && !is_on {
             // Its presence says that there may be files.
             self.keys();
         }
         if was_on || is_on {
-            self.context.upkeep.tell_index_news();
+            self.log.context.upkeep.tell_index_news();
         }
     }
 }
@@ -101,7 +106,7 @@ impl Keys {
             state.runs = Arc::new(left);
             gone
         };
-        log.remove_runs(&gone);
+        remove_runs(log, &gone);
         self.count();
     }
 
@@ -138,7 +143,7 @@ impl Keys {
         };
         let settled = runs.get(..self.settled(&runs)).unwrap_or_default();
         let Some(old) = settled.windows(MERGED).find(are_alike) else { return false };
-        let merged = log.merge_runs(old, true);
+        let merged = merge_runs(log, old, true);
         merged.is_some_and(|merged| self.replace(log, old, vec![merged]))
     }
 
@@ -169,7 +174,7 @@ impl Keys {
         let names: Vec<String> = left.iter().map(|run| run.head.name()).collect();
         let gone: Vec<Arc<Run>> =
             gone.iter().filter(|run| !names.contains(&run.head.name())).cloned().collect();
-        log.remove_runs(&gone);
+        remove_runs(log, &gone);
         self.count();
         is_replaced
     }
@@ -177,7 +182,7 @@ impl Keys {
     /// Removes the whole index, because it was switched off.
     fn discard(&self, log: &Log) {
         let (_merging, mut place) = (self.merging.lock(), self.work.lock());
-        if log.config().index.is_on() || !log.may_write_index() || self.is_discarded.load(Ordering::Relaxed) {
+        if log.config().index.is_on() || !may_write_index(log) || self.is_discarded.load(Ordering::Relaxed) {
             return;
         }
         *place = None;

@@ -63,7 +63,7 @@ impl IndexMemory {
         while self.is_full() {
             let oldest = self.logs.lock().pop_front();
             let Some(oldest) = oldest.and_then(|oldest| oldest.upgrade()) else { break };
-            let Some(keys) = oldest.keys.get() else { continue };
+            let Some(keys) = oldest.key_index.loaded.get() else { continue };
             match Arc::ptr_eq(&oldest, log) {
                 true => keys.release_tail(log),
                 false => keys.release(&oldest),

@@ -30,9 +30,11 @@ use crate::config::IndexedBy;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Hasher, Run, range_of};
 use crate::sync::{
-    Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, in_parallel,
+    Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
 };
 use crate::types::Offset;
+use build::index_records;
+use files::{may_write_index, merge_runs, remove_runs, still_has, write_entries, write_run};
 use memory::BUILDERS;
 use tail::Tail;
 use unread::Unread;
@@ -51,7 +53,7 @@ const BEHIND_MAX: Offset = 1 << 18;
 const RECORD_BYTES_MIN: u64 = 8;
 
 #[derive(Debug)]
-pub(super) struct Keys {
+struct Keys {
     /// Locked by the thread that changes the index, with the place where it continues to read the log.
     work: Mutex<Option<Place>>,
     /// Locked by the thread that replaces runs by others with the same records.
@@ -251,12 +253,12 @@ impl Keys {
                 follows.then(|| Run::open(storage, &log.dir, &name).ok().flatten()).flatten().filter(|run| {
                     run.head.settings == checksum
                         && secret.is_none_or(|secret| secret == run.head.secret)
-                        && log.still_has(run)
+                        && still_has(log, run)
                         && unread.take_over(log, run)
                 });
             match run {
                 Some(run) => runs.push(Arc::new(run)),
-                None if log.may_write_index() => drop(storage.remove_file(&log.dir.join(name))),
+                None if may_write_index(log) => drop(storage.remove_file(&log.dir.join(name))),
                 None => {}
             }
         }
@@ -303,16 +305,16 @@ impl Keys {
     fn build(&self, log: &Arc<Log>, plan: &Plan, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
         let mut tail = Tail::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
-        log.index_records(plan, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
+        index_records(log, plan, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
             while tail.add(entries, to, mark) {
-                runs.push(Arc::new(log.write_run(plan, &tail)?));
+                runs.push(Arc::new(write_run(log, plan, &tail)?));
                 tail.restart();
             }
             Ok(())
         })?;
         tail.recent.cover(offsets.end);
         if !tail.is_empty() {
-            runs.push(Arc::new(log.write_run(plan, &tail)?));
+            runs.push(Arc::new(write_run(log, plan, &tail)?));
         }
         Ok(runs)
     }
@@ -324,7 +326,7 @@ impl Keys {
             *place = None;
         }
         let from = self.state.read().tail.recent.to().max(log.log_start());
-        log.index_records(&plan, place, from..end, Offset::MAX, &mut |entries, to, mark| {
+        index_records(log, &plan, place, from..end, Offset::MAX, &mut |entries, to, mark| {
             while self.state.write().tail.add(entries, to, mark) {
                 self.write_tail(log, &plan)?;
             }
@@ -380,7 +382,7 @@ impl Keys {
             let head = state.tail.head(plan);
             (head, state.tail.recent.entries().collect::<Vec<_>>())
         };
-        let run = Arc::new(log.write_entries(new.0, new.1.iter().copied())?);
+        let run = Arc::new(write_entries(log, new.0, new.1.iter().copied())?);
         let last = self.state.read().runs.last().cloned();
         let small = last.filter(|last| {
             // A full one can be part of a merge.
@@ -389,7 +391,7 @@ impl Keys {
                 && last.head.count as usize + run.head.count as usize <= self.memory.run_entries
         });
         let joined = small.and_then(|last| {
-            let joined = log.merge_runs(&[Arc::clone(&last), Arc::clone(&run)], false)?;
+            let joined = merge_runs(log, &[Arc::clone(&last), Arc::clone(&run)], false)?;
             Some((last, joined))
         });
         let mut old = Vec::new();
@@ -412,7 +414,7 @@ impl Keys {
             state.runs = Arc::new(runs);
             state.tail.restart();
         }
-        log.remove_runs(&old);
+        remove_runs(log, &old);
         Ok(())
     }
 
@@ -430,7 +432,7 @@ impl Keys {
             is_used
         };
         if is_used {
-            log.remove_runs(&[Arc::clone(run)]);
+            remove_runs(log, &[Arc::clone(run)]);
         }
     }
 
@@ -464,10 +466,23 @@ impl Keys {
     }
 }
 
-impl Log {
+/// The index of a log. The first search creates it.
+#[derive(Debug)]
+pub(super) struct LazyKeyIndex {
+    /// A store may have ten thousand logs without an index, so it is boxed.
+    loaded: OnceLock<Box<Keys>>,
+    /// Up to this offset no crash can have replaced records before the log was opened.
+    durable_when_opened: Offset,
+}
+
+impl LazyKeyIndex {
+    pub(super) fn new(durable_when_opened: Offset) -> Self {
+        LazyKeyIndex { loaded: OnceLock::new(), durable_when_opened }
+    }
+
     /// Returns the size of the index, without waiting for a thread that works on it.
-    pub(super) fn key_figures(&self) -> KeyFigures {
-        let Some(keys) = self.keys.get() else { return KeyFigures::default() };
+    pub(super) fn figures(&self) -> KeyFigures {
+        let Some(keys) = self.loaded.get() else { return KeyFigures::default() };
         KeyFigures {
             entries: keys.entries.load(Ordering::Relaxed),
             bytes: keys.file_bytes.load(Ordering::Relaxed),
@@ -475,15 +490,41 @@ impl Log {
         }
     }
 
-    fn keys(&self) -> &Keys {
-        self.keys.get_or_init(|| Box::new(Keys::new(&self.context.index_memory)))
+    /// Waits for a thread that works on the index. If the log is closed, no other one writes files.
+    pub(super) fn wait(&self) {
+        if let Some(keys) = self.loaded.get() {
+            drop(keys.merging.lock());
+            drop(keys.work.lock());
+        }
+    }
+
+    /// Notes that the log was cut, so that entries of its index can belong to other records.
+    pub(super) fn distrust(&self) {
+        if let Some(keys) = self.loaded.get() {
+            keys.stale.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// Searches and maintains the index of a log.
+pub(crate) struct KeyIndex<'l> {
+    log: &'l Arc<Log>,
+}
+
+impl<'l> KeyIndex<'l> {
+    pub(super) fn of(log: &'l Arc<Log>) -> Self {
+        KeyIndex { log }
+    }
+
+    fn keys(&self) -> &'l Keys {
+        self.log.key_index.loaded.get_or_init(|| Box::new(Keys::new(&self.log.context.index_memory)))
     }
 
     /// Brings the index up to date, and returns its state.
-    fn keys_up_to_date(self: &Arc<Self>) -> Result<impl Deref<Target = State>> {
-        let (keys, config) = (self.keys(), self.config());
+    fn keys_up_to_date(&self) -> Result<impl Deref<Target = State> + use<'l>> {
+        let (keys, config) = (self.keys(), self.log.config());
         loop {
-            keys.update(self, &config.index, self.high_watermark())?;
+            keys.update(self.log, &config.index, self.log.high_watermark())?;
             let state = keys.state.read();
             // Another thread may have found damage since, and dropped a part.
             if state.is_ready(&config.index, 0) {
@@ -494,32 +535,17 @@ impl Log {
 
     /// Writes the recent entries to a file, so that the next open does not have to index them again. For a log
     /// that is about to be closed.
-    pub(super) fn keep_keys(self: &Arc<Self>) {
-        let config = self.config();
-        let is_kept = self.may_write_index() && config.index.is_on();
-        let Some(keys) = self.keys.get().filter(|_| is_kept) else { return };
+    pub(super) fn save(&self) {
+        let config = self.log.config();
+        let is_kept = may_write_index(self.log) && config.index.is_on();
+        let Some(keys) = self.log.key_index.loaded.get().filter(|_| is_kept) else { return };
         // Only committed records are indexed. If this fails, closing the log returns the error.
-        let behind = self.log_end() - keys.state.read().tail.recent.to();
-        if behind <= BEHIND_MAX && self.sync_all().is_ok() {
-            let _ = keys.update(self, &config.index, self.high_watermark());
+        let behind = self.log.log_end() - keys.state.read().tail.recent.to();
+        if behind <= BEHIND_MAX && self.log.sync_all().is_ok() {
+            let _ = keys.update(self.log, &config.index, self.log.high_watermark());
         }
-        let _still = self.context.hold_clock();
+        let _still = self.log.context.hold_clock();
         let _work = keys.work.lock();
-        keys.release_tail(self);
-    }
-
-    /// Waits for a thread that works on the index. If the log is closed, no other one writes files.
-    pub(super) fn wait_for_keys(&self) {
-        if let Some(keys) = self.keys.get() {
-            drop(keys.merging.lock());
-            drop(keys.work.lock());
-        }
-    }
-
-    /// Notes that the log was cut, so that entries of its index can belong to other records.
-    pub(super) fn distrust_keys(&self) {
-        if let Some(keys) = self.keys.get() {
-            keys.stale.store(true, Ordering::Release);
-        }
+        keys.release_tail(self.log);
     }
 }

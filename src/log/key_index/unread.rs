@@ -74,35 +74,33 @@ pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
     }
 }
 
-impl Log {
-    /// Searches `offsets` without the index. Returns the records and the errors in the order of their offsets.
-    #[cold]
-    pub(super) fn search_unread(
-        &self,
-        wanted: &Wanted,
-        offsets: Range<Offset>,
-        isolation_level: IsolationLevel,
-    ) -> VecDeque<Result<SharedRecord>> {
-        // Keys are not encrypted, so a changed value of another key is no reason to fail.
-        let options = match wanted {
-            Wanted::Key(_) => ReadOptions::without_values(READ_BYTES),
-            Wanted::Header(..) => ReadOptions::max_bytes(READ_BYTES),
-        };
-        let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
-        let (mut found, mut at) = (VecDeque::new(), offsets.start.max(self.log_start()));
-        while at < offsets.end {
-            match self.read(at, options) {
-                Ok(records) => {
-                    let matches = records.iter().filter(|r| r.offset() < offsets.end && wanted.is_in(r));
-                    found.extend(matches.filter_map(|r| self.get(r.offset(), isolation_level).transpose()));
-                    at = records.next_offset().unwrap_or(offsets.end);
-                }
-                Err(error) => {
-                    at = behind_damage(&error, at).unwrap_or(offsets.end);
-                    found.push_back(Err(error));
-                }
+/// Searches `offsets` without the index. Returns the records and the errors in the order of their offsets.
+#[cold]
+pub(super) fn search_unread(
+    log: &Log,
+    wanted: &Wanted,
+    offsets: Range<Offset>,
+    isolation_level: IsolationLevel,
+) -> VecDeque<Result<SharedRecord>> {
+    // Keys are not encrypted, so a changed value of another key is no reason to fail.
+    let options = match wanted {
+        Wanted::Key(_) => ReadOptions::without_values(READ_BYTES),
+        Wanted::Header(..) => ReadOptions::max_bytes(READ_BYTES),
+    };
+    let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
+    let (mut found, mut at) = (VecDeque::new(), offsets.start.max(log.log_start()));
+    while at < offsets.end {
+        match log.read(at, options) {
+            Ok(records) => {
+                let matches = records.iter().filter(|r| r.offset() < offsets.end && wanted.is_in(r));
+                found.extend(matches.filter_map(|r| log.get(r.offset(), isolation_level).transpose()));
+                at = records.next_offset().unwrap_or(offsets.end);
+            }
+            Err(error) => {
+                at = behind_damage(&error, at).unwrap_or(offsets.end);
+                found.push_back(Err(error));
             }
         }
-        found
     }
+    found
 }

@@ -17,43 +17,38 @@ pub(crate) struct Markers {
     pub(crate) end: Result<Offset>,
 }
 
-impl Log {
+impl Markers {
     /// Ends the transactions of these producers (ids and epochs), with one write if possible, and shows the outcome to
     /// readers. Returns the end of the last marker.
     ///
     /// The outcome must be final: readers see it at once, although a crash may still remove the markers. Then
     /// the same ones have to be written again.
-    pub(crate) fn append_markers(
-        self: &Arc<Self>,
+    pub(crate) fn append(
+        log: &Arc<Log>,
         producers: &[(i64, i16)],
         kind: ControlType,
         coordinator_epoch: i32,
     ) -> Result<Offset> {
-        let markers = [self.write_markers(producers, kind, coordinator_epoch)?];
+        let markers = [Markers::write(log, producers, kind, coordinator_epoch)?];
         show(&markers);
         let [markers] = markers;
         markers.end
     }
 
-    /// Like [`Log::append_markers`], but does not show the outcome.
-    pub(crate) fn write_markers(
-        self: &Arc<Self>,
+    /// Like [`Markers::append`], but does not show the outcome.
+    pub(crate) fn write(
+        log: &Arc<Log>,
         producers: &[(i64, i16)],
         kind: ControlType,
         coordinator_epoch: i32,
     ) -> Result<Markers> {
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = log.context.clock.now_ms();
         let marker = |producer: &(i64, i16)| marker(*producer, kind, coordinator_epoch, now_ms);
         let mut markers = producers.iter().map(marker).collect::<Result<Vec<_>>>()?;
         let mut end = 0;
-        let appended = self.append_all_quietly(&mut markers, &mut end);
+        let appended = log.append_all_quietly(&mut markers, &mut end);
         let offsets = markers.iter().map(|marker| marker.header().base_offset).filter(|at| *at < end);
-        Ok(Markers { log: Arc::clone(self), offsets: offsets.collect(), end: appended.map(|()| end) })
-    }
-
-    /// Returns true if everything below `end` is on the device.
-    pub(crate) fn is_synced(&self, end: Offset) -> bool {
-        self.recovery_point() >= end
+        Ok(Markers { log: Arc::clone(log), offsets: offsets.collect(), end: appended.map(|()| end) })
     }
 }
 

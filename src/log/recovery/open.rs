@@ -21,7 +21,7 @@ use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
 use crate::log::recovery::compacted::Compacted;
-use crate::log::{Context, Log};
+use crate::log::{Context, LogCore};
 use crate::metrics::Pins;
 use crate::record::Invalid;
 use crate::segment::{Found, Segment, SegmentConfig, name};
@@ -390,7 +390,7 @@ impl<'c> Opening<'c> {
     }
 
     fn segment_config(&self) -> SegmentConfig {
-        let config = Log::segment_config(self.config, self.hints.contiguous);
+        let config = LogCore::segment_config(self.config, self.hints.contiguous);
         // Readers only map what no recovery cuts: closed segments below the committed end.
         SegmentConfig {
             maps: !self.context.read_only || self.limit.is_some(),

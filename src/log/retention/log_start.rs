@@ -25,7 +25,7 @@ use crate::metrics::event;
 use crate::segment::name::{self, DELETED_SUFFIX};
 use crate::segment::{Fault, Segment};
 use crate::storage::replace;
-use crate::sync::{Arc, MutexGuard, Ordering, callback};
+use crate::sync::{Arc, Ordering, callback};
 use crate::types::{Durability, Offset};
 
 /// How long to wait before trying again to remove a file.
@@ -53,19 +53,28 @@ pub(crate) struct Looked {
     pub(crate) views: Vec<View>,
 }
 
-impl Log {
+/// Deletes the oldest records of a log.
+pub(crate) struct Retention<'l> {
+    log: &'l Arc<Log>,
+}
+
+impl<'l> Retention<'l> {
+    pub(in crate::log) fn of(log: &'l Arc<Log>) -> Self {
+        Retention { log }
+    }
+
     pub(crate) fn look_for_retention(&self, now_ms: i64, held: Option<Held>) -> Looked {
         // Read in this order, so that the committed end is not beyond the log's end.
-        let committed = (self.log_start(), self.high_watermark());
-        let segments = self.segments.all();
-        let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log_end()]);
+        let committed = (self.log.log_start(), self.log.high_watermark());
+        let segments = self.log.segments.all();
+        let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log.log_end()]);
         let view = |(segment, end): (&Arc<Segment>, Offset)| View {
             base: segment.base(),
             end,
             bytes: segment.written(),
         };
         let views = segments.iter().zip(ends).map(view).collect();
-        Looked { views, segments, rules: Rules::new(&self.config(), committed, now_ms, held) }
+        Looked { views, segments, rules: Rules::new(&self.log.config(), committed, now_ms, held) }
     }
 
     /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
@@ -83,12 +92,12 @@ impl Log {
             Err(Fault::Bytes { .. }) => None,
             Err(Fault::Disk(error)) => return Err(error),
         };
-        stamp(youngest, || segment.modified_ms(), self.context.upkeep.opened_ms(), now_ms)
+        stamp(youngest, || segment.modified_ms(), self.log.context.upkeep.opened_ms(), now_ms)
     }
 
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
-    pub(crate) fn plan_retention(self: &Arc<Self>, now_ms: i64, held: Option<Held>) -> Result<Option<Move>> {
-        self.check_writable()?;
+    pub(crate) fn plan_retention(&self, now_ms: i64, held: Option<Held>) -> Result<Option<Move>> {
+        self.log.check_writable()?;
         let looked = self.look_for_retention(now_ms, held);
         let going = self.judge(&looked, false)?.iter().take_while(|judged| judged.fate.goes()).count();
         let to = match (looked.views.get(going), looked.views.last()) {
@@ -96,22 +105,22 @@ impl Log {
             (Some(stays), _) => stays.base,
             (None, Some(active)) => {
                 // The active segment goes too. It is closed first, unless something was appended meanwhile.
-                let is_all = |end: Offset| end == active.end && self.high_watermark() >= end;
-                if self.roll_active_if(is_all)? { active.end } else { active.base }
+                let is_all = |end: Offset| end == active.end && self.log.high_watermark() >= end;
+                if self.log.roll_active_if(is_all)? { active.end } else { active.base }
             }
             (None, None) => return Ok(None),
         };
         let plan = self.plan_to(to)?;
-        Ok((to > self.log_start() || !self.going(plan).is_empty()).then_some(plan))
+        Ok((to > self.log.log_start() || !self.going(plan).is_empty()).then_some(plan))
     }
 
-    pub(crate) fn plan_to(self: &Arc<Self>, to: Offset) -> Result<Move> {
-        self.check_writable()?;
+    pub(crate) fn plan_to(&self, to: Offset) -> Result<Move> {
+        self.log.check_writable()?;
         // Loads the state of the producers, for which the segments are needed that will be removed.
-        self.producers.prepare()?;
-        if to > self.recovery_point() {
+        self.log.producers.prepare()?;
+        if to > self.log.recovery_point() {
             // After a power cut, the log must not end before its start.
-            self.sync_all()?;
+            self.log.sync_all()?;
         }
         Ok(Move { to, settled: self.settle()? })
     }
@@ -119,32 +128,32 @@ impl Log {
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
     pub(crate) fn check_before(&self, before: Offset) -> Result<Option<Offset>> {
         callback::check_outside("Store::delete_records")?;
-        let config = self.config();
+        let config = self.log.config();
         if config.append_only {
             let why = "it is append-only (logstead.append.only), so none of its records can be deleted";
-            return Err(ErrorKind::InvalidTopic { topic: self.topic.to_string(), why }.into());
+            return Err(ErrorKind::InvalidTopic { topic: self.log.topic.to_string(), why }.into());
         }
         if !config.cleanup.delete {
-            let (topic, policy) = (self.topic.to_string(), config.cleanup.to_string());
+            let (topic, policy) = (self.log.topic.to_string(), config.cleanup.to_string());
             return Err(ErrorKind::NotDeletable { topic, policy }.into());
         }
-        let (start, end) = (self.log_start(), self.high_watermark());
+        let (start, end) = (self.log.log_start(), self.log.high_watermark());
         match before {
             // The high watermark, as in Kafka.
             -1 => Ok(Some(end).filter(|end| *end > start)),
             before if (0..=end).contains(&before) => Ok(Some(before).filter(|before| *before > start)),
-            before => Err(self.out_of_range(before, start..end)),
+            before => Err(self.log.out_of_range(before, start..end)),
         }
     }
 
     /// Closes the active segment if the new start of delete-records lies in it, so that its space can be freed. A small
     /// segment stays active, and so does one whose size the program has set.
-    pub(crate) fn close_before_deleting(self: &Arc<Self>, before: Offset) -> Result<()> {
+    pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
         let is_worth_it = |active: Arc<Segment>| active.base() < before && active.written() >= WORTH_CLOSING;
-        if !self.has_automatic_sizes(&self.config()) {
+        if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
-        match self.roll_active_if(|_| self.segments.last().is_some_and(is_worth_it)) {
+        match self.log.roll_active_if(|_| self.log.segments.last().is_some_and(is_worth_it)) {
             // Deleting must work on a full disk.
             Err(error) if error.is_full() => Ok(()),
             rolled => rolled.map(drop),
@@ -153,33 +162,16 @@ impl Log {
 
     /// Syncs closed segments and the name of the active one. Returns the base of the active segment: no sync
     /// uses the earlier ones any more.
-    fn settle(self: &Arc<Self>) -> Result<Offset> {
-        let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+    fn settle(&self) -> Result<Offset> {
+        let lead = self.log.lead_until(None).ok_or(ErrorKind::Closed)?;
         // As with every commit, written data is either covered by this sync or still waits for its own.
-        let (active, ..) = self.sync(self.config().durability == Durability::Disk)?;
+        let (active, ..) = self.log.sync(self.log.config().durability == Durability::Disk)?;
         drop(lead);
         match active.sync_name() {
             Ok(()) => Ok(active.base()),
             Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => Err(error),
-            Err(error) => Err(self.poison(&error)),
+            Err(error) => Err(self.log.poison(&error)),
         }
-    }
-
-    /// Locks `file_names`, which allows removing files, if the log is in use. Returns `None` if another
-    /// thread has locked it and `wait` is false.
-    pub(crate) fn lock_file_names(&self, wait: bool) -> Result<Option<MutexGuard<'_, ()>>> {
-        let names = if wait { Some(self.file_names.lock()) } else { self.file_names.try_lock() };
-        // Checked after locking, because abandoning a log also locks `file_names` once.
-        names.map(|names| self.check_writable().map(|()| names)).transpose()
-    }
-
-    /// Returns the topic and the partition, as in the store's offset files.
-    pub(crate) fn key(&self) -> (String, i32) {
-        (self.topic.to_string(), self.partition)
-    }
-
-    pub(crate) fn is_closed(&self) -> bool {
-        self.closed.load(Ordering::Acquire)
     }
 
     /// Reports to `tracing` what was removed.
@@ -187,8 +179,8 @@ impl Log {
         #[cfg(not(feature = "tracing"))]
         let _ = (start, gone);
         event!(
-            topic = %self.topic,
-            partition = self.partition,
+            topic = %self.log.topic,
+            partition = self.log.partition,
             start,
             segments = gone.segments,
             bytes = gone.bytes,
@@ -198,7 +190,7 @@ impl Log {
 
     /// Returns the segments that a move removes.
     fn going(&self, plan: Move) -> Vec<Arc<Segment>> {
-        let mut segments = self.segments.all();
+        let mut segments = self.log.segments.all();
         segments.truncate(below(plan.to, segments.iter().map(|segment| segment.base())));
         segments.retain(|segment| segment.base() < plan.settled);
         segments
@@ -209,33 +201,34 @@ impl Log {
     /// leader epochs. The caller has locked `file_names`.
     pub(crate) fn begin_move(&self, plan: Move) -> Result<()> {
         let last_going = self.going(plan).last().map(|last| last.base());
-        if let Some(first) = last_going.and_then(|last| self.segments.next_base(last)) {
-            self.producers.keep(first)?;
+        if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
+            self.log.producers.keep(first)?;
         }
-        let begins_segment = self.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
+        let begins_segment =
+            self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
         if !begins_segment {
-            write_start(self.context.storage.as_ref(), &self.dir, plan.to)?;
+            write_start(self.log.context.storage.as_ref(), &self.log.dir, plan.to)?;
         }
         self.move_epochs(plan.to)
     }
 
     /// Moves the start in the leader epochs, durably. This is the first of Kafka's two files that contain it.
     fn move_epochs(&self, to: Offset) -> Result<()> {
-        let path = self.dir.join(LEADER_EPOCHS);
-        let epochs = match read_epochs(self.context.storage.as_ref(), &path) {
+        let path = self.log.dir.join(LEADER_EPOCHS);
+        let epochs = match read_epochs(self.log.context.storage.as_ref(), &path) {
             Err(error) if error.is_corrupt() => None,
             other => Some(other?).filter(|epochs| !epochs.is_empty()),
         };
         let moved = match &epochs {
             Some(epochs) => epochs_from(epochs, to),
-            None if self.contiguous => vec![(self.leader_epoch, to)],
+            None if self.log.contiguous => vec![(self.log.leader_epoch, to)],
             // A broker rebuilds this file itself.
             None => return Ok(()),
         };
         if epochs.as_ref() == Some(&moved) {
             return Ok(());
         }
-        replace(self.context.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
+        replace(self.log.context.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
     }
 
     /// Removes the indexes of the segments that will be removed, because nothing depends on them. This makes
@@ -244,47 +237,47 @@ impl Log {
         for segment in self.going(plan) {
             for name in [name::offset_index(segment.base()), name::time_index(segment.base())] {
                 // If this fails, nothing is lost.
-                let _ = self.context.storage.remove_file(&self.dir.join(name));
+                let _ = self.log.context.storage.remove_file(&self.log.dir.join(name));
             }
         }
     }
 
     /// Lets readers see the new start, which is durable.
     pub(crate) fn publish_start(&self, to: Offset) {
-        let before = self.ends.log_start.fetch_max(to, Ordering::AcqRel);
-        self.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
+        let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
+        self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
         // There is nothing to recover below the start.
-        if self.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {
-            self.context.ask_for_offset_files();
+        if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {
+            self.log.context.ask_for_offset_files();
         }
     }
 
     /// Removes the segments of a published move from the log, and their files. What cannot be removed now is
     /// tried again later. The caller has locked `file_names`.
-    pub(crate) fn remove_front(self: &Arc<Self>, plan: Move) -> (Gone, Result<()>) {
+    pub(crate) fn remove_front(&self, plan: Move) -> (Gone, Result<()>) {
         let going = self.going(plan);
         if going.is_empty() {
             return (Gone::default(), Ok(()));
         }
-        self.segments.remove(&going);
+        self.log.segments.remove(&going);
         // Opens the files, even if their names are removed at once: the space of a large file is freed when
         // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
         // readers get the error that the log starts later.
         going.iter().for_each(|segment| drop(segment.hold_files()));
-        let delay = Duration::from_millis(self.config().retention.file_delete_delay_ms);
+        let delay = Duration::from_millis(self.log.config().retention.file_delete_delay_ms);
         let removed = each(going.iter().map(|gone| self.remove_segment(gone.base(), gone.written(), delay)));
-        let synced = self.context.storage.sync_dir(&self.dir);
+        let synced = self.log.context.storage.sync_dir(&self.log.dir);
         let gone =
             Gone { segments: going.len() as u64, bytes: going.iter().map(|segment| segment.written()).sum() };
-        self.deleted.add(0, gone.bytes);
+        self.log.counters.deleted.add(0, gone.bytes);
         (gone, removed.and(synced))
     }
 
     /// Removes the files of a segment at once, or renames them first if there is a delay. The directory is
     /// not synced.
-    fn remove_segment(self: &Arc<Self>, base: Offset, bytes: u64, delay: Duration) -> Result<()> {
+    fn remove_segment(&self, base: Offset, bytes: u64, delay: Duration) -> Result<()> {
         let names = name::files_of(base).to_vec();
-        self.producers.forget_snapshot(base);
+        self.log.producers.forget_snapshot(base);
         let (left, result) = if delay.is_zero() { self.unlink(names) } else { self.put_aside(names) };
         let pause = if delay.is_zero() { RETRY } else { delay };
         self.doom(left, bytes, pause);
@@ -292,16 +285,16 @@ impl Log {
     }
 
     /// Schedules the removal of files. Files with records count as used space until then.
-    fn doom(self: &Arc<Self>, names: Vec<String>, bytes: u64, pause: Duration) {
+    fn doom(&self, names: Vec<String>, bytes: u64, pause: Duration) {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         if !has_records {
-            self.context.upkeep.quota.gave_back(bytes);
+            self.log.context.upkeep.quota.gave_back(bytes);
         }
         if !names.is_empty() {
-            let (log, bytes) = (Arc::downgrade(self), if has_records { bytes } else { 0 });
-            let due = self.context.clock.monotonic() + pause;
-            self.context.upkeep.doomed.lock().push(Doomed { due, log, names, bytes });
-            self.context.upkeep.wake.wake();
+            let (log, bytes) = (Arc::downgrade(self.log), if has_records { bytes } else { 0 });
+            let due = self.log.context.clock.monotonic() + pause;
+            self.log.context.upkeep.doomed.lock().push(Doomed { due, log, names, bytes });
+            self.log.context.upkeep.wake.wake();
         }
     }
 
@@ -310,7 +303,7 @@ impl Log {
         let mut result = Ok(());
         let mut left = Vec::new();
         for name in names {
-            match self.context.storage.remove_file(&self.dir.join(&name)) {
+            match self.log.context.storage.remove_file(&self.log.dir.join(&name)) {
                 Err(error) if !error.is_not_found() => {
                     result = result.and(Err(error));
                     left.push(name);
@@ -327,7 +320,7 @@ impl Log {
         let mut aside = Vec::new();
         for name in names {
             let away = format!("{name}{DELETED_SUFFIX}");
-            match self.context.storage.rename(&self.dir.join(&name), &self.dir.join(&away)) {
+            match self.log.context.storage.rename(&self.log.dir.join(&name), &self.log.dir.join(&away)) {
                 Ok(()) => aside.push(away),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => {
@@ -340,15 +333,15 @@ impl Log {
     }
 
     /// Removes files that are due. Those that cannot be removed are scheduled again.
-    pub(crate) fn remove_doomed(self: &Arc<Self>, doomed: Doomed) -> Result<()> {
-        let _still = self.context.hold_clock();
-        let _names = self.file_names.lock();
+    pub(crate) fn remove_doomed(&self, doomed: Doomed) -> Result<()> {
+        let _still = self.log.context.hold_clock();
+        let _names = self.log.file_names.lock();
         // The directory may already belong to another log, which removes what is left when it is opened.
-        if self.closed.load(Ordering::Acquire) {
+        if self.log.is_closed() {
             return Ok(());
         }
         let (left, result) = self.unlink(doomed.names);
         self.doom(left, doomed.bytes, RETRY);
-        result.and(self.context.storage.sync_dir(&self.dir))
+        result.and(self.log.context.storage.sync_dir(&self.log.dir))
     }
 }

@@ -21,7 +21,7 @@ fn options(stop: &(dyn Fn() -> bool + Sync)) -> CompactOptions<'_> {
 }
 
 fn try_compact(log: &Arc<Log>, map_bytes: usize) -> Result<Option<CompactionReport>> {
-    log.compact(&CompactOptions { map_bytes, ..options(&|| false) })
+    log.compactor().compact(&CompactOptions { map_bytes, ..options(&|| false) })
 }
 
 /// Closes the active segment and compacts the log.
@@ -402,7 +402,7 @@ fn a_gap_before_the_next_segment_does_not_stop_a_pass() {
         bench.plant(40, &[one(40)]);
         let (log, _) = bench.open_with(&compacted(), OpenHints { contiguous: false, ..HINTS });
         let report = try_compact(&log, 1 << 20).unwrap().unwrap();
-        assert_eq!((report.to, log.cleaned_to()), (40, Some(40)));
+        assert_eq!((report.to, log.compaction.cleaned_to()), (40, Some(40)));
         assert_eq!(offsets(&log), [25, 40]);
         assert_eq!(try_compact(&log, 1 << 20).unwrap(), None);
     });
@@ -449,7 +449,7 @@ fn large_batches_are_compacted_and_a_damaged_one_ends_the_pass() {
         assert!(matches!(error.kind(), ErrorKind::Corrupt { .. }), "{error}");
         assert_eq!((bench.bases(), left_over(bench)), (bases, 0), "nothing is left of it");
         // The log is not compacted again until it is reopened.
-        assert!(log.cleanable().unwrap().is_none() && log.uncleanable().is_some());
+        assert!(log.compactor().cleanable().unwrap().is_none() && log.compaction.uncleanable().is_some());
     });
 }
 
@@ -461,7 +461,7 @@ fn a_stopped_pass_leaves_no_files() {
         log.roll_active().unwrap();
         let bases = bench.bases();
         let stop = options(&|| true);
-        assert_eq!(log.compact(&stop).unwrap(), None);
+        assert_eq!(log.compactor().compact(&stop).unwrap(), None);
         assert_eq!((bench.bases(), left_over(bench)), (bases.clone(), 0));
         // Removes the segment from the list while it is being rewritten.
         let asked = AtomicU64::new(0);
@@ -473,10 +473,10 @@ fn a_stopped_pass_leaves_no_files() {
             false
         };
         let stop = options(&overtake);
-        assert_eq!(log.compact(&stop).unwrap(), None);
+        assert_eq!(log.compactor().compact(&stop).unwrap(), None);
         assert!(asked.load(Ordering::SeqCst) > 4);
         assert_eq!((bench.bases(), left_over(bench)), (bases, 0));
-        assert_eq!(log.cleaned_to(), None);
+        assert_eq!(log.compaction.cleaned_to(), None);
     });
 }
 
@@ -490,7 +490,7 @@ fn compact_with(log: &Arc<Log>, event: impl Fn() + Sync) -> (Result<Option<Compa
         }
         false
     };
-    let done = log.compact(&options(&stop));
+    let done = log.compactor().compact(&options(&stop));
     (done, asked.load(Ordering::SeqCst))
 }
 
@@ -510,7 +510,7 @@ fn a_pass_ends_at_the_next_batch_when_its_log_is_closed() {
             false
         };
         let slow = CompactOptions { bytes_per_second: Some(1), ..options(&stop) };
-        assert!(matches!(log.compact(&slow).unwrap_err().kind(), ErrorKind::Closed));
+        assert!(matches!(log.compactor().compact(&slow).unwrap_err().kind(), ErrorKind::Closed));
     });
 }
 
@@ -522,7 +522,7 @@ fn a_pass_of_an_abandoned_log_removes_no_files_of_the_next_log() {
         log.roll_active().unwrap();
         let others = format!("{}.cleaned", log_name(0));
         let (done, _) = compact_with(&log, || {
-            log.failure.set(ErrorKind::Closed.into()).unwrap();
+            log.health.set_failure(ErrorKind::Closed.into());
             bench.write(&others, b"of the next log");
         });
         assert!(matches!(done.unwrap_err().kind(), ErrorKind::Closed));
@@ -966,8 +966,8 @@ fn a_running_pass_is_waited_for_if_the_options_say_so() {
         let (log, _) = bench.open(&compacted());
         puts(&log, &["0", "1", "0"]);
         log.roll_active().unwrap();
-        let pass = |wait| log.compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
-        let running = log.compaction.running.lock();
+        let pass = |wait| log.compactor().compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
+        let running = log.compaction.block();
         assert_eq!(pass(false), None);
         std::thread::scope(|scope| {
             let waits = scope.spawn(|| pass(true));
@@ -981,7 +981,7 @@ fn a_running_pass_is_waited_for_if_the_options_say_so() {
 fn a_background_pass_leaves_a_reserved_log_to_the_caller() {
     each(|bench| {
         let (log, _) = bench.open(&compacted());
-        let pass = |wait| log.compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
+        let pass = |wait| log.compactor().compact(&CompactOptions { wait, ..options(&|| false) }).unwrap();
         puts(&log, &["0", "1", "0"]);
         let reserved = log.compaction.reserve();
         log.roll_active().unwrap();

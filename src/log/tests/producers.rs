@@ -298,11 +298,11 @@ fn a_snapshot_beyond_the_end_after_a_crash_is_removed_durably() {
 
 /// Removes everything below `to`, as retention does.
 fn cut_front(log: &Arc<Log>, to: Offset) {
-    let plan = log.plan_to(to).unwrap();
+    let plan = log.retention().plan_to(to).unwrap();
     let _names = log.lock_file_names(true).unwrap().unwrap();
-    log.begin_move(plan).unwrap();
-    log.publish_start(to);
-    let (gone, removed) = log.remove_front(plan);
+    log.retention().begin_move(plan).unwrap();
+    log.retention().publish_start(to);
+    let (gone, removed) = log.retention().remove_front(plan);
     removed.unwrap();
     assert!(gone.segments > 0);
 }
@@ -563,7 +563,7 @@ fn readers_of_committed_records_pass_a_transaction_when_its_outcome_is_shown() {
     let bench = Bench::new(Arc::new(SimDisk::new(1)), None);
     let (log, _) = bench.open(&TopicConfig::default());
     put_some(&log, in_transaction(1, 0), 2).unwrap();
-    let markers = log.write_markers(&[(1, 0)], Abort, 0).unwrap();
+    let markers = Markers::write(&log, &[(1, 0)], Abort, 0).unwrap();
     log.wait_committed(3, None).unwrap();
     assert_eq!((log.high_watermark(), log.read_end(ReadCommitted).unwrap()), (3, 0));
     crate::log::show(&[markers]);

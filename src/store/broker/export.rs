@@ -202,7 +202,7 @@ impl Broker<'_> {
     }
 
     fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut Transfer) -> Result<Prepared> {
-        let moment = log.moment()?;
+        let moment = Moment::take(log)?;
         let stable = log.read_end(IsolationLevel::ReadCommitted)?;
         if stable < moment.end {
             return self.refuse(format!(

@@ -257,7 +257,7 @@ impl Shared {
                 let place = |moment| filling.place(&self.context.root, (&topic, partition), id, &moment);
                 let Err(error) = moment.and_then(place) else { continue };
                 self.check_open()?;
-                let is_moved = error.is_not_found() || matches!(error.kind(), ErrorKind::BadFile { .. });
+
                 match error.kind() {
                     _ if self.is_gone(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => {
                         filling.forget(&topic);
@@ -269,7 +269,7 @@ impl Shared {
                     // The partition was recovered after the cut.
                     ErrorKind::Closed if may_repeat => return Ok(None),
                     // There are too many files to keep all of them open, and the writer has replaced one.
-                    _ if is_moved && may_repeat && self.context.read_only => {
+                    _ if error.is_moved() && may_repeat && self.context.read_only => {
                         busy.insert((topic.name.to_string(), partition));
                         return Ok(None);
                     }

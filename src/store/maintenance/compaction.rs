@@ -193,7 +193,7 @@ impl Shared {
             partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
         });
         let shrink = |log: Arc<Log>| -> Result<bool> {
-            let Some(what) = log.cleanable()? else { return Ok(false) };
+            let Some(what) = log.compactor().cleanable()? else { return Ok(false) };
             let new_bytes = log.size_bytes().saturating_sub(what.clean_bytes);
             if new_bytes <= if need == Need::Now { 0 } else { what.clean_bytes / TIGHT_PARTS } {
                 return Ok(false);
@@ -235,13 +235,13 @@ impl Shared {
         wait: bool,
         stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<CompactionReport>> {
-        let compacted = log.compact(&CompactOptions {
+        let compacted = log.compactor().compact(&CompactOptions {
             wait,
             map_bytes: self.compactor.dedupe_buffer_bytes,
             bytes_per_second: self.compactor.bytes_per_second,
             stop,
         });
-        if log.has_keys() {
+        if log.key_index().exists() {
             self.context.upkeep.tell_index_news();
         }
         compacted
@@ -266,7 +266,9 @@ impl Shared {
                         .get(&(log.topic().to_owned(), log.partition()))
                         .is_some_and(|(until, _)| *until > now)
                 };
-                let Some(what) = log.cleanable().ok().flatten().filter(|_| !waits) else { continue };
+                let Some(what) = log.compactor().cleanable().ok().flatten().filter(|_| !waits) else {
+                    continue;
+                };
                 let ratio = what.ratio();
                 if what.is_due(&config) && filthiest.as_ref().is_none_or(|(most, _)| ratio > *most) {
                     filthiest = Some((ratio, log));

@@ -111,8 +111,9 @@ impl Shared {
                 }
                 log => log?,
             };
-            let looked = log.look_for_retention(trusted.now_ms, self.held(topic, partition, &config));
-            let judged = log.judge(&looked, true)?;
+            let looked =
+                log.retention().look_for_retention(trusted.now_ms, self.held(topic, partition, &config));
+            let judged = log.retention().judge(&looked, true)?;
             let segments = looked.views.iter().zip(judged).map(|(view, judged)| SegmentRetention {
                 base: view.base,
                 end: view.end,

@@ -95,10 +95,10 @@ impl Shared {
         watch.take_off();
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
-        let logs: Vec<Arc<Log>> = logs.filter(|log| log.has_keys()).collect();
+        let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
         let (mut has_grown, mut has_more) = (false, false);
         let done = each(logs.iter().map(|log| {
-            let tended = log.tend_keys()?;
+            let tended = log.key_index().maintain()?;
             has_grown |= tended.has_grown;
             has_more |= tended.has_more;
             Ok(())
@@ -114,7 +114,7 @@ impl Shared {
                 watch.bell.wake_task(&Arc::new(News(Arc::downgrade(&self.context))).into());
                 watch.hang(&logs);
                 // Records that were committed before the bells were hung have rung none.
-                match logs.iter().any(|log| log.has_grown()) {
+                match logs.iter().any(|log| log.key_index().has_grown()) {
                     true => PAUSE,
                     false => Duration::MAX,
                 }

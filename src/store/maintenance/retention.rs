@@ -254,10 +254,10 @@ impl Store {
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         self.shared().check_writable()?;
         let log = self.shared().topics.get(topic)?.log(partition)?;
-        if let Some(before) = log.check_before(before)? {
+        if let Some(before) = log.retention().check_before(before)? {
             span!("delete_records", topic, partition, before);
-            log.close_before_deleting(before)?;
-            let plan = log.plan_to(before)?;
+            log.retention().close_before_deleting(before)?;
+            let plan = log.retention().plan_to(before)?;
             let (_, done) = self.shared().carry_out(&[(Arc::clone(&log), plan)], true);
             done?;
         }
@@ -420,7 +420,7 @@ impl Shared {
         let removed = each(due.into_iter().map(|doomed| match doomed.log.upgrade() {
             Some(log) => {
                 bytes += doomed.bytes;
-                log.remove_doomed(doomed)
+                log.retention().remove_doomed(doomed)
             }
             None => Ok(()),
         }));
@@ -436,7 +436,7 @@ impl Shared {
             let worth = |dir: &Path| self.is_worth_opening(dir, &config, trusted.now_ms);
             let Some(log) = topic.log_to_clean(*partition, worth) else { continue };
             span!("retain", topic = %topic.name, partition);
-            match log.plan_retention(trusted.now_ms, self.held(topic, *partition, &config)) {
+            match log.retention().plan_retention(trusted.now_ms, self.held(topic, *partition, &config)) {
                 Ok(Some(plan)) => plans.push((log, plan)),
                 Ok(None) => {}
                 // Users of the partition get this error.
@@ -523,7 +523,8 @@ impl Shared {
             }
         }
         locked.retain(|(log, plan, _)| {
-            match with_space_freed(|| log.begin_move(*plan), || log.drop_hints(*plan)) {
+            match with_space_freed(|| log.retention().begin_move(*plan), || log.retention().drop_hints(*plan))
+            {
                 Ok(()) => true,
                 Err(error) => {
                     done = std::mem::replace(&mut done, Ok(())).and(Err(error));
@@ -534,13 +535,13 @@ impl Shared {
         if locked.is_empty() {
             return (run, done);
         }
-        let free = || locked.iter().for_each(|(log, plan, _)| log.drop_hints(*plan));
+        let free = || locked.iter().for_each(|(log, plan, _)| log.retention().drop_hints(*plan));
         if let Err(error) = with_space_freed(|| self.move_log_starts(&locked), free) {
             return (run, done.and(Err(error)));
         }
         let mut told = Vec::new();
         for (log, plan, _names) in &locked {
-            let (gone, removed) = log.remove_front(*plan);
+            let (gone, removed) = log.retention().remove_front(*plan);
             run.add(gone);
             told.push((Arc::clone(log), plan.to, gone));
             done = done.and(removed);
@@ -548,7 +549,7 @@ impl Shared {
         // A `tracing` subscriber is the user's code, so the locks are released first.
         drop(locked);
         drop(still);
-        told.iter().for_each(|(log, start, gone)| log.tell_of(*start, *gone));
+        told.iter().for_each(|(log, start, gone)| log.retention().tell_of(*start, *gone));
         (run, done)
     }
 
@@ -568,7 +569,7 @@ impl Shared {
         // Publish the starts before `offset_files` is unlocked. The next write of the file uses the starts
         // that the logs report.
         for (log, plan, _) in moves {
-            log.publish_start(plan.to);
+            log.retention().publish_start(plan.to);
         }
         Ok(())
     }
@@ -586,7 +587,8 @@ impl Shared {
         all.truncate(NAMED_MAX);
         let named = all.into_iter().map(|(bytes, topic, partition, log)| {
             let held = self.held(&topic, partition, &topic.config());
-            let judged = log.map(|log| log.judge(&log.look_for_retention(now_ms, held), false));
+            let judged = log
+                .map(|log| log.retention().judge(&log.retention().look_for_retention(now_ms, held), false));
             let why = match judged {
                 Some(Ok(judged)) => judged.last().map(|oldest| oldest.fate.to_string()),
                 Some(Err(error)) => Some(error.to_string()),

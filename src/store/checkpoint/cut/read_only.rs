@@ -181,8 +181,8 @@ fn moment(
     match between {
         // The offsets of groups must not be newer than the ends that were noted for other partitions.
         Some(between) if log.topic() == OFFSETS_TOPIC || !between.lasts()? => {
-            between.ends.get(&log.key()).map_or(Ok(None), |end| log.moment_at(*end))
+            between.ends.get(&log.key()).map_or(Ok(None), |end| Moment::at(&log, *end))
         }
-        _ => log.moment().map(Some),
+        _ => Moment::take(&log).map(Some),
     }
 }

@@ -1,0 +1,277 @@
+//! The state that all parts of a log use: which partition it is, its settings, its segments, its offsets, and whether
+//! it is still in use.
+
+use std::ops::Range;
+use std::path::Path;
+
+use super::ends::Ends;
+use super::env::Context;
+use super::records::Source;
+use super::segments::Segments;
+use super::settings::Settings;
+use crate::config::TopicConfig;
+use crate::error::{Error, ErrorKind, Result};
+use crate::metrics::TrafficCounter;
+use crate::segment::SegmentConfig;
+use crate::segment::name::SegmentFile;
+use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
+use crate::time::Still;
+use crate::types::{Durability, Offset, TopicName};
+
+#[derive(Debug)]
+pub(crate) struct LogCore {
+    pub(super) context: Arc<Context>,
+    pub(super) topic: TopicName,
+    pub(super) partition: i32,
+    pub(super) dir: Arc<Path>,
+    pub(super) settings: Settings,
+    /// Whether this crate has created the log, so that only compactions leave gaps between offsets.
+    pub(super) contiguous: bool,
+    pub(super) leader_epoch: i32,
+    /// Locked while files of closed segments are renamed, replaced or removed. Appends and reads never take it.
+    pub(super) file_names: Mutex<()>,
+    pub(super) segments: Arc<Segments>,
+    pub(super) ends: Arc<Ends>,
+    pub(super) source: Arc<Source>,
+    pub(super) counters: Counters,
+    pub(super) health: Health,
+}
+
+/// Counts from the moment at which the log was opened.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    /// Changed only with the tail locked.
+    pub(super) written: TrafficCounter,
+    /// The offsets that the log's start has passed, and the bytes of removed segments.
+    pub(super) deleted: TrafficCounter,
+    /// The offsets that consumers have skipped, because they were deleted.
+    pub(super) missed: AtomicU64,
+}
+
+/// Whether a log has failed or was closed. Neither can be undone.
+#[derive(Debug, Default)]
+pub(super) struct Health {
+    failure: OnceLock<Error>,
+    closed: AtomicBool,
+    lacks_index: AtomicBool,
+}
+
+impl Health {
+    /// Returns false if the log was closed before.
+    pub(super) fn close(&self) -> bool {
+        !self.closed.swap(true, Ordering::AcqRel)
+    }
+
+    /// Makes every call that fails from now on return this error, unless the log has failed before.
+    pub(super) fn set_failure(&self, error: Error) {
+        let _ = self.failure.set(error);
+    }
+
+    /// Records that the log was closed without complete index files, because the disk was full.
+    pub(super) fn set_lacks_index(&self) {
+        self.lacks_index.store(true, Ordering::Release);
+    }
+}
+
+impl LogCore {
+    /// See [`Context::hold_clock`].
+    pub(crate) fn hold_clock(&self) -> Still {
+        self.context.hold_clock()
+    }
+
+    pub(crate) fn topic(&self) -> &str {
+        self.topic.as_str()
+    }
+
+    pub(crate) fn partition(&self) -> i32 {
+        self.partition
+    }
+
+    pub(crate) fn log_start(&self) -> Offset {
+        self.ends.log_start()
+    }
+
+    pub(crate) fn log_end(&self) -> Offset {
+        self.ends.log_end()
+    }
+
+    pub(crate) fn high_watermark(&self) -> Offset {
+        self.ends.high_watermark()
+    }
+
+    pub(crate) fn recovery_point(&self) -> Offset {
+        self.ends.recovery_point()
+    }
+
+    /// Returns true if records are committed when they are synced, and not already when written.
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.settings.on_disk()
+    }
+
+    /// Returns true if the log accepts appends: it has not failed, and was not closed or replaced.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.failure().is_none() && !self.is_closed()
+    }
+
+    pub(crate) fn config(&self) -> Arc<TopicConfig> {
+        self.settings.all()
+    }
+
+    /// Returns the durability of committed records below `end`. If the topic was changed to `Disk`, older
+    /// records are committed but may still wait for their sync.
+    pub(crate) fn durability(&self, end: Offset) -> Durability {
+        match !self.is_in_memory() && self.settings.on_disk() && self.recovery_point() >= end {
+            true => Durability::Disk,
+            false => Durability::PageCache,
+        }
+    }
+
+    /// Returns whether the store is in memory and does not outlive the process.
+    pub(crate) fn is_in_memory(&self) -> bool {
+        self.context.in_memory
+    }
+
+    /// Identifies this log among all that the store has opened. It changes when the log is recovered.
+    pub(crate) fn instance(&self) -> u64 {
+        self.source.instance
+    }
+
+    /// Returns true if this crate has created the log.
+    pub(crate) fn is_contiguous(&self) -> bool {
+        self.contiguous
+    }
+
+    /// The log start for the offset file, if anything was deleted. Kafka stores it only if it is inside a
+    /// segment. Here it also tells which files of an interrupted deletion must be removed.
+    pub(crate) fn log_start_to_remember(&self) -> Option<Offset> {
+        Some(self.log_start()).filter(|start| *start > 0)
+    }
+
+    /// Returns the total length of the `.log` files.
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.segments.size().1
+    }
+
+    /// The reason why the log accepts no more appends, if it has failed.
+    pub(crate) fn failure(&self) -> Option<&Error> {
+        self.health.failure.get()
+    }
+
+    /// Stops the log for good, and keeps the first error. The caller wakes the waiting threads when it holds no lock.
+    #[cold]
+    pub(super) fn fail(&self, error: &Error) -> Error {
+        let poisoned = self.health.failure.get_or_init(|| {
+            ErrorKind::Poisoned {
+                topic: self.topic.to_string(),
+                partition: self.partition,
+                from: self.first_lost(error),
+                why: error.to_string(),
+            }
+            .into()
+        });
+        poisoned.clone()
+    }
+
+    /// Returns the first offset that may be lost after an error. If the file of a segment is gone, that includes
+    /// records that were committed.
+    fn first_lost(&self, error: &Error) -> Offset {
+        let uncommitted = self.high_watermark();
+        let ErrorKind::BadFile { file, .. } = error.kind() else { return uncommitted };
+        match file.file_name().and_then(|name| SegmentFile::parse(name.to_str()?)) {
+            Some(SegmentFile::Log(base)) => base.min(uncommitted),
+            _ => uncommitted,
+        }
+    }
+
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        if let Some(failure) = self.health.failure.get() {
+            return Err(failure.clone());
+        }
+        if self.context.read_only {
+            return Err(ErrorKind::ReadOnly { path: self.dir.to_path_buf() }.into());
+        }
+        if self.health.closed.load(Ordering::Acquire) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
+    }
+
+    /// The settings of a segment that was never compacted. `ours` is true if this crate has created the log.
+    pub(super) fn segment_config(config: &TopicConfig, ours: bool) -> SegmentConfig {
+        SegmentConfig {
+            ours,
+            contiguous: ours,
+            followed: false,
+            index_interval_bytes: config.index_interval_bytes,
+            segment_index_bytes: config.segment_index_bytes,
+            maps: true,
+        }
+    }
+
+    /// Returns true if the next open may rely on all files of the log.
+    pub(crate) fn is_whole(&self) -> bool {
+        self.failure().is_none() && !self.health.lacks_index.load(Ordering::Acquire)
+    }
+
+    /// Returns the topic and the partition, as in the store's offset files.
+    pub(crate) fn key(&self) -> (String, i32) {
+        (self.topic.to_string(), self.partition)
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.health.closed.load(Ordering::Acquire)
+    }
+
+    /// Locks `file_names`, which allows removing files, if the log is in use. Returns `None` if another
+    /// thread has locked it and `wait` is false.
+    pub(crate) fn lock_file_names(&self, wait: bool) -> Result<Option<MutexGuard<'_, ()>>> {
+        let names = if wait { Some(self.file_names.lock()) } else { self.file_names.try_lock() };
+        // Checked after locking, because abandoning a log also locks `file_names` once.
+        names.map(|names| self.check_writable().map(|()| names)).transpose()
+    }
+
+    /// Returns an error if the log has failed or was closed: another log may use its files then.
+    pub(super) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
+        let names = self.file_names.lock();
+        if !self.context.read_only {
+            self.check_writable()?;
+        }
+        Ok(names)
+    }
+
+    /// Returns true if everything below `end` is on the device.
+    pub(crate) fn is_synced(&self, end: Offset) -> bool {
+        self.recovery_point() >= end
+    }
+
+    /// Returns true if an offset that does not exist was lost, in a log without retention. Compaction leaves
+    /// gaps, but never moves the start. A broker's log may start anywhere.
+    pub(crate) fn is_lost(&self, offset: Offset) -> bool {
+        let chosen = self.segments.of(offset).filter(|chosen| chosen.segment.base() <= offset);
+        self.contiguous && chosen.is_none_or(|chosen| chosen.segment.is_contiguous())
+    }
+
+    pub(crate) fn out_of_range(&self, requested: Offset, valid: Range<Offset>) -> Error {
+        ErrorKind::OffsetOutOfRange {
+            topic: self.topic.to_string(),
+            partition: self.partition,
+            requested,
+            valid,
+        }
+        .into()
+    }
+
+    /// Returns the offset after the last segment that is larger than `bytes`, or 0 if there is none.
+    #[cfg(feature = "encryption")]
+    pub(crate) fn end_of_segments_above(&self, bytes: u64) -> Offset {
+        let large = self.segments.all().into_iter().rfind(|segment| segment.written() > bytes);
+        large.map_or(0, |large| self.segments.next_base(large.base()).unwrap_or_else(|| self.log_end()))
+    }
+
+    /// Counts offsets that a reader has skipped, because they were deleted.
+    pub(crate) fn note_missed(&self, offsets: u64) {
+        self.counters.missed.fetch_add(offsets, Ordering::Relaxed);
+    }
+
+    #[cold]
+    pub(super) fn damaged(&self, why: String) -> Error {
+        ErrorKind::Damaged { topic: self.topic.to_string(), partition: self.partition, why }.into()
+    }
+}
