@@ -563,12 +563,12 @@ impl Consumer {
     fn note_ends(&mut self) {
         let Some(first) = self.assigned.first() else { return };
         let context = Arc::clone(&first.topic.context);
-        let shown = context.outcomes.shown();
+        let shown = context.producers.outcomes.shown();
         // Where everything was returned, the position is noted without asking for the end. If no transaction is shown
         // until the other ends are noted, the markers of every shown transaction are below all noted ends, and the
         // records of every other one are behind them.
         self.note_ends_of(&context, |assigned| !assigned.is_at_end());
-        if context.outcomes.shown() != shown {
+        if context.producers.outcomes.shown() != shown {
             self.note_ends_of(&context, |_| true);
         }
     }

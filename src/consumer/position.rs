@@ -101,7 +101,7 @@ impl Assigned {
 
     /// Returns `true` if records are written to the partition through this store.
     pub(super) fn is_written_here(&self) -> bool {
-        !self.topic.context.read_only
+        !self.topic.context.is_read_only()
     }
 
     pub(super) fn is(&self, topic: &str, partition: i32) -> bool {
@@ -146,8 +146,7 @@ impl Assigned {
     fn follow(&mut self, log: &Arc<Log>) {
         let is_another = self.read_from.as_ref().is_some_and(|before| !Arc::ptr_eq(before, log));
         if is_another
-            && let Some(end) =
-                self.topic.context.upkeep.opened.end_of(self.topic.name.as_str(), self.partition)
+            && let Some(end) = self.topic.context.opened.end_of(self.topic.name.as_str(), self.partition)
             && self.position.is_some_and(|position| position > end)
         {
             (self.position, self.committed) = (Some(end), None);

@@ -82,7 +82,7 @@ impl Groups {
     /// moved back.
     pub(crate) fn begin(&self) -> Vec<PartitionReport> {
         let mut reports = Vec::new();
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return reports;
         }
         let Ok(Some(topic)) = self.offsets_topic() else { return reports };
@@ -102,10 +102,10 @@ impl Groups {
     /// Compares committed offsets with the ends of the logs that were opened since the last call.
     pub(crate) fn settle_opened(&self) {
         // A hook must not wait. The next call does the same work.
-        if self.context.read_only || callback::is_inside() {
+        if self.context.is_read_only() || callback::is_inside() {
             return;
         }
-        let (opened, up_to) = self.context.upkeep.opened.fresh();
+        let (opened, up_to) = self.context.opened.fresh();
         if opened.is_empty() && self.upkeep.lock().uncompared.is_empty() {
             return;
         }
@@ -113,7 +113,7 @@ impl Groups {
         // If this fails, for example on a full disk, it is retried. Until then no offset of the group is
         // returned.
         let _ = self.write_moved(None);
-        self.context.upkeep.opened.settled(up_to);
+        self.context.opened.settled(up_to);
     }
 
     /// Reports which offsets of a partition were moved back since the last report, also by other threads.
@@ -210,7 +210,7 @@ impl Groups {
     /// Opens partitions, which compares their ends with the committed offsets. An error is ignored here,
     /// since whoever reads the partition gets it too.
     pub(super) fn compare_with(&self, partitions: &[(&str, i32)]) {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return;
         }
         for (topic, partition) in partitions.iter().filter(|(topic, _)| *topic != OFFSETS_TOPIC) {
@@ -220,7 +220,7 @@ impl Groups {
 
     /// Limits an offset to the end of its partition in a read-only store, which cannot write the change.
     pub(super) fn at_most_end(&self, topic: &str, partition: i32, offset: Offset) -> Offset {
-        if !self.context.read_only {
+        if !self.context.is_read_only() {
             return offset;
         }
         let end = self.topics.known(topic).and_then(|topic| topic.log(partition)).map(|log| log.log_end());

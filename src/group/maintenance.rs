@@ -61,7 +61,7 @@ impl Groups {
     /// Returns whether [`Groups::tick`] has something to do now, and how long until it has. Does not access
     /// files.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return (false, None);
         }
         let has_offsets = self.has_offsets();
@@ -90,7 +90,7 @@ impl Groups {
 
     /// Removes expired members and expired offsets, and writes what could not be written before.
     pub(crate) fn tick(&self) -> Result<()> {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Ok(());
         }
         let now = self.context.clock.monotonic();
@@ -133,7 +133,7 @@ impl Groups {
     }
 
     fn expire_group(&self, id: &Arc<str>, group: &GroupOffsets, retention_ms: i64) -> Result<()> {
-        let now = self.context.upkeep.now(self.context.clock.as_ref());
+        let now = self.context.trusted_now();
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
         let keeps = |topic: &str| {
             let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
@@ -204,7 +204,7 @@ impl Groups {
 
     /// Deletes the committed offsets of a topic that was deleted or is about to be created.
     pub(crate) fn forget_topic(&self, topic: &str) -> Result<()> {
-        self.context.upkeep.opened.forget(topic);
+        self.context.opened.forget(topic);
         self.upkeep.lock().uncompared.forget(topic);
         self.upkeep.lock().unreported.retain(|report| report.topic != topic);
         if topic == OFFSETS_TOPIC || !self.has_offsets() {

@@ -38,13 +38,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::log::Context;
 use crate::record::fields::TEXT_BYTES_MAX;
-use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, Condvar, Mutex, Ordering, Rank};
 use crate::topic::Topics;
+use coordinator::{Coordinator, Gone, Step, Wakes};
+use slots::{MemberNo, Place};
+use target::Installed;
 
 pub use assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 #[cfg(feature = "testing")]
 pub(crate) use codec::{GroupValue, Key, OffsetValue};
-use coordinator::{Coordinator, Gone, Step, Wakes};
 pub(crate) use coordinator::{Joining, Named, Signal};
 pub use describe::{GroupDescription, GroupLag, GroupState, MemberDescription, PartitionLag};
 pub(crate) use expiry::OffsetsRetention;
@@ -52,15 +54,10 @@ pub use handle::Group;
 pub use offsets::OffsetAndMetadata;
 pub(crate) use offsets::{By, Positions};
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
-use slots::{MemberNo, Place};
-use target::Installed;
 pub use transaction::GroupMetadata;
 pub(crate) use transaction::{Done, InTransaction};
 
 pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
-
-/// Creates the offsets topic.
-type MakeTopic = Box<dyn Fn() -> Result<()> + Send + Sync>;
 
 /// All groups of a store.
 pub(crate) struct Groups {
@@ -69,7 +66,7 @@ pub(crate) struct Groups {
     cells: Mutex<BTreeMap<Arc<str>, Arc<GroupCell>>>,
     /// By partition of the offsets topic.
     replays: Mutex<BTreeMap<i32, Arc<Mutex<replay::Replay>>>>,
-    make_topic: OnceLock<MakeTopic>,
+
     retention: OffsetsRetention,
     upkeep: Mutex<maintenance::Upkeep>,
 }
@@ -122,16 +119,10 @@ impl Groups {
             topics: Arc::clone(topics),
             cells: Mutex::ranked(Rank::Groups, BTreeMap::new()),
             replays: Mutex::default(),
-            make_topic: OnceLock::new(),
+
             retention,
             upkeep: Mutex::ranked(Rank::GroupUpkeep, maintenance::Upkeep::new(context.clock.monotonic())),
         }
-    }
-
-    /// Sets the function that creates the offsets topic. It is called for the first committed offset.
-    pub(crate) fn make_topic_by(&self, make: impl Fn() -> Result<()> + Send + Sync + 'static) {
-        // Only the creator of this value calls this, and only once.
-        let _ = self.make_topic.set(Box::new(make));
     }
 
     pub(crate) fn topics(&self) -> &Arc<Topics> {
@@ -153,7 +144,7 @@ impl Groups {
         if self.topics.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.context.root.clone() }.into());
         }
         Ok(())
@@ -191,7 +182,7 @@ impl Groups {
             let epoch = epoch.clamp(0, i32::MAX / 2);
             *cell.state.lock() = Coordinator::new(epoch);
             // The members that the log lists ended with their process.
-            cell.state.lock().unwritten = has_members && !self.context.read_only;
+            cell.state.lock().unwritten = has_members && !self.context.is_read_only();
         }
         cell.state.lock().next_no = self.upkeep.lock().next_no;
         let mut cells = self.cells.lock();
@@ -237,7 +228,7 @@ impl Groups {
             return Err(ErrorKind::InconsistentStrategies { group, strategies: names.join(", ") }.into());
         };
         // The timer may be asleep for long and does not know the deadline of the new member.
-        self.context.wake.wake();
+        self.context.flush.timer.wake();
         Ok(Seat { cell: Arc::clone(cell), no, instance, member_id })
     }
 
@@ -319,7 +310,7 @@ impl Groups {
             state.is_empty()
         });
         // The session timeout of a static member starts now.
-        self.context.wake.wake();
+        self.context.flush.timer.wake();
         if empty && !self.topics.is_closed() {
             // A failed write is retried later.
             let _ = self.write_members(&seat.cell);

@@ -144,10 +144,7 @@ impl Groups {
         if let Some(log) = self.log_of(&cell.id)? {
             return Ok(log);
         }
-        match self.make_topic.get().map(|make| make()) {
-            Some(Err(error)) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => return Err(error),
-            _ => {}
-        }
+        self.context.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(OFFSETS_TOPIC)?;
         // There was no log for the members until now.
         self.write_members(cell)?;
         let unknown = || ErrorKind::UnknownTopic { topic: OFFSETS_TOPIC.to_owned() }.into();
@@ -399,7 +396,7 @@ impl Groups {
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
         let still = self.context.hold_clock();
         // In a read-only store, markers may be missing behind the last records.
-        let looked = self.context.outcomes.look(|| {
+        let looked = self.context.decisions_around(|| {
             log.look()?;
             replay.lock().catch_up(log)
         })?;
@@ -409,7 +406,9 @@ impl Groups {
                 Some(looked) => replay.end_transactions(|id, epoch| looked.is_committed(log, id, epoch)),
                 None => {
                     replay.catch_up(log)?;
-                    replay.end_transactions(|id, epoch| self.context.outcomes.is_committed(id, epoch));
+                    replay.end_transactions(|id, epoch| {
+                        self.context.producers.outcomes.is_committed(id, epoch)
+                    });
                     // A commit is forgotten when its marker is synced, which may have happened in between.
                     replay.catch_up(log)?;
                 }
@@ -418,7 +417,7 @@ impl Groups {
         };
         drop(still);
         if is_damaged && let Some(retention_ms) = self.retention.ms {
-            let now = self.context.upkeep.now(self.context.clock.as_ref());
+            let now = self.context.trusted_now();
             let is_over = |before_ms| now.age_ms(before_ms).is_some_and(|age| age >= retention_ms);
             replay.lock().let_damage_pass(is_over);
         }
@@ -430,7 +429,7 @@ impl Groups {
     fn settled(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         self.write_moved(Some(&cell.id))?;
         cell.wait_for_transactions()?;
-        let readable = self.context.outcomes.check_readable();
+        let readable = self.context.producers.outcomes.check_readable();
         let replay = self.as_written(cell, log)?;
         if readable.is_err() && replay.lock().has_open_transactions() {
             // These transactions may be committed. With its older offsets, the group would process records twice.

@@ -16,7 +16,7 @@ use crate::types::Durability;
 impl Log {
     /// Uses `config` from the next append on.
     pub(crate) fn set_config(self: &Arc<Self>, config: &Arc<TopicConfig>) {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             self.settings.replace(config);
             return;
         }

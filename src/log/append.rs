@@ -4,9 +4,10 @@ use super::producers::state::goes_on;
 use super::producers::{First, refusal};
 use super::roll::{RollCheck, should_roll};
 use super::sizes::RollLimits;
-use super::{Context, Log, LogCore};
+use super::{Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::{Fill, Segment};
@@ -153,10 +154,11 @@ impl Log {
     ) -> Result<usize> {
         let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
         // Readers of a full store must not wait for transactions that cannot be ended.
-        let admitted = if is_marker(batches) { Ok(()) } else { self.admit(bytes) };
+        let admitted =
+            if is_marker(batches) { Ok(()) } else { self.context.quota.admit_to(self.topic(), bytes) };
         let appended = admitted.and_then(|()| self.append_to_tail(batches, expected_end, now_ms));
         if appended.as_ref().is_err_and(Error::is_full) {
-            self.context.upkeep.ask();
+            self.context.cleaner.request(CleanerWork::FreeSpace);
         }
         appended
     }
@@ -283,7 +285,7 @@ impl Log {
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
-        self.context.upkeep.quota.took(bytes);
+        self.context.quota.took(bytes);
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {
             self.flush.unsynced.add(bytes);
@@ -404,18 +406,6 @@ impl Tail {
             incoming_max_timestamp: batch.header().max_timestamp,
             now_ms,
         })
-    }
-}
-
-impl Context {
-    /// Makes room after an append failed because the disk or the store was full. Returns true if the append
-    /// should be tried again. Other appends may take the room first, so this can happen as long as there is
-    /// something to delete. `asked` must be false in the first call for an append. Only for callers that may
-    /// wait.
-    pub(crate) fn make_room(&self, full: &Error, asked: &mut bool) -> bool {
-        let is_first = !std::mem::replace(asked, true);
-        // A full store is tried once more in any case, because the new error can name what holds its space.
-        self.upkeep.relieve() || is_first && matches!(full.kind(), ErrorKind::StoreFull { .. })
     }
 }
 

@@ -145,7 +145,7 @@ impl Noted {
     /// copy has, and other records would get their offsets.
     pub(crate) fn finish(self) -> Result<Moment> {
         let Noted { log, mut segments, position, end, log_start, cleaned, epochs, producers } = self;
-        if !log.context.read_only && (log.recovery_point() < end || log.high_watermark() < end) {
+        if !log.context.is_read_only() && (log.recovery_point() < end || log.high_watermark() < end) {
             log.sync_all()?;
         }
         let snapshot = {
@@ -177,7 +177,7 @@ impl Moment {
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.log.context.read_only
+        self.log.context.is_read_only()
     }
 
     /// Keeps the files of the log from being renamed, replaced or removed until the guard is dropped.
@@ -231,7 +231,7 @@ impl Moment {
     pub(crate) fn take(log: &Arc<Log>) -> Result<Moment> {
         callback::check_outside("copying a partition")?;
         let mut noted = Noted::begin(log)?;
-        if !log.context.read_only {
+        if !log.context.is_read_only() {
             let _still = log.hold_clock();
             Noted::at_one_instant(vec![&mut noted]);
         }

@@ -128,7 +128,7 @@ impl LogCore {
 
     /// Returns whether the store is in memory and does not outlive the process.
     pub(crate) fn is_in_memory(&self) -> bool {
-        self.context.in_memory
+        self.context.is_in_memory()
     }
 
     /// Identifies this log among all that the store has opened. It changes when the log is recovered.
@@ -187,7 +187,7 @@ impl LogCore {
         if let Some(failure) = self.health.failure.get() {
             return Err(failure.clone());
         }
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.dir.to_path_buf() }.into());
         }
         if self.health.closed.load(Ordering::Acquire) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
@@ -230,7 +230,7 @@ impl LogCore {
     /// Returns an error if the log has failed or was closed: another log may use its files then.
     pub(super) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
         let names = self.file_names.lock();
-        if !self.context.read_only {
+        if !self.context.is_read_only() {
             self.check_writable()?;
         }
         Ok(names)

@@ -64,15 +64,16 @@ use retention::log_start::Retention;
 pub(crate) use checkpoint::{Moment, Noted};
 pub use compact::CompactionReport;
 pub(crate) use env::opened::OpenedLog;
-pub(crate) use env::{Context, OFFSET_FILES_INTERVAL};
+pub(crate) use env::{Context, EnvOptions, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::Completion;
 pub(crate) use flush::multi_log::Goal;
 pub(crate) use follower::snapshot::{open_still, open_written};
 pub(crate) use follower::watcher::Lookout;
 pub(crate) use key_index::{IndexMemory, Wanted};
-pub(crate) use producers::Markers;
+pub(crate) use producers::markers::{Markers, show_commits};
 pub(crate) use producers::names::Identity;
-pub(crate) use producers::stable_offset::{Decided, Decision, Decisions, show, show_commits, stable_ends};
+pub(crate) use producers::outcomes::{Decided, Decision};
+pub(crate) use producers::stable_offset::stable_ends;
 pub(crate) use read::{Place, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
@@ -171,7 +172,7 @@ impl Log {
     /// Commits everything, completes the indexes, and accepts no more appends. Reads still work.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
         self.key_index().save();
-        if self.context.read_only || !self.health.close() {
+        if self.context.is_read_only() || !self.health.close() {
             return Ok(());
         }
         let active = self.writer.wait_for_roll();
@@ -207,7 +208,7 @@ impl Log {
         drop(self.lead_until(None));
         self.segments.all().iter().for_each(|segment| segment.unmap());
         // This list would keep the files open.
-        self.context.unsynced.forget(self);
+        self.context.flush.unsynced.forget(self);
         self.tell_failure();
     }
 

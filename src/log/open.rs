@@ -14,6 +14,7 @@ use super::settings::Settings;
 use super::{Context, Log, LogCore, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
+use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::TrafficCounter;
 use crate::sync::{Arc, Bells, Mutex, Rank};
 use crate::types::{Durability, Offset, TopicName};
@@ -85,30 +86,30 @@ impl Log {
             bells,
             compaction: compact::State::new(cleaned, hints.cleaned_to),
             // A reader cannot know whether its writer has crashed.
-            key_index: LazyKeyIndex::new(if context.read_only { Offset::MAX } else { proven }),
-            follow: context.read_only.then(Box::default),
+            key_index: LazyKeyIndex::new(if context.is_read_only() { Offset::MAX } else { proven }),
+            follow: context.is_read_only().then(Box::default),
             encryption: config
                 .encrypted
                 .then(|| Box::new(Encryption::new(&context.keyring, topic, partition))),
         });
-        if has_markers && !hints.clean && !context.read_only {
+        if has_markers && !hints.clean && !context.is_read_only() {
             log.producers.recover_aborted()?;
         }
-        if config.durability == Durability::Disk && !context.read_only {
+        if config.durability == Durability::Disk && !context.is_read_only() {
             log.flush.committed_file.open(&log);
             // Written at once, for readers in other processes.
             log.flush.committed_file.write(&active, active.written(), next_offset);
-        } else if slot.is_some() && !context.read_only {
+        } else if slot.is_some() && !context.is_read_only() {
             // The topic was a `Disk` one before, and a crash came before this file was cleared.
             log.flush.committed_file.open(&log);
             log.cease_to_tell();
         }
         log.follower().map_or(Ok(()), |follower| follower.begin())?;
-        if !context.read_only && config.index.is_on() {
-            context.upkeep.tell_index_news();
+        if !context.is_read_only() && config.index.is_on() {
+            context.cleaner.request(CleanerWork::Index);
         }
         let mut events = events;
-        if !log.contiguous && !context.read_only {
+        if !log.contiguous && !context.is_read_only() {
             // These transactions belong to producers of a broker, which cannot continue here.
             let open = log.producers.open_transactions()?.into_iter();
             events.extend(open.map(|(producer_id, first_offset)| RecoveryEvent::OpenTransaction {

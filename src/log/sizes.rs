@@ -7,6 +7,7 @@
 
 use super::LogCore;
 use crate::config::TopicConfig;
+use crate::log::env::cleaner::CleanerWork;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
@@ -89,7 +90,7 @@ impl LogCore {
         }
         let closed_bytes = if config.cleanup.compact { self.segments.closed_bytes() } else { 0 };
         RollLimits {
-            bytes: roll_bytes(config, self.context.upkeep.quota.limit(), closed_bytes),
+            bytes: roll_bytes(config, self.context.quota.limit(), closed_bytes),
             ms: roll_ms(config),
         }
     }
@@ -97,7 +98,7 @@ impl LogCore {
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
         match self.has_automatic_sizes(config) {
-            true => within_limits(config, self.context.upkeep.quota.limit()),
+            true => within_limits(config, self.context.quota.limit()),
             false => config.segment_bytes,
         }
     }
@@ -106,10 +107,10 @@ impl LogCore {
     pub(super) fn tell_closed(&self, config: &TopicConfig) {
         let has_limit = config.retention.bytes.or(config.retention.hold.max_bytes).is_some();
         if config.cleanup.delete && has_limit {
-            self.context.upkeep.tell_grown(self.key());
+            self.context.cleaner.add_grown(self.key());
         }
         if config.cleanup.compact && self.has_automatic_sizes(config) {
-            self.context.upkeep.tell_compactable();
+            self.context.cleaner.request(CleanerWork::Compact);
         }
     }
 }

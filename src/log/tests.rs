@@ -6,7 +6,6 @@
 
 mod compaction;
 
-use super::flush::unsynced::UnsyncedLogs;
 use super::*;
 use crate::config::TopicConfig;
 use crate::record::{BatchBuilder, Compression, Sealed, TimestampType};
@@ -39,31 +38,19 @@ impl Bench {
         Bench { storage, root, clock: ManualClock::new(NOW_MS), _home: home }
     }
 
-    fn context(&self) -> Context {
-        Context {
+    fn context(&self, mode: Mode) -> Arc<Context> {
+        Arc::new(Context::new(EnvOptions {
             storage: Arc::clone(&self.storage),
             clock: Arc::new(self.clock.clone()),
             root: self.root.clone(),
-            read_only: false,
-            in_memory: false,
+            keyring: Default::default(),
+            mode,
             threads: 1,
-            helpers: crate::sync::Helpers::new(1),
-            rounds: Default::default(),
-            outcomes: Default::default(),
-            shows: ReadOnly::Committed,
-            lookout: None,
             dirty_max: 100,
-            offset_files_due: AtomicBool::default(),
-            unheard: Mutex::default(),
-            pins: Default::default(),
-            unsynced: UnsyncedLogs::default(),
-            wake: Default::default(),
             producer_names: Arc::default(),
             producer_id_expiration_ms: 86_400_000,
-            upkeep: Default::default(),
-            index_memory: Arc::new(crate::log::key_index::IndexMemory::new(0, 100)),
-            keyring: Default::default(),
-        }
+            index_memory: Arc::new(IndexMemory::new(0, 100)),
+        }))
     }
 
     fn open_with(&self, config: &TopicConfig, hints: OpenHints) -> Opened {
@@ -71,7 +58,7 @@ impl Bench {
     }
 
     fn try_open(&self, config: &TopicConfig, hints: OpenHints) -> Result<Opened> {
-        let context = Arc::new(self.context());
+        let context = self.context(Mode::Writer { in_memory: false });
         Log::open(&context, &TopicName::new("t").unwrap(), 0, Arc::new(config.clone()), hints, Arc::default())
     }
 
@@ -1032,10 +1019,9 @@ fn a_reader_beside_a_broker_sees_a_transaction_once_it_has_ended() {
             of_producer(5, 7, Some(Commit)),
         ];
         bench.plant(0, &batches[..1]);
-        let context = Arc::new(Context {
-            read_only: true,
+        let context = bench.context(Mode::Reader {
+            shows: ReadOnly::Committed,
             lookout: Some(Lookout::new(&bench.storage, false)),
-            ..bench.context()
         });
         let (name, config) = (TopicName::new("t").unwrap(), Arc::new(page_cache()));
         let (log, _) = Log::open(&context, &name, 0, config, OpenHints::default(), Arc::default()).unwrap();
@@ -1071,18 +1057,18 @@ fn one_thread_syncs_for_all_who_wait_for_several_logs() {
     let lead = log.try_lead().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| wait(write()));
-        while !context.rounds.is_syncing() {
+        while !context.flush.rounds.is_syncing() {
             std::thread::yield_now();
         }
         for count in 1..=5 {
             scope.spawn(|| wait(write()));
-            while context.rounds.waiting() < count {
+            while context.flush.rounds.waiting() < count {
                 std::thread::yield_now();
             }
         }
         let goal = write();
         assert!(!context.sync_together(&goal, Some(std::time::Instant::now())), "the time was up");
-        assert_eq!(context.rounds.waiting(), 5);
+        assert_eq!(context.flush.rounds.waiting(), 5);
         drop(lead);
     });
     assert_eq!((log.high_watermark(), LogFigures::of(&log).syncs.count()), (7, 1));

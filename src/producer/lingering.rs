@@ -68,7 +68,7 @@ impl Shared {
                 self.among.push(&lane.shared);
             }
         }
-        self.context.wake.wake_by(now, due);
+        self.context.flush.timer.wake_by(now, due);
     }
 
     /// Appends the batches that are due.

@@ -245,7 +245,7 @@ impl Lane {
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
-        self.shared.context.upkeep.check_room()?;
+        self.shared.context.check_room()?;
         let (mut state, now) = loop {
             let reserved = self.shared.reserve(reserved_bytes);
             // The clock may be the user's code, so the lane must not be locked.
@@ -426,7 +426,7 @@ impl Route for Lane {
         if let Some(open) = &mut self.state.lock().open {
             open.due = Duration::ZERO;
         }
-        self.shared.context.wake.wake();
+        self.shared.context.flush.timer.wake();
     }
 }
 

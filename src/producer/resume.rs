@@ -202,7 +202,7 @@ pub(crate) fn keep_spread(topic: &TopicInner, open: &[Arc<Shared>]) -> Result<()
         let Ok(producers) = topic.log(partition).and_then(|log| log.producers.describe()) else { continue };
         for (id, _) in producers
             .iter()
-            .filter(|(id, entry)| entry.last().is_some() && context.producer_names.is_named(*id))
+            .filter(|(id, entry)| entry.last().is_some() && context.producers.names.is_named(*id))
         {
             known.entry(*id).or_insert(partitions);
         }

@@ -72,7 +72,7 @@ impl Partition {
         log.check_writable()?;
         let identity = config
             .is_idempotent()
-            .then(|| self.topic().inner.context.producer_names.unnamed())
+            .then(|| self.topic().inner.context.producers.names.unnamed())
             .transpose()?;
         let end = log.log_end();
         let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);

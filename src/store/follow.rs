@@ -15,19 +15,11 @@ use crate::sync::{Arc, Ordering};
 use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::TopicName;
 
-/// Makes the topics check for changes whenever one is looked up.
-pub(super) fn begin(shared: &Arc<Shared>) {
-    let followed = Arc::downgrade(shared);
-    shared
-        .topics
-        .follow_by(move |name| followed.upgrade().map_or(Ok(()), |shared| shared.follow_topics(Some(name))));
-}
-
 impl Shared {
     /// Takes over changes that the writer has made to its topics. For a known topic, the catalog is enough to
     /// see whether anything changed.
     pub(super) fn follow_topics(&self, name: Option<&str>) -> Result<()> {
-        if !self.context.read_only || self.closed.load(Ordering::Acquire) {
+        if !self.context.is_read_only() || self.closed.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut catalog = self.catalog.lock();

@@ -9,6 +9,7 @@ use ::metrics::{Label, SharedString, Unit};
 
 use super::Shared;
 use super::stats::{PartitionStats, Stats};
+use crate::sync::{Mutex, Rank};
 
 /// How often the metrics are exported.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -67,30 +68,40 @@ const DESCRIPTIONS: [(&str, Kind, Unit, &str); 20] = [
 
 /// The metrics that were exported last.
 #[derive(Debug, Default)]
-pub(super) struct Exported {
+struct Exported {
     stats: Option<Stats>,
     due: Duration,
 }
 
-impl Shared {
+pub(super) struct MetricsExporter {
+    exported: Mutex<Exported>,
+}
+
+impl Default for MetricsExporter {
+    fn default() -> Self {
+        MetricsExporter { exported: Mutex::ranked(Rank::Exported, Exported::default()) }
+    }
+}
+
+impl MetricsExporter {
     /// Returns when the next export is due, on the monotonic clock, or `None` during an export.
-    pub(super) fn export_due(&self) -> Option<Duration> {
+    pub(super) fn due(&self) -> Option<Duration> {
         Some(self.exported.try_lock()?.due)
     }
 
     /// Passes everything to the recorder that has changed since the last export.
-    pub(super) fn export(&self) {
+    pub(super) fn export(&self, store: &Shared) {
         let (now, before) = {
-            let _still = self.context.hold_clock();
+            let _still = store.context.hold_clock();
             let mut exported = self.exported.lock();
-            exported.due = self.context.clock.monotonic() + INTERVAL;
-            let now = self.stats();
+            exported.due = store.context.clock.monotonic() + INTERVAL;
+            let now = store.stats();
             let before = exported.stats.replace(now.clone());
             (now, before)
         };
         // This is repeated each time, because the recorder may be installed after the store was opened.
         describe();
-        let store = Label::new("store", self.context.root.display().to_string());
+        let root = Label::new("store", store.context.root.display().to_string());
         let changes = before.as_ref().map_or_else(|| now.clone(), |before| now.since(before));
         for (topic, changed) in now.topics.iter().zip(&changes.topics) {
             let before = before.as_ref().and_then(|before| before.topic(&topic.name));
@@ -102,17 +113,17 @@ impl Shared {
                     tell(
                         partition,
                         changed,
-                        &[store.clone(), Label::new("topic", name.clone()), Label::new("partition", number)],
+                        &[root.clone(), Label::new("topic", name.clone()), Label::new("partition", number)],
                     );
                 }
             }
         }
         let failed = now.topics.iter().flat_map(|t| &t.partitions).filter(|p| p.failure.is_some()).count();
-        let labels = [store];
+        let labels = [root];
         set(PINNED_BYTES, &labels, now.pinned_bytes as f64);
         set(OPEN_FILES, &labels, now.open_files as f64);
         set(FAILED_PARTITIONS, &labels, failed as f64);
-        let ahead_ms = self.context.upkeep.now(self.context.clock.as_ref()).ahead_ms;
+        let ahead_ms = store.context.trusted_now().ahead_ms;
         set(CLOCK_AHEAD, &labels, ahead_ms as f64 / 1e3);
     }
 }

@@ -3,7 +3,6 @@
 //! Invariants:
 //! - The lock is taken before anything is written, and released after everything else is closed.
 //! - The marker of a clean shutdown is written last, and only if every partition was closed without an error.
-//! - The offset files never claim more than what is synced.
 
 mod broker;
 mod checkpoint;
@@ -12,10 +11,12 @@ mod dirs;
 mod encryption;
 mod follow;
 mod groups;
+mod hooks;
 mod maintenance;
 mod meta;
 #[cfg(feature = "metrics")]
 mod metrics_export;
+mod offset_files;
 mod open;
 mod options;
 mod partitions;
@@ -28,7 +29,6 @@ mod transactions;
 mod verify;
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -36,22 +36,20 @@ use crate::config::{ConsumerConfig, ProducerConfig};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::Groups;
-use crate::log::offset_files::{
-    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
-};
-use crate::log::{Context, IndexMemory, Lookout, PartitionReport, RecoveryEvent};
+use crate::log::env::hooks::StoreHooks;
+use crate::log::{Context, EnvOptions, IndexMemory, Lookout, Mode, PartitionReport, RecoveryEvent};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, Shared as ProducerShared};
 use crate::storage::{LockGuard, replace};
-use crate::sync::{Arc, AtomicBool, Helpers, Mutex, Ordering, Rank, callback};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
 use crate::txn::{Coordinator, Ended};
-use maintenance::Threads;
-use maintenance::compaction::Compactor;
-use maintenance::index::Indexer;
-use maintenance::retention::{self, Cleaner};
+use maintenance::Scheduler;
+use maintenance::retention::{partition_bytes, stored_bytes};
+use maintenance::threads::Threads;
+use offset_files::OffsetFiles;
 
 pub use broker::{OpenTransaction, Transfer};
 pub use checkpoint::Checkpoint;
@@ -133,24 +131,14 @@ struct Shared {
     producers: Mutex<producers::Open>,
     /// The producers that have a batch waiting to become due.
     lingering: Arc<Lingering>,
-    offset_files: Mutex<OffsetFiles>,
-    cleaner: Cleaner,
-    compactor: Compactor,
-    indexer: Indexer,
+    offset_files: Arc<OffsetFiles>,
+    scheduler: Scheduler,
     report: RecoveryReport,
     /// On the monotonic clock.
     opened_at: std::time::Duration,
-    /// When partitions last forgot expired producers, on the monotonic clock.
-    expired_at: Mutex<std::time::Duration>,
     #[cfg(feature = "metrics")]
-    exported: Mutex<metrics_export::Exported>,
+    exporter: metrics_export::MetricsExporter,
     closed: AtomicBool,
-}
-
-/// The contents of the offset files, and when they were written.
-struct OffsetFiles {
-    saved: open::SavedOffsets,
-    written_at: std::time::Duration,
 }
 
 /// The owner of a store. Dropping the last reference closes the store.
@@ -239,32 +227,23 @@ impl Store {
         let own_threads = options.maintenance == Maintenance::Threads;
         // If the program allows no threads for maintenance, none are started for other work either.
         let threads = if own_threads { options.flush_threads } else { 1 };
-        let context = Arc::new(Context {
-            lookout: read_only.then(|| Lookout::new(&storage, own_threads)),
+        let mode = match read_only {
+            true => Mode::Reader { shows: options.shows, lookout: Some(Lookout::new(&storage, own_threads)) },
+            false => Mode::Writer { in_memory: options.in_memory },
+        };
+        let context = Arc::new(Context::new(EnvOptions {
             storage,
             clock: options.shared_clock(),
             // The path is resolved once, because the process may change its current directory later.
             root: absolute(dir)?,
-            read_only,
-            in_memory: options.in_memory,
-            threads,
-            helpers: Helpers::new(threads),
-            rounds: Default::default(),
-            outcomes: Default::default(),
-            dirty_max: options.open_files() / 2,
-            offset_files_due: Default::default(),
-            unheard: Default::default(),
-            shows: options.shows,
-            unsynced: Default::default(),
-            wake: Default::default(),
-            pins: Default::default(),
-            producer_names: Default::default(),
-            producer_id_expiration_ms: options.producer_id_expiration_ms,
-            upkeep: Default::default(),
-            index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
             keyring: options.keyring.clone(),
-        });
-        context.upkeep.begin(context.clock.as_ref());
+            mode,
+            threads,
+            dirty_max: options.open_files() / 2,
+            producer_names: Arc::default(),
+            producer_id_expiration_ms: options.producer_id_expiration_ms,
+            index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
+        }));
         span!("open", dir = %context.root.display(), read_only);
         let opened_at = context.clock.monotonic();
         let mut opened = open::open(&context, options.lock_timeout)?;
@@ -277,7 +256,8 @@ impl Store {
         }
         let groups = Arc::new(Groups::new(&context, &topics, options.offsets_retention));
         opened.report.add(groups.begin());
-        let offset_files = OffsetFiles { saved: opened.saved_offsets, written_at: context.clock.monotonic() };
+        let offset_files = Arc::new(OffsetFiles::new(&context, &topics, opened.saved_offsets));
+        let scheduler = Scheduler::new(&options, &context, &topics, &groups, &offset_files);
         let shared = Arc::new(Shared {
             context,
             topics,
@@ -287,27 +267,22 @@ impl Store {
             dirs: Mutex::new(opened.dirs),
             producers: Mutex::default(),
             lingering: Arc::default(),
-            offset_files: Mutex::ranked(Rank::OffsetFiles, offset_files),
-            compactor: options.compactor(opened_at),
-            indexer: Indexer::new(own_threads),
-            cleaner: Cleaner::new(options.retention_check_interval, opened_at),
+            offset_files,
+            scheduler,
             report: opened.report,
             opened_at,
-            expired_at: Mutex::new(opened_at),
+
             #[cfg(feature = "metrics")]
-            exported: Mutex::ranked(Rank::Exported, Default::default()),
+            exporter: Default::default(),
             closed: AtomicBool::new(false),
         });
-        groups::begin(&shared);
-        transactions::begin(&shared);
-        if read_only {
-            follow::begin(&shared);
-        } else {
-            retention::begin(&shared, options.group_positions.clone(), options.max_store_bytes);
+        if let Some(limit) = options.max_store_bytes.filter(|_| !read_only) {
+            shared.context.quota.begin(limit, stored_bytes(&shared.topics));
         }
+        shared.context.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
         if !read_only && !shared.report.clean {
             // On a full disk the store opens nevertheless. The files are written again later.
-            let _ = shared.write_offset_files();
+            let _ = shared.offset_files.write();
         }
         let threads = match own_threads && !read_only {
             true => Some(Threads::start(&shared, options.flush_threads)?),
@@ -376,8 +351,8 @@ impl Store {
     pub fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
         span!("recover", topic, partition);
         self.shared().check_writable()?;
-        let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().context.upkeep.quota);
-        let bytes = || self.shared().partition_bytes(&handle, partition);
+        let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().context.quota);
+        let bytes = || partition_bytes(&handle, partition);
         let before = bytes();
         let recovered = handle.recover(partition);
         if let Ok(log) = handle.log_as_it_is(partition) {
@@ -412,7 +387,7 @@ impl Store {
     /// Returns the first error. The remaining work is done nevertheless.
     pub fn maintain(&self) -> Result<Maintained> {
         self.shared().check_open()?;
-        self.shared().maintain()
+        self.shared().scheduler.maintain(self.shared())
     }
 
     /// Commits everything and closes the store for all handles. Their calls then return
@@ -492,7 +467,7 @@ impl Parts {
         }
         let result = shared.close();
         #[cfg(feature = "metrics")]
-        shared.export();
+        shared.exporter.export(shared);
         drop(self.lock);
         result
     }
@@ -505,7 +480,7 @@ impl Shared {
 
     fn check_writable(&self) -> Result<()> {
         self.check_open()?;
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.context.root.clone() }.into());
         }
         Ok(())
@@ -516,7 +491,7 @@ impl Shared {
     }
 
     fn close(&self) -> Result<()> {
-        if let Some(lookout) = &self.context.lookout {
+        if let Some(lookout) = self.context.lookout() {
             lookout.stop();
             return self.topics.close();
         }
@@ -525,7 +500,7 @@ impl Shared {
             producer.shut();
         }
         let closed = self.close_partitions(settled);
-        let unheard = self.context.unheard.lock().take();
+        let unheard = self.context.producers.unheard.lock().take();
         closed.and(unheard.map_or(Ok(()), Err))
     }
 
@@ -534,9 +509,9 @@ impl Shared {
         // With the catalog locked, no topic can be created any more, and one that is being created is
         // finished first. An error is ignored: this version can also read the files as they are.
         let _ = self.catalog.lock().settle(self.context.storage.as_ref());
-        let _ = self.context.producer_names.settle(self.context.storage.as_ref(), &self.context.root);
+        let _ = self.context.producers.names.settle(self.context.storage.as_ref(), &self.context.root);
         let closed = self.topics.close();
-        self.context.unsynced.clear();
+        self.context.flush.unsynced.clear();
         let marked = self.mark_as_clean(closed.is_ok() && settled);
         closed?;
         match marked {
@@ -548,7 +523,7 @@ impl Shared {
 
     /// Writes the offset files, and if everything was closed, the file that tells the next open so.
     fn mark_as_clean(&self, closed: bool) -> Result<()> {
-        self.write_offset_files()?;
+        self.offset_files.write_last()?;
         let served = self.topics.sorted().iter().all(|topic| topic.is_sound());
         // The next open must check a damaged partition again.
         if !closed || !served || !self.may_count_as_clean() {
@@ -561,55 +536,13 @@ impl Shared {
         )
     }
 
-    /// Updates the offset files whose contents have changed.
-    fn write_offset_files(&self) -> Result<()> {
-        let _still = self.context.hold_clock();
-        let mut offset_files = self.offset_files.lock();
-        // Clear the flag before the logs are read, so that later changes cause another write.
-        self.context.offset_files_due.store(false, Ordering::SeqCst);
-        let written = self.write_changed(&mut offset_files);
-        offset_files.written_at = self.context.clock.monotonic();
-        written.inspect_err(|_| self.context.offset_files_due.store(true, Ordering::SeqCst))
-    }
-
-    fn write_changed(&self, offset_files: &mut OffsetFiles) -> Result<()> {
-        let mut recovery_points = offset_files.saved.recovery_points.clone();
-        let mut log_starts = offset_files.saved.log_starts.clone();
-        let mut cleaned = offset_files.saved.cleaned.clone();
-        let mut high_watermarks: BTreeMap<_, _> = Offsets::new();
-        for topic in self.topics.sorted() {
-            for (partition, log) in topic.opened_logs() {
-                let key = (topic.name.to_string(), partition);
-                recovery_points.insert(key.clone(), log.recovery_point_to_remember());
-                high_watermarks.insert(key.clone(), log.high_watermark());
-                cleaned.extend(log.compaction.cleaned_to().map(|to| (key.clone(), to)));
-                match log.log_start_to_remember() {
-                    Some(start) => log_starts.insert(key, start),
-                    None => log_starts.remove(&key),
-                };
-            }
-        }
-        let storage = self.context.storage.as_ref();
-        let path = |name| self.context.root.join(name);
-        if recovery_points != offset_files.saved.recovery_points {
-            write_offsets(storage, &path(RECOVERY_POINTS), &recovery_points)?;
-            offset_files.saved.recovery_points = recovery_points;
-        }
-        if log_starts != offset_files.saved.log_starts {
-            write_offsets(storage, &path(LOG_STARTS), &log_starts)?;
-            offset_files.saved.log_starts = log_starts;
-        }
-        if cleaned != offset_files.saved.cleaned {
-            write_offsets(storage, &path(CLEANER_OFFSETS), &cleaned)?;
-            offset_files.saved.cleaned = cleaned;
-        }
-        if self.closed.load(Ordering::Acquire) {
-            // Only a broker that takes over the directory reads this file.
-            let mut all = offset_files.saved.recovery_points.clone();
-            all.extend(high_watermarks);
-            write_offsets(storage, &path(HIGH_WATERMARKS), &all)?;
-        }
-        Ok(())
+    /// Returns `true` if a broker may treat the current state as cleanly shut down.
+    fn may_count_as_clean(&self) -> bool {
+        // After a clean shutdown, a broker that finds no snapshot assumes that there are no producers. It
+        // would then return the records of an open transaction as committed. After an unclean shutdown it
+        // reads the producers from the log.
+        let mut logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        self.report.clean || !logs.any(|(_, log)| log.producers.lacks_snapshot())
     }
 }
 
@@ -631,7 +564,7 @@ mod tests {
         };
         append(100);
         store.group("g").commit_offsets([("t", 0, 100)]).unwrap();
-        let opened = &store.shared().context.upkeep.opened;
+        let opened = &store.shared().context.opened;
         assert_eq!((topic.inner.recover(0).unwrap(), opened.end_of("t", 0)), (None, Some(100)));
         // Other records are appended before the groups are compared.
         append(20);

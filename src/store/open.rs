@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{self, Found, parse_dir, partition_dirs};
+use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, meta};
 use crate::config::TopicConfig;
@@ -52,7 +53,7 @@ pub(super) fn reread(context: &Arc<Context>) -> Result<Opened> {
 pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Opened> {
     let storage = context.storage.as_ref();
     let root = &context.root;
-    let (lock, entries) = if context.read_only {
+    let (lock, entries) = if context.is_read_only() {
         let entries = list_root(storage, root).map_err(|error| match error.is_not_found() {
             true => {
                 let why = "it does not exist; Store::open creates it".to_owned();
@@ -83,7 +84,7 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
     let looks = !clean || mark.is_some_and(|mark| mark != CLEAN_MARK);
     report.clean =
         clean || !entries.iter().any(|entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name));
-    if !context.read_only {
+    if !context.is_read_only() {
         if clean {
             storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
             storage.sync_dir(root)?;
@@ -95,7 +96,7 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
         }
     }
     let mut catalog = read_catalog(context, &mut report)?;
-    let entries = if context.read_only { list_with_catalog(context, &mut catalog)? } else { entries };
+    let entries = if context.is_read_only() { list_with_catalog(context, &mut catalog)? } else { entries };
     read_names(context, &mut report)?;
     let recovery_points = read_offset_file(context, RECOVERY_POINTS, &mut report);
     let log_starts = read_offset_file(context, LOG_STARTS, &mut report);
@@ -104,13 +105,13 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
     let mut opened = Opened {
         lock,
         catalog,
-        dirs: (context.read_only && marker.is_none()).then(|| found.clone()),
-        topics: Topics::default(),
+        dirs: (context.is_read_only() && marker.is_none()).then(|| found.clone()),
+        topics: Topics::new(context),
         saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned },
-        clean: clean && !context.read_only,
+        clean: clean && !context.is_read_only(),
         report,
         // A copy has the transactions that were open when it was made.
-        may_have_transactions: !context.read_only && (looks || marker.is_some()),
+        may_have_transactions: !context.is_read_only() && (looks || marker.is_some()),
     };
     if lacks_catalog(storage, root, &entries) {
         opened.report.unreadable_files.push(root.join(catalog::FILE_NAME));
@@ -118,13 +119,13 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
     if let Some(marker) = marker {
         leave_checkpoint(context, &marker, &opened.catalog, &mut found)?;
     }
-    if !context.read_only {
+    if !context.is_read_only() {
         remove_deleted(context, &entries);
     }
     add_topics(context, &mut opened, found)?;
     // A read-only store checks a partition when it is first used: there may be many, and another process may
     // be writing to them.
-    if looks && !context.read_only {
+    if looks && !context.is_read_only() {
         recover_all(context, &mut opened)?;
     }
     Ok(opened)
@@ -195,7 +196,7 @@ pub(super) fn read_catalog(context: &Context, report: &mut RecoveryReport) -> Re
         Err(error) if error.is_corrupt() => {
             let path = context.root.join(catalog::FILE_NAME);
             report.unreadable_files.push(path.clone());
-            if !context.read_only {
+            if !context.is_read_only() {
                 storage.rename(&path, &context.root.join(format!("{}.damaged", catalog::FILE_NAME)))?;
                 storage.sync_dir(&context.root)?;
             }
@@ -204,7 +205,7 @@ pub(super) fn read_catalog(context: &Context, report: &mut RecoveryReport) -> Re
         read => {
             let mut catalog = read?;
             report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| context.root.join(file)));
-            if !context.read_only {
+            if !context.is_read_only() {
                 // On a full disk the store opens nevertheless. The next change or open tries again.
                 let _ = catalog.mend(storage);
             }
@@ -230,10 +231,10 @@ fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Ent
 /// report mentions that.
 fn read_names(context: &Context, report: &mut RecoveryReport) -> Result<()> {
     let storage = context.storage.as_ref();
-    match context.producer_names.read(storage, &context.root) {
+    match context.producers.names.read(storage, &context.root) {
         Err(error) if error.is_corrupt() => {
             let path = context.root.join(names::FILE_NAME);
-            if !context.read_only {
+            if !context.is_read_only() {
                 match storage.rename(&path, &context.root.join(format!("{}.damaged", names::FILE_NAME))) {
                     Err(error) if !error.is_not_found() => return Err(error),
                     _ => storage.sync_dir(&context.root)?,
@@ -243,9 +244,9 @@ fn read_names(context: &Context, report: &mut RecoveryReport) -> Result<()> {
         }
         read => read?,
     }
-    if !context.read_only {
+    if !context.is_read_only() {
         // On a full disk the store opens nevertheless. The next open tries again.
-        let _ = context.producer_names.copy(storage, &context.root);
+        let _ = context.producers.names.copy(storage, &context.root);
     }
     Ok(())
 }
@@ -285,7 +286,7 @@ fn leave_checkpoint(context: &Context, marker: &Marker, catalog: &Catalog, found
         }
         found.retain(|_, partitions| !partitions.is_empty());
     }
-    match context.read_only {
+    match context.is_read_only() {
         true => Ok(()),
         false => marker::adopt(context.storage.as_ref(), &context.root, &leftovers),
     }
@@ -296,44 +297,13 @@ fn leave_checkpoint(context: &Context, marker: &Marker, catalog: &Catalog, found
 fn read_offset_file(context: &Context, name: &str, report: &mut RecoveryReport) -> Offsets {
     let (storage, path) = (context.storage.as_ref(), context.root.join(name));
     read_offsets(storage, &path).unwrap_or_else(|error| {
-        if error.is_corrupt() && !context.read_only {
+        if error.is_corrupt() && !context.is_read_only() {
             // A broker would not start with a damaged file. If this fails, the next open tries again.
             let _ = write_offsets(storage, &path, &Offsets::new());
         }
         report.unreadable_files.push(path);
         Offsets::new()
     })
-}
-
-/// The contents of the offset files.
-#[derive(Debug, Default)]
-pub(super) struct SavedOffsets {
-    pub(super) recovery_points: Offsets,
-    pub(super) log_starts: Offsets,
-    pub(super) cleaned: Offsets,
-}
-
-impl SavedOffsets {
-    /// Removes a topic. Its offsets would be wrong for a later topic with the same name.
-    pub(super) fn forget(&mut self, context: &Context, name: &TopicName) -> Result<()> {
-        let files = [
-            (RECOVERY_POINTS, &mut self.recovery_points),
-            (LOG_STARTS, &mut self.log_starts),
-            (CLEANER_OFFSETS, &mut self.cleaned),
-        ];
-        let partitions = (name.to_string(), 0)..=(name.to_string(), i32::MAX);
-        for (file, offsets) in files {
-            if offsets.range(partitions.clone()).next().is_some() {
-                let mut kept = offsets.clone();
-                kept.retain(|(topic, _), _| topic != name.as_str());
-                // Write the file before the change in memory. If writing fails, the next call must still find
-                // the entries.
-                write_offsets(context.storage.as_ref(), &context.root.join(file), &kept)?;
-                *offsets = kept;
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Opened {
@@ -403,7 +373,7 @@ fn add_ready(
     dirs: &BTreeSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
-    for left in dirs.range(partitions.end..).filter(|_| !context.read_only) {
+    for left in dirs.range(partitions.end..).filter(|_| !context.is_read_only()) {
         // These directories are left over from an interrupted call that added partitions. If they contain
         // records, they belong to someone else and are kept.
         let _ = unmake_partitions(context, &name, &entry.id, *left..left + 1);
@@ -413,7 +383,7 @@ fn add_ready(
     for partition in partitions.filter(|p| !dirs.contains(p)) {
         let why = why_missing(context, &topic.name, partition).to_owned();
         let partition = i32::try_from(partition).unwrap_or(i32::MAX);
-        if !context.read_only {
+        if !context.is_read_only() {
             topic.set_damaged(partition, why.clone());
         }
         opened.report.partitions.extend(topic.report(partition, vec![RecoveryEvent::Damaged { why }]));
@@ -461,7 +431,7 @@ fn finish_creation(
     entry: CatalogEntry,
 ) -> Option<(TopicName, CatalogEntry)> {
     // A full disk must not prevent opening the store.
-    if context.read_only
+    if context.is_read_only()
         || opened.saved_offsets.forget(context, &name).is_err()
         || make_partitions(context, &name, &entry.id, 0..entry.config.partitions).is_err()
     {
@@ -474,7 +444,7 @@ fn finish_creation(
 
 /// Completes the deletion of a topic that was interrupted. The caller writes the catalog afterwards.
 fn finish_deletion(context: &Context, opened: &mut Opened, name: &TopicName, entry: &CatalogEntry) {
-    if context.read_only {
+    if context.is_read_only() {
         return;
     }
     let Ok(left) = put_partitions_away(context, name, entry) else { return };
@@ -498,7 +468,7 @@ fn recover_all(context: &Context, opened: &mut Opened) -> Result<()> {
         })
         .collect();
     let reports: Mutex<BTreeMap<(String, i32), PartitionReport>> = Mutex::default();
-    in_parallel(context.threads, &partitions, |(topic, partition)| {
+    in_parallel(context.helpers.threads_max(), &partitions, |(topic, partition)| {
         let report = match topic.open(*partition) {
             Ok((_, report)) => report,
             Err(error) => match error.kind() {

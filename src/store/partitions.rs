@@ -38,7 +38,7 @@ pub(super) fn make_partitions(
         return Ok(());
     }
     let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(context, name, id));
-    in_parallel(context.threads, &partitions, |partition| {
+    in_parallel(context.helpers.threads_max(), &partitions, |partition| {
         match dirs.belongs_to_other_topic(*partition)? {
             true => Err(taken(name)),
             false => dirs.make(*partition),

@@ -2,16 +2,13 @@
 
 use std::collections::HashMap;
 
-use super::{Shared, Store};
+use super::Store;
 use crate::config::ProducerConfig;
 use crate::error::Result;
 use crate::log::Identity;
 use crate::producer::{Producer, Shared as ProducerShared};
 use crate::sync::{Arc, callback};
 use crate::topic::weak_list::Alive;
-
-/// How often partitions forget expired producers (Kafka's `producer.id.expiration.check.interval.ms`).
-pub(super) const EXPIRATION_INTERVAL: std::time::Duration = std::time::Duration::from_secs(600);
 
 /// What a partition knows about a producer, as in Kafka's `DescribeProducers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,9 +66,9 @@ impl Store {
                 // This may have to wait for an earlier producer with the same name.
                 callback::check_outside("Store::producer_with with a producer name")?;
                 let storage = shared.context.storage.as_ref();
-                Some(shared.context.producer_names.claim(storage, &shared.context.root, name)?)
+                Some(shared.context.producers.names.claim(storage, &shared.context.root, name)?)
             }
-            None => config.is_idempotent().then(|| shared.context.producer_names.unnamed()).transpose()?,
+            None => config.is_idempotent().then(|| shared.context.producers.names.unnamed()).transpose()?,
         };
         Ok(self.enter(config, identity))
     }
@@ -94,7 +91,8 @@ impl Store {
             // A later producer may have searched the list before this one was added to it.
             if shared
                 .context
-                .producer_names
+                .producers
+                .names
                 .newest(&name)
                 .is_some_and(|newest| watched.is_before(&name, &newest))
             {
@@ -114,7 +112,7 @@ impl Store {
     pub fn forget_producer(&self, name: &str) -> Result<bool> {
         let shared = self.shared();
         shared.check_writable()?;
-        shared.context.producer_names.forget(shared.context.storage.as_ref(), &shared.context.root, name)
+        shared.context.producers.names.forget(shared.context.storage.as_ref(), &shared.context.root, name)
     }
 
     /// Returns what a partition knows about its producers, sorted by producer id. Producers that have not
@@ -138,7 +136,7 @@ impl Store {
     /// [`ErrorKind::UnknownPartition`](crate::ErrorKind::UnknownPartition), or an error if the partition
     /// cannot be read.
     pub fn describe_producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerDescription>> {
-        let names = &self.shared().context.producer_names;
+        let names = &self.shared().context.producers.names;
         let known = self.shared().topics.get(topic)?.log(partition)?.producers.describe()?;
         Ok(known
             .into_iter()
@@ -153,16 +151,6 @@ impl Store {
                 current_transaction_start_offset: entry.txn_first,
             })
             .collect())
-    }
-}
-
-impl Shared {
-    /// Makes partitions forget producers that have not written for a long time. Called at intervals.
-    pub(super) fn expire_producers(&self) {
-        *self.expired_at.lock() = self.context.clock.monotonic();
-        for topic in self.topics.sorted() {
-            topic.opened_logs().iter().for_each(|(_, log)| log.producers.expire());
-        }
     }
 }
 
@@ -185,7 +173,7 @@ mod tests {
         let enter = |identity| store.enter(ProducerConfig::default().producer_name("import"), Some(identity));
         let claim = || {
             let context = &store.shared().context;
-            context.producer_names.claim(context.storage.as_ref(), &context.root, "import").unwrap()
+            context.producers.names.claim(context.storage.as_ref(), &context.root, "import").unwrap()
         };
         let (first, second) = (claim(), claim());
         let newer = enter(second);

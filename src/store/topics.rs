@@ -283,7 +283,7 @@ impl Shared {
         catalog.topics.insert(name.clone(), entry.clone());
         let mut listed = false;
         let made = catalog.write_topic(storage, &name).and_then(|()| {
-            self.forget_saved_offsets(&name)?;
+            self.offset_files.forget(&name)?;
             dirs::make_partitions(&self.context, &name, &entry.id, partitions.clone())?;
             catalog.topics.insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
             listed = true;
@@ -407,7 +407,7 @@ impl Shared {
         for dir in left {
             // The next open removes what could not be removed now.
             let (given_back, _) = open::remove_partition_dir(self.context.storage.as_ref(), &dir);
-            self.context.upkeep.quota.gave_back(given_back);
+            self.context.quota.gave_back(given_back);
         }
         Ok(())
     }
@@ -430,17 +430,13 @@ impl Shared {
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
         let left = open::put_partitions_away(&self.context, name, &entry)?;
-        self.forget_saved_offsets(name)?;
+        self.offset_files.forget(name)?;
         catalog.topics.remove(name);
         let written = catalog.write_topic(self.context.storage.as_ref(), name);
         if written.is_err() {
             catalog.topics.insert(name.clone(), entry);
         }
         written.map(|()| left)
-    }
-
-    fn forget_saved_offsets(&self, name: &TopicName) -> Result<()> {
-        self.offset_files.lock().saved.forget(&self.context, name)
     }
 }
 

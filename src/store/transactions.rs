@@ -4,16 +4,14 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Handle, Shared, Store};
-use crate::config::TopicConfig;
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{Done, GroupMetadata, InTransaction, OffsetAndMetadata};
-use crate::log::{Decided, Decision, Decisions};
 use crate::producer::{Delivery, Producer, Session};
-use crate::sync::{Arc, Mutex, Weak, callback};
+use crate::sync::{Arc, Mutex, callback};
 use crate::topic::Record;
 use crate::txn::{Listed, STATE_TOPIC, Status};
-use crate::types::{Acks, TopicName, TopicPartition};
+use crate::types::{Acks, TopicPartition};
 
 /// The space that is made free for the states and offsets of a transaction, which are written under locks.
 const STATES_BYTES: u64 = 4 * 1024;
@@ -63,7 +61,7 @@ impl Producer {
         callback::check_outside("Producer::begin")?;
         self.check_open()?;
         let store = Store::of(self.store_handle());
-        store.shared().context.upkeep.prepare_room(STATES_BYTES);
+        store.shared().context.prepare_room(STATES_BYTES);
         let session = match self.take_session()? {
             Some(session) => session,
             None => store.make_session(self)?,
@@ -186,7 +184,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let Some(session) = self.session.take() else { return Err(ErrorKind::Closed.into()) };
-        self.store.context.upkeep.prepare_room(STATES_BYTES);
+        self.store.context.prepare_room(STATES_BYTES);
         session.slot.begin_commit()?;
         let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
         match &committed {
@@ -369,38 +367,6 @@ impl Store {
         shared.producers.lock().push(None, &watched);
         Ok(Session::new(slot, producer))
     }
-}
-
-impl Shared {
-    /// Removes transactional ids that are no longer used. If this fails, the next check tries again.
-    pub(super) fn expire_transactional_ids(&self) {
-        let _ = self.coordinator.expire_ids();
-    }
-}
-
-impl Decisions for Weak<Shared> {
-    fn decided(&self) -> Result<Arc<Decided>> {
-        self.upgrade().ok_or(ErrorKind::Closed)?.coordinator.decided()
-    }
-
-    fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
-        self.upgrade().ok_or(ErrorKind::Closed)?.coordinator.decided_after(before)
-    }
-}
-
-/// Sets the function that creates `__transaction_state` when it is needed, or in a read-only store the one that reads
-/// the decisions of the writer.
-pub(super) fn begin(shared: &Arc<Shared>) {
-    let store = Arc::downgrade(shared);
-    if shared.context.read_only {
-        return shared.context.outcomes.go_by(store);
-    }
-    shared.coordinator.make_topic_by(move || {
-        let store = store.upgrade().ok_or(ErrorKind::Closed)?;
-        let made = store.create_topic(TopicName::new(STATE_TOPIC)?, TopicConfig::default()).map(drop);
-        store.topics.tell_change();
-        made
-    });
 }
 
 /// The error for changes of the topic that would lose the outcome of transactions.

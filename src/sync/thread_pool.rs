@@ -86,6 +86,11 @@ impl Helpers {
         };
         let _ = std::thread::Builder::new().name("logstead-flush".to_owned()).spawn(body);
     }
+
+    /// Returns the largest number of threads for one call, including the caller's.
+    pub(crate) fn threads_max(&self) -> usize {
+        self.threads_max
+    }
 }
 
 /// Counts a thread until it ends, or could not be started.

@@ -169,7 +169,7 @@ impl TopicInner {
             log.set_config(&config);
         }
         // A sync may be due earlier now.
-        self.context.wake.wake();
+        self.context.flush.timer.wake();
     }
 
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
@@ -256,13 +256,13 @@ impl TopicInner {
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
         // In a read-only store a log does not know that it was closed.
-        let first = slot.first_log.get().filter(|_| !self.context.read_only).and_then(Weak::upgrade);
+        let first = slot.first_log.get().filter(|_| !self.context.is_read_only()).and_then(Weak::upgrade);
         let open = first.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
             State::Open(log) => Some(Arc::clone(log)),
             _ => None,
         });
         match open {
-            Some(log) if self.context.read_only => {
+            Some(log) if self.context.is_read_only() => {
                 log.look()?;
                 if log.follower().is_some_and(|follower| follower.is_unsure()) && self.reread_config()? {
                     log.look()?;
@@ -270,12 +270,12 @@ impl TopicInner {
                 Ok(log)
             }
             Some(log) => {
-                self.context.upkeep.opened.settle();
+                self.context.check_opened();
                 Ok(log)
             }
             None => {
                 let (log, _) = self.open(partition)?;
-                self.context.upkeep.opened.settle();
+                self.context.check_opened();
                 Ok(log)
             }
         }
@@ -324,14 +324,14 @@ impl TopicInner {
             State::Deleted => return Err(self.deleted()),
             State::NotOpened(hints) => (**hints).clone(),
         };
-        if self.context.read_only {
+        if self.context.is_read_only() {
             self.check_directory(partition)?;
         }
         let bells = Arc::clone(&slot.bells);
         match Log::open(&self.context, &self.name, partition, self.config(), hints.clone(), bells) {
             Ok((log, events)) => {
-                if !self.context.read_only {
-                    self.context.upkeep.opened.note(self.name.shared(), partition, log.log_end());
+                if !self.context.is_read_only() {
+                    self.context.opened.note(self.name.shared(), partition, log.log_end());
                 }
                 *state = State::Open(Arc::clone(&log));
                 slot.first_log.get_or_init(|| Arc::downgrade(&log));
@@ -339,11 +339,13 @@ impl TopicInner {
             }
             // A lack of file descriptors is temporary, so it does not mark the partition as damaged.
             Err(error) if error.is_retriable() => Err(error),
-            Err(error) if self.context.read_only && error.is_not_found() && self.is_deleted_elsewhere() => {
+            Err(error)
+                if self.context.is_read_only() && error.is_not_found() && self.is_deleted_elsewhere() =>
+            {
                 Err(self.deleted())
             }
             // Another process may be writing to the files, so the next call tries again.
-            Err(error) if self.context.read_only => Err(self.as_damage(partition, error)),
+            Err(error) if self.context.is_read_only() => Err(self.as_damage(partition, error)),
             Err(error) => {
                 let damaged = self.as_damage(partition, error);
                 *state = State::Damaged(damaged.clone(), Box::new(OpenHints { clean: false, ..hints }));
@@ -399,7 +401,7 @@ impl TopicInner {
     /// once more before it sleeps.
     pub(crate) fn sleep(&self, partition: i32) -> Result<()> {
         self.bells(partition)?.sleep();
-        if let (Some(lookout), Ok(log)) = (&self.context.lookout, self.log(partition)) {
+        if let (Some(lookout), Ok(log)) = (self.context.lookout(), self.log(partition)) {
             lookout.announce(&log);
         }
         Ok(())
@@ -408,7 +410,7 @@ impl TopicInner {
     /// Returns `true` if another process may add records without a notification, so that readers have to
     /// check regularly.
     pub(crate) fn needs_regular_checks(&self) -> bool {
-        self.context.lookout.as_ref().is_some_and(|lookout| lookout.is_by_hand())
+        self.context.lookout().is_some_and(|lookout| lookout.is_by_hand())
     }
 
     pub(crate) fn report(&self, partition: i32, events: Vec<RecoveryEvent>) -> Option<PartitionReport> {
@@ -475,7 +477,7 @@ impl TopicInner {
     /// of opened logs. For the topics from which these offsets and their transactions are read.
     pub(crate) fn log_as_it_is(&self, partition: i32) -> Result<Arc<Log>> {
         match self.opened_log(partition) {
-            _ if self.context.read_only => self.log(partition),
+            _ if self.context.is_read_only() => self.log(partition),
             Some(log) => Ok(log),
             None => self.open(partition).map(|(log, _)| log),
         }

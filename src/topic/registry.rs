@@ -5,13 +5,11 @@ use std::fmt;
 
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Bells, Mutex, OnceLock, Ordering, RwLock};
+use crate::log::Context;
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Bells, Mutex, Ordering, RwLock};
 
-/// Checks whether another process has created or deleted a topic.
-type LookForTopic = Box<dyn Fn(&str) -> Result<()> + Send + Sync>;
-
-#[derive(Default)]
 pub(crate) struct Topics {
+    context: Arc<Context>,
     by_name: RwLock<HashMap<Arc<str>, Arc<TopicInner>>>,
     next_index: AtomicUsize,
     places: Mutex<Places>,
@@ -20,8 +18,6 @@ pub(crate) struct Topics {
     version: AtomicU64,
     /// Wakes those who wait for such a change.
     changes: Bells,
-    /// Called before a topic is looked up, to take over changes that another process has made to topics.
-    follow: OnceLock<LookForTopic>,
 }
 
 /// Assigns small numbers to topics, for use as indexes in tables. The numbers of deleted topics are reused,
@@ -50,15 +46,24 @@ impl Places {
 }
 
 impl Topics {
-    /// Sets the function that is called with a topic's name before it is looked up.
-    pub(crate) fn follow_by(&self, follow: impl Fn(&str) -> Result<()> + Send + Sync + 'static) {
-        // Only the creator of this value calls this, and only once.
-        let _ = self.follow.set(Box::new(follow));
+    pub(crate) fn new(context: &Arc<Context>) -> Self {
+        Topics {
+            context: Arc::clone(context),
+            by_name: RwLock::default(),
+            next_index: AtomicUsize::new(0),
+            places: Mutex::default(),
+            closed: AtomicBool::new(false),
+            version: AtomicU64::new(0),
+            changes: Bells::default(),
+        }
     }
 
+    /// Returns a topic. A read-only store first checks whether another process has changed it.
     pub(crate) fn get(&self, name: &str) -> Result<Arc<TopicInner>> {
-        if let Some(follow) = self.follow.get() {
-            follow(name)?;
+        if self.context.is_read_only()
+            && let Some(store) = self.context.hooks()
+        {
+            store.refresh_topic(name)?;
         }
         self.known(name)
     }

@@ -16,7 +16,7 @@ const EXPIRATION_MS: i64 = 7 * 86_400_000;
 impl Coordinator {
     /// Writes tombstones for the ids that were not used for a week.
     pub(crate) fn expire_ids(&self) -> Result<()> {
-        if self.context.read_only || !self.states.topics.contains(super::STATE_TOPIC) {
+        if self.context.is_read_only() || !self.states.topics.contains(super::STATE_TOPIC) {
             return Ok(());
         }
         self.take_back();
@@ -28,7 +28,7 @@ impl Coordinator {
             // The last record of an id may be lost.
             return Ok(());
         }
-        let (log, now) = (self.states.log()?, self.context.upkeep.now(self.context.clock.as_ref()));
+        let (log, now) = (self.states.log()?, self.context.trusted_now());
         let unused = known.by_id.iter().filter(|(_, (partition, state))| {
             let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
             is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)

@@ -89,11 +89,6 @@ impl Coordinator {
         }
     }
 
-    /// Sets the function that creates `__transaction_state`.
-    pub(crate) fn make_topic_by(&self, make: impl Fn() -> Result<()> + Send + Sync + 'static) {
-        self.states.make_topic_by(make);
-    }
-
     fn check_open(&self) -> Result<()> {
         if self.closed.load(Ordering::SeqCst) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
     }
@@ -115,7 +110,7 @@ impl Coordinator {
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
             let id = ids.find_free(name, is_here);
-            let identity = self.context.producer_names.for_transactions(ids.last_use(&id))?;
+            let identity = self.context.producers.names.for_transactions(ids.last_use(&id))?;
             let slot = Arc::new(Slot::new(&self.states, id, identity, owner, timeout));
             ids.take(&slot);
             slot

@@ -72,7 +72,7 @@ impl Coordinator {
     }
 
     fn end_left(&self, look: Look<'_>) -> Result<Vec<Ended>> {
-        let outcomes = &self.context.outcomes;
+        let outcomes = &self.context.producers.outcomes;
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
@@ -156,7 +156,7 @@ impl Coordinator {
             Ok(())
         };
         // The errors are collected.
-        let _ = in_parallel(self.context.threads, &logs, end);
+        let _ = in_parallel(self.context.helpers.threads_max(), &logs, end);
         let ended = std::mem::take(&mut *ended.lock());
         let failed = std::mem::take(&mut *failed.lock());
         (ended, failed)

@@ -200,7 +200,7 @@ impl Slot {
             written.map(|_| begins)
         })?;
         if begins {
-            self.states.context.wake.wake_by(now.0, now.0 + self.timeout);
+            self.states.context.flush.timer.wake_by(now.0, now.0 + self.timeout);
         }
         Ok(())
     }
@@ -443,7 +443,7 @@ impl Slot {
             }
             let value = self.value(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_quietly(states, &self.id, &value)?;
-            self.states.context.outcomes.forget_commit(self.identity.id, self.identity.epoch);
+            self.states.context.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
             state.parts.clear();
             Ok(Awaits::Completion)

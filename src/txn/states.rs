@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Context, Log, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
-use crate::sync::{Arc, OnceLock};
+use crate::sync::Arc;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 
@@ -26,12 +26,9 @@ const READ_BYTES: usize = 256 * 1024;
 /// The number of tombstones in a batch.
 const TOMBSTONES_MAX: usize = 256;
 
-type MakeTopic = Box<dyn Fn() -> Result<()> + Send + Sync>;
-
 pub(crate) struct States {
     pub(super) context: Arc<Context>,
     pub(super) topics: Arc<Topics>,
-    make_topic: OnceLock<MakeTopic>,
 }
 
 /// The last record of each transactional id.
@@ -65,19 +62,13 @@ pub(super) struct Written {
 
 impl States {
     pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>) -> Self {
-        States { context: Arc::clone(context), topics: Arc::clone(topics), make_topic: OnceLock::new() }
-    }
-
-    /// Sets the function that creates the topic. It is called for the first transaction.
-    pub(super) fn make_topic_by(&self, make: impl Fn() -> Result<()> + Send + Sync + 'static) {
-        // This is called only once, when the store is opened.
-        let _ = self.make_topic.set(Box::new(make));
+        States { context: Arc::clone(context), topics: Arc::clone(topics) }
     }
 
     /// Wakes the maintenance when it is time to repeat something that has failed.
     pub(super) fn retry_later(&self) {
         let now = self.context.clock.monotonic();
-        self.context.wake.wake_by(now, now + super::RETRY);
+        self.context.flush.timer.wake_by(now, now + super::RETRY);
     }
 
     fn topic(&self) -> Result<Option<Arc<TopicInner>>> {
@@ -104,12 +95,7 @@ impl States {
     /// Does the same, and creates the topic if it does not exist.
     pub(super) fn log_to_write(&self) -> Result<Arc<Log>> {
         if self.topic()?.is_none() {
-            match self.make_topic.get().map(|make| make()) {
-                Some(Err(error)) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => {
-                    return Err(error);
-                }
-                _ => {}
-            }
+            self.context.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
         }
         self.log()
     }

@@ -237,7 +237,7 @@ impl<'l> Compactor<'l> {
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
     pub(crate) fn cleanable(&self) -> Result<Option<Cleanable>> {
         let config = self.log.config();
-        if !config.cleanup.compact || self.log.context.read_only || self.log.failure().is_some() {
+        if !config.cleanup.compact || self.log.context.is_read_only() || self.log.failure().is_some() {
             return Ok(None);
         }
         if self.log.compaction.given_up.lock().is_some() {
@@ -638,7 +638,7 @@ impl Pass<'_> {
             log.producers.forget_snapshot(gone.base());
         }
         log.segments.replace(old, &new);
-        let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.context.upkeep.quota);
+        let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.context.quota);
         match before.checked_sub(made.bytes) {
             Some(less) => quota.gave_back(less),
             None => quota.took(made.bytes - before),

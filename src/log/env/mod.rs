@@ -1,116 +1,254 @@
-//! What the logs of a store share, and how they wake its maintenance threads.
+//! What all logs of a store share.
 
+pub(crate) mod cleaner;
+pub(crate) mod hooks;
 pub(super) mod opened;
-pub(crate) mod quota;
+mod quota;
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use super::flush::multi_log::Rounds;
+use super::flush::multi_log::{Goal, Rounds};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Lookout;
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
-use super::producers::stable_offset::Outcomes;
+use super::producers::outcomes::{Looked, Outcomes};
 use crate::cipher::SharedKeyring;
-use crate::error::{Error, ErrorKind};
+use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
-use crate::sync::{Arc, AtomicBool, Helpers, Mutex, Ordering, Wake, callback};
-use crate::time::{Clock, Still, Trusted};
+use crate::sync::{Arc, AtomicBool, Helpers, Mutex, OnceLock, Ordering, Wake, Weak, callback};
+use crate::time::{Clock, Steady, Still, Trusted};
 use crate::types::ReadOnly;
-use quota::Upkeep;
+use cleaner::CleanerQueue;
+use hooks::{Need, StoreHooks};
+use opened::Opened;
+use quota::Quota;
 
-/// What all logs of a store share.
+/// The shortest time between two writes of the offset files.
+pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The environment of the logs of one store.
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) root: PathBuf,
+    pub(crate) keyring: SharedKeyring,
+    mode: Mode,
+    /// Set when the store has opened.
+    hooks: OnceLock<Weak<dyn StoreHooks>>,
+    pub(crate) clock: Arc<dyn Clock>,
+    checked_clock: Steady,
+    /// When the store was opened, in milliseconds since 1970.
+    pub(super) opened_ms: i64,
+    /// The threads that work for a caller. Maintenance has other threads, so that it cannot delay a caller.
+    pub(crate) helpers: Helpers,
+    pub(crate) flush: FlushScheduler,
+    pub(crate) cleaner: CleanerQueue,
+    pub(crate) quota: Quota,
+    pub(crate) producers: ProducerRegistry,
+    pub(crate) opened: Opened,
+    pub(crate) pins: AllPins,
+    pub(super) index_memory: Arc<IndexMemory>,
+}
+
+/// Whether this process writes the store.
+#[derive(Debug)]
+pub(crate) enum Mode {
+    Writer {
+        /// The store does not outlive the process.
+        in_memory: bool,
+    },
+    Reader {
+        /// Which records are returned.
+        shows: ReadOnly,
+        /// Finds new records for waiting readers. Logs that nobody waits for have none.
+        lookout: Option<Arc<Lookout>>,
+    },
+}
+
+/// The arguments of [`Context::new`].
+pub(crate) struct EnvOptions {
+    pub(crate) storage: Arc<dyn Storage>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) root: PathBuf,
-    pub(crate) read_only: bool,
-    /// Whether the store is in memory and does not outlive the process.
-    pub(crate) in_memory: bool,
+    pub(crate) keyring: SharedKeyring,
+    pub(crate) mode: Mode,
     /// How many threads may sync, create or recover partitions together.
     pub(crate) threads: usize,
-    pub(crate) helpers: Helpers,
-    pub(crate) rounds: Rounds,
-    pub(crate) outcomes: Outcomes,
     /// How many logs may have unsynced files.
     pub(crate) dirty_max: usize,
+    pub(crate) producer_names: Arc<ProducerNames>,
+    pub(crate) producer_id_expiration_ms: u64,
+    pub(crate) index_memory: Arc<IndexMemory>,
+}
+
+/// Knows what has to be synced, and when.
+#[derive(Debug, Default)]
+pub(crate) struct FlushScheduler {
+    pub(super) rounds: Rounds,
+    pub(crate) unsynced: UnsyncedLogs,
+    dirty_max: usize,
     /// Set if a recovery point has changed since the offset files were written.
     pub(crate) offset_files_due: AtomicBool,
-    /// The first error that lost records after their producer or writer was dropped. Closing the store
-    /// returns it.
-    pub(crate) unheard: Mutex<Option<Error>>,
-    /// Which records a read-only store shows.
-    pub(crate) shows: ReadOnly,
-    /// Finds new records for waiting readers, in a read-only store.
-    pub(crate) lookout: Option<Arc<Lookout>>,
-    pub(crate) unsynced: UnsyncedLogs,
-    pub(crate) wake: Wake,
-    pub(crate) pins: AllPins,
-    /// Producers that have a name.
-    pub(crate) producer_names: Arc<ProducerNames>,
+    /// Wakes the thread that looks for work that is due.
+    pub(crate) timer: Wake,
+}
+
+/// What a store knows about all its producers.
+#[derive(Debug, Default)]
+pub(crate) struct ProducerRegistry {
+    pub(crate) names: Arc<ProducerNames>,
     /// How long a partition remembers a producer that writes nothing.
-    pub(crate) producer_id_expiration_ms: u64,
-    pub(crate) upkeep: Upkeep,
-    pub(crate) index_memory: Arc<IndexMemory>,
-    pub(crate) keyring: SharedKeyring,
+    pub(super) expiration_ms: u64,
+    pub(crate) outcomes: Outcomes,
+    /// The first error that lost records after their producer or writer was dropped. Closing the store returns it.
+    pub(crate) unheard: Mutex<Option<Error>>,
 }
 
 impl Context {
-    /// Returns the context for logs of the same store that are read from another disk, such as one that does
-    /// not change, or that show other records.
+    pub(crate) fn new(options: EnvOptions) -> Context {
+        let EnvOptions { storage, clock, root, keyring, mode, dirty_max, index_memory, .. } = options;
+        let (names, expiration_ms) = (options.producer_names, options.producer_id_expiration_ms);
+        let checked_clock = Steady::default();
+        Context {
+            storage,
+            root,
+            keyring,
+            mode,
+            hooks: OnceLock::new(),
+            opened_ms: checked_clock.now(clock.as_ref()).now_ms,
+            clock,
+            checked_clock,
+            helpers: Helpers::new(options.threads),
+            flush: FlushScheduler { dirty_max, ..Default::default() },
+            cleaner: CleanerQueue::default(),
+            quota: Quota::default(),
+            producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
+            opened: Opened::default(),
+            pins: AllPins::default(),
+            index_memory,
+        }
+    }
+
+    /// Returns the environment for logs of the same store that are read from another disk, such as one that does not
+    /// change, or that show other records.
     pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadOnly) -> Context {
-        let context = Context {
+        Context::new(EnvOptions {
             storage,
             clock: Arc::clone(&self.clock),
             root: self.root.clone(),
-            read_only: true,
-            in_memory: self.in_memory,
-            threads: 1,
-            helpers: Helpers::new(1),
-            rounds: Rounds::default(),
-            outcomes: Outcomes::default(),
-            dirty_max: self.dirty_max,
-            offset_files_due: AtomicBool::default(),
-            unheard: Mutex::default(),
-            shows,
-            lookout: None,
-            unsynced: UnsyncedLogs::default(),
-            wake: Wake::default(),
-            pins: AllPins::default(),
-            producer_names: Arc::clone(&self.producer_names),
-            producer_id_expiration_ms: self.producer_id_expiration_ms,
-            upkeep: Upkeep::default(),
-            index_memory: Arc::clone(&self.index_memory),
             keyring: self.keyring.clone(),
-        };
-        context.upkeep.begin(context.clock.as_ref());
-        context
+            mode: Mode::Reader { shows, lookout: None },
+            threads: 1,
+            dirty_max: self.flush.dirty_max,
+            producer_names: Arc::clone(&self.producers.names),
+            producer_id_expiration_ms: self.producers.expiration_ms,
+            index_memory: Arc::clone(&self.index_memory),
+        })
     }
 
-    /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay
-    /// open. For threads that have appended; a leader must not call it.
-    pub(crate) fn bound_dirty(&self) {
-        // Other stores of the process may have been opened since, and get a share of the descriptors.
-        let max = self.dirty_max.min(self.storage.max_open_files() / 2);
-        // An append from inside a delivery hook must not wait for a sync. The next append does it.
-        if callback::is_inside() {
-            return;
-        }
-        for log in self.unsynced.oldest_over(max) {
-            // If this fails, the users of that partition get the error.
-            let _ = log.sync_all();
+    // ───────── the mode
+
+    #[inline]
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self.mode, Mode::Reader { .. })
+    }
+
+    pub(super) fn is_in_memory(&self) -> bool {
+        matches!(self.mode, Mode::Writer { in_memory: true })
+    }
+
+    /// Returns true if this is a read-only store that returns these records.
+    pub(super) fn shows(&self, records: ReadOnly) -> bool {
+        matches!(self.mode, Mode::Reader { shows, .. } if shows == records)
+    }
+
+    pub(crate) fn lookout(&self) -> Option<&Arc<Lookout>> {
+        match &self.mode {
+            Mode::Writer { .. } => None,
+            Mode::Reader { lookout, .. } => lookout.as_ref(),
         }
     }
 
-    /// Requests that the offset files are written soon.
-    pub(crate) fn ask_for_offset_files(&self) {
-        if !self.offset_files_due.swap(true, Ordering::SeqCst) {
-            let now = self.clock.monotonic();
-            self.wake.wake_by(now, now.saturating_add(OFFSET_FILES_INTERVAL));
+    // ───────── calls to the store
+
+    pub(crate) fn set_hooks(&self, store: Weak<dyn StoreHooks>) {
+        // This is called only once, when the store is opened.
+        let _ = self.hooks.set(store);
+    }
+
+    /// Returns `None` while the store is being opened, and after it was dropped.
+    pub(crate) fn hooks(&self) -> Option<Arc<dyn StoreHooks>> {
+        self.hooks.get()?.upgrade()
+    }
+
+    /// Called before the log of a partition is returned, with no lock held. See [`opened`].
+    #[inline]
+    pub(crate) fn check_opened(&self) {
+        if self.opened.has_unchecked()
+            && let Some(store) = self.hooks()
+        {
+            store.check_opened_logs();
         }
+    }
+
+    /// Calls `read`, which reads the ends of partitions, between two reads of the writer's decisions. In a writable
+    /// store this calls nothing and returns `None`.
+    pub(crate) fn decisions_around(&self, read: impl FnOnce() -> Result<()>) -> Result<Option<Looked>> {
+        let Some(store) = self.is_read_only().then(|| self.hooks()).flatten() else { return Ok(None) };
+        // If the decisions cannot be read, readers wait for the markers.
+        let before = store.decided().unwrap_or_default();
+        read()?;
+        Ok(Some(Looked { before, after: store.decided().unwrap_or_default() }))
+    }
+
+    // ───────── space
+
+    /// Makes room after an append failed because the disk or the store was full. Returns true if the append should be
+    /// tried again. Other appends may take the room first, so this can happen as long as there is something to delete.
+    /// `asked` must be false in the first call for an append. Only for callers that may wait.
+    pub(crate) fn make_room(&self, full: &Error, asked: &mut bool) -> bool {
+        let is_first = !std::mem::replace(asked, true);
+        // A full store is tried once more in any case, because the new error can name what holds its space.
+        self.free_space(Need::Now) || is_first && matches!(full.kind(), ErrorKind::StoreFull { .. })
+    }
+
+    /// Makes room if the store is nearly full, and returns an error if it is still full afterwards. For callers that
+    /// may wait.
+    #[inline]
+    pub(crate) fn check_room(&self) -> Result<()> {
+        if !self.quota.is_tight() {
+            return Ok(());
+        }
+        self.prepare_room(1);
+        self.quota.admit(1)
+    }
+
+    /// Makes room if the store is nearly full, before a caller that may wait writes about this much under a lock.
+    pub(crate) fn prepare_room(&self, bytes: u64) {
+        let need = if self.quota.has_room(bytes) { Need::Soon } else { Need::Now };
+        if self.quota.is_tight() || need == Need::Now {
+            self.free_space(need);
+        }
+    }
+
+    #[cold]
+    fn free_space(&self, need: Need) -> bool {
+        !callback::is_inside() && self.hooks().is_some_and(|store| store.free_space(need))
+    }
+
+    // ───────── time
+
+    /// Returns the time that determines the age of records.
+    pub(crate) fn trusted_now(&self) -> Trusted {
+        self.checked_clock.now(self.clock.as_ref())
+    }
+
+    /// Uses the wall clock from now on, however far it has jumped.
+    pub(crate) fn trust_clock(&self) {
+        self.checked_clock.believe(self.clock.as_ref());
     }
 
     /// Keeps this thread from calling the user's clock until the guard is dropped. Called before taking a
@@ -119,19 +257,41 @@ impl Context {
         Still::begin(self.clock.as_ref())
     }
 
+    // ───────── syncs
+
+    /// Waits until the records are synced or have failed. Returns false if the time was up first.
+    pub(crate) fn sync_together(&self, goal: &Arc<Goal>, deadline: Option<Instant>) -> bool {
+        self.flush.rounds.sync(&self.helpers, goal, deadline)
+    }
+
+    /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay
+    /// open. For threads that have appended; a leader must not call it.
+    pub(crate) fn bound_dirty(&self) {
+        // Other stores of the process may have been opened since, and get a share of the descriptors.
+        let max = self.flush.dirty_max.min(self.storage.max_open_files() / 2);
+        // An append from inside a delivery hook must not wait for a sync. The next append does it.
+        if callback::is_inside() {
+            return;
+        }
+        for log in self.flush.unsynced.oldest_over(max) {
+            // If this fails, the users of that partition get the error.
+            let _ = log.sync_all();
+        }
+    }
+
+    /// Requests that the offset files are written soon.
+    pub(crate) fn ask_for_offset_files(&self) {
+        if !self.flush.offset_files_due.swap(true, Ordering::SeqCst) {
+            let now = self.clock.monotonic();
+            self.flush.timer.wake_by(now, now.saturating_add(OFFSET_FILES_INTERVAL));
+        }
+    }
+
     /// Keeps the first error that could not be returned to anyone.
     pub(crate) fn note_unheard(&self, error: Error) {
         // If the topic was deleted, its records are not missed.
         if !matches!(error.kind(), ErrorKind::TopicDeleted { .. }) {
-            self.unheard.lock().get_or_insert(error);
+            self.producers.unheard.lock().get_or_insert(error);
         }
     }
-
-    /// Returns the time that determines the age of records.
-    pub(crate) fn trusted_now(&self) -> Trusted {
-        self.upkeep.now(self.clock.as_ref())
-    }
 }
-
-/// The shortest time between two writes of the offset files.
-pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);

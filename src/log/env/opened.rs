@@ -6,13 +6,12 @@
 //!
 //! Invariants:
 //! - The end is noted with the partition locked, before anything can be appended.
-//! - Code that asks a partition for its log first handles what was noted ([`Opened::settle`]), with no lock
+//! - Code that asks a partition for its log first handles what was noted (`Context::check_opened`), with no lock
 //!   held.
 
 use std::collections::{BTreeMap, HashMap};
-use std::fmt;
 
-use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::types::Offset;
 
 /// A partition whose log was opened.
@@ -26,9 +25,6 @@ pub(crate) struct OpenedLog {
     pub(crate) again: bool,
 }
 
-/// Compares remembered offsets with the ends that were noted.
-type Settle = Box<dyn Fn() + Send + Sync>;
-
 /// What was noted and not handled yet, in order.
 #[derive(Debug, Default)]
 struct Fresh {
@@ -38,21 +34,14 @@ struct Fresh {
 }
 
 /// The logs that a store has opened, and those of them that were not handled yet.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Opened {
     ends: Mutex<HashMap<Arc<str>, BTreeMap<i32, Offset>>>,
     fresh: Mutex<Fresh>,
     pending: AtomicBool,
-    settle: OnceLock<Settle>,
 }
 
 impl Opened {
-    /// Sets the function that is called before a partition's log is returned, if something was noted.
-    pub(crate) fn settle_by(&self, settle: impl Fn() + Send + Sync + 'static) {
-        // This is called only once, when the store is opened.
-        let _ = self.settle.set(Box::new(settle));
-    }
-
     pub(crate) fn note(&self, topic: Arc<str>, partition: i32, end: Offset) {
         let before = self.ends.lock().entry(Arc::clone(&topic)).or_default().insert(partition, end);
         let mut fresh = self.fresh.lock();
@@ -61,12 +50,8 @@ impl Opened {
     }
 
     #[inline]
-    pub(crate) fn settle(&self) {
-        if self.pending.load(Ordering::Acquire)
-            && let Some(settle) = self.settle.get()
-        {
-            settle();
-        }
+    pub(super) fn has_unchecked(&self) -> bool {
+        self.pending.load(Ordering::Acquire)
     }
 
     /// Returns what was noted and not handled yet, and a number for [`Opened::settled`]. Several threads may
@@ -94,12 +79,6 @@ impl Opened {
     pub(crate) fn forget(&self, topic: &str) {
         self.ends.lock().remove(topic);
         // What was noted stays in the list, without effect: offsets of the topic are removed too.
-    }
-}
-
-impl fmt::Debug for Opened {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Opened").field("fresh", &self.fresh).finish_non_exhaustive()
     }
 }
 

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use crate::error::{Error, Result};
-use crate::log::{Context, Log};
-use crate::sync::{Arc, Condvar, Mutex, OnceLock};
+use crate::log::Log;
+use crate::sync::{Arc, Condvar, Helpers, Mutex, OnceLock};
 use crate::types::Offset;
 
 /// A round waits no longer than this for the threads of the last one.
@@ -109,11 +109,15 @@ impl Part {
     }
 }
 
-impl Context {
+impl Rounds {
     /// Waits until the goal is reached or has failed, and syncs for other threads too if no other thread does.
     /// Returns false if the time was up first.
-    pub(crate) fn sync_together(&self, goal: &Arc<Goal>, deadline: Option<Instant>) -> bool {
-        let rounds = &self.rounds;
+    pub(in crate::log) fn sync(
+        &self,
+        helpers: &Helpers,
+        goal: &Arc<Goal>,
+        deadline: Option<Instant>,
+    ) -> bool {
         if goal.is_over() {
             return true;
         }
@@ -125,15 +129,15 @@ impl Context {
                 goal.failed.set(Arc::new(failed)).is_ok()
             });
         }
-        let mut queue = rounds.queue.lock();
+        let mut queue = self.queue.lock();
         queue.waiting.push(Arc::clone(goal));
         while queue.is_syncing {
             let in_time = match deadline {
                 None => {
-                    rounds.moved.wait(&mut queue);
+                    self.moved.wait(&mut queue);
                     true
                 }
-                Some(deadline) => !rounds.moved.wait_until(&mut queue, deadline).timed_out(),
+                Some(deadline) => !self.moved.wait_until(&mut queue, deadline).timed_out(),
             };
             // The round that has just ended may have included this goal, or synced the same records.
             let is_over = goal.is_over();
@@ -144,53 +148,23 @@ impl Context {
         }
         queue.is_syncing = true;
         drop(queue);
-        let round = rounds.gather();
+        let round = self.gather();
         let began = Instant::now();
-        let failed = Arc::new(self.sync_all_of(&round));
+        let failed = Arc::new(sync_all_of(helpers, &round));
         for goal in &round {
             // If the goal was reached already, this is ignored.
             let _ = goal.failed.set(Arc::clone(&failed));
         }
         // The thread of a transaction has something else to sync first.
         let may_come_again = round.iter().filter(|goal| !goal.parts.iter().any(|part| part.durable)).count();
-        let mut queue = rounds.queue.lock();
+        let mut queue = self.queue.lock();
         queue.is_syncing = false;
         queue.expected = may_come_again + queue.waiting.len();
         queue.took = began.elapsed();
-        rounds.moved.notify_all();
+        self.moved.notify_all();
         true
     }
 
-    /// Syncs the logs of these goals, each log once.
-    fn sync_all_of(&self, round: &[Arc<Goal>]) -> Failed {
-        let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
-        for part in round.iter().flat_map(|goal| &goal.parts).filter(|part| !part.is_reached()) {
-            let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
-            known.include(part);
-        }
-        let failed: Arc<Mutex<Failed>> = Arc::default();
-        let errors = Arc::clone(&failed);
-        // The errors are collected by log.
-        let _ = self.helpers.for_each(parts.into_values().collect(), move |part: &Part| {
-            part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
-        });
-        std::mem::take(&mut *failed.lock())
-    }
-}
-
-#[cfg(test)]
-impl Rounds {
-    pub(in crate::log) fn is_syncing(&self) -> bool {
-        self.queue.lock().is_syncing
-    }
-
-    /// Returns how many threads wait for the next round.
-    pub(in crate::log) fn waiting(&self) -> usize {
-        self.queue.lock().waiting.len()
-    }
-}
-
-impl Rounds {
     /// Gives the threads of the last round time to come again, so that this one covers all of them. Otherwise two
     /// threads would take turns, each with a round of its own. This takes no longer than a quarter of a round.
     fn gather(&self) -> Vec<Arc<Goal>> {
@@ -205,5 +179,33 @@ impl Rounds {
             }
             std::thread::yield_now();
         }
+    }
+}
+
+/// Syncs the logs of these goals, each log once.
+fn sync_all_of(helpers: &Helpers, round: &[Arc<Goal>]) -> Failed {
+    let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
+    for part in round.iter().flat_map(|goal| &goal.parts).filter(|part| !part.is_reached()) {
+        let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
+        known.include(part);
+    }
+    let failed: Arc<Mutex<Failed>> = Arc::default();
+    let errors = Arc::clone(&failed);
+    // The errors are collected by log.
+    let _ = helpers.for_each(parts.into_values().collect(), move |part: &Part| {
+        part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
+    });
+    std::mem::take(&mut *failed.lock())
+}
+
+#[cfg(test)]
+impl Rounds {
+    pub(in crate::log) fn is_syncing(&self) -> bool {
+        self.queue.lock().is_syncing
+    }
+
+    /// Returns how many threads wait for the next round.
+    pub(in crate::log) fn waiting(&self) -> usize {
+        self.queue.lock().waiting.len()
     }
 }

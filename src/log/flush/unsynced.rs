@@ -153,7 +153,8 @@ impl Log {
     /// once if a segment of a `PageCache` topic was sealed.
     pub(in crate::log) fn note_unsynced(self: &Arc<Self>) {
         let is_due = self.settings.on_disk() || self.flush.unsynced.sealed_len() > 0;
-        let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.context.unsynced.add(self);
+        let is_new =
+            !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.context.flush.unsynced.add(self);
         if !is_due {
             return;
         }
@@ -165,14 +166,14 @@ impl Log {
         if (is_new || is_first)
             && let Some(due) = self.sync_due_at()
         {
-            self.context.wake.wake_by(now, due);
+            self.context.flush.timer.wake_by(now, due);
         }
     }
 
     /// Has the maintenance threads sync the log at once. To be called after an append.
     pub(crate) fn ask_for_sync(&self) {
         self.flush.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
-        self.context.wake.wake();
+        self.context.flush.timer.wake();
     }
 
     /// Has the maintenance threads sync the log after this time, unless another sync comes first. To be called
@@ -186,7 +187,7 @@ impl Log {
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
         let is_later = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
-            self.context.wake.wake_by(now, now + wait);
+            self.context.flush.timer.wake_by(now, now + wait);
         }
     }
 

@@ -216,7 +216,7 @@ impl<'l> Follower<'l> {
     /// Adds what comes after the known end, or returns why the files must be opened again.
     fn take_news(&self, state: &mut State) -> Result<Option<Reload>> {
         (state.told, state.unsure) = (false, false);
-        if !self.log.contiguous || self.log.context.shows == ReadOnly::Written {
+        if !self.log.contiguous || self.log.context.shows(ReadOnly::Written) {
             return self.take_written(state);
         }
         let slot = self.read_slot(state)?;
@@ -580,7 +580,7 @@ impl<'l> Follower<'l> {
 
 /// Opens a log. In a read-only store, this is repeated while a writer in another process moves the files.
 pub(super) fn while_moving<T>(context: &Context, open: impl Fn() -> Result<T>) -> Result<T> {
-    if !context.read_only {
+    if !context.is_read_only() {
         return open();
     }
     let mut left = ATTEMPTS;

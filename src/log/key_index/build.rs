@@ -57,7 +57,7 @@ pub(super) fn index_records(
     };
     let (mut at, mut mark) = (offsets.start, Mark::NONE);
     while at < offsets.end {
-        if !log.context.read_only && log.is_closed() {
+        if !log.context.is_read_only() && log.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
         let records = match log.read_on(place, at, options) {

@@ -10,7 +10,7 @@ use crate::types::Offset;
 
 /// Whether files of the index may be written and removed.
 pub(super) fn may_write_index(log: &Log) -> bool {
-    !log.context.read_only && log.is_in_use()
+    !log.context.is_read_only() && log.is_in_use()
 }
 
 /// Returns whether the log still has the records that a run was made of.

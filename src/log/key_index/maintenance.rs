@@ -11,6 +11,7 @@ use super::{KeyIndex, Keys};
 use crate::error::Result;
 use crate::key_index::{Run, range_of};
 use crate::log::Log;
+use crate::log::env::cleaner::CleanerWork;
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
@@ -88,7 +89,7 @@ impl KeyIndex<'_> {
             self.keys();
         }
         if was_on || is_on {
-            self.log.context.upkeep.tell_index_news();
+            self.log.context.cleaner.request(CleanerWork::Index);
         }
     }
 }

@@ -193,11 +193,11 @@ impl Keys {
         // In a read-only store the log can end earlier than before.
         let is_cut = self.stale.swap(false, Ordering::AcqRel)
             || self.state.read().tail.recent.to() > log.high_watermark();
-        if (is_cut && log.context.read_only) || !self.state.read().is_for(by) {
+        if (is_cut && log.context.is_read_only()) || !self.state.read().is_for(by) {
             *place = None;
             self.load(log, by)?;
         }
-        if log.context.read_only && self.has_newer_files(log)? {
+        if log.context.is_read_only() && self.has_newer_files(log)? {
             *place = None;
             self.load(log, by)?;
         }
@@ -350,7 +350,7 @@ impl Keys {
             return Ok(false);
         }
         self.write_tail(log, plan)?;
-        let threads = log.context.threads.clamp(1, BUILDERS);
+        let threads = log.context.helpers.threads_max().clamp(1, BUILDERS);
         let parts = ((behind - 1) / run + 1).min(threads as Offset);
         let step = ((behind - 1) / parts + 1).min(run);
         let parts = (0..parts).map(|part| from + part * step..(from + (part + 1) * step).min(end));

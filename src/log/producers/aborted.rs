@@ -169,7 +169,7 @@ impl Producers {
                 break;
             }
         }
-        if self.context.read_only {
+        if self.context.is_read_only() {
             let presumed = self.presumed.lock();
             ends.aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
         }
@@ -237,7 +237,9 @@ impl Producers {
 
     /// Writes the entries of a closed segment, which is not synced again later. If this fails, they stay in memory.
     fn store_aborted(&self, Chosen { segment, .. }: &Chosen) {
-        if !self.context.read_only && segment.is_sealed() && self.segments.hold(std::slice::from_ref(segment))
+        if !self.context.is_read_only()
+            && segment.is_sealed()
+            && self.segments.hold(std::slice::from_ref(segment))
         {
             let _ = segment.flush_aborted(true);
         }

@@ -1,7 +1,7 @@
 //! Writes the markers that end transactions.
 
 use crate::error::{Error, Result};
-use crate::log::{Log, show};
+use crate::log::{Context, Log};
 use crate::record::{BatchBuilder, BatchFields, Compression, ControlType, Sealed};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -68,4 +68,26 @@ fn marker(
     });
     builder.push_end_marker(now_ms, kind, coordinator_epoch).map_err(Error::from)?;
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
+}
+
+/// Lets readers see the outcomes of the transactions to which these markers belong, in all partitions at one moment.
+/// The outcomes must be final, although a crash may still remove the markers.
+pub(crate) fn show(markers: &[Markers]) {
+    if let Some(first) = markers.first() {
+        show_commits(&first.log.context, [], markers);
+    }
+}
+
+/// Does the same, and shows the transactions of these producers (ids and epochs) as committed in all their partitions.
+pub(crate) fn show_commits(
+    context: &Context,
+    producers: impl IntoIterator<Item = (i64, i16)>,
+    markers: &[Markers],
+) {
+    {
+        let _still = context.hold_clock();
+        let show_markers = || markers.iter().for_each(|markers| markers.log.producers.show(&markers.offsets));
+        context.producers.outcomes.show(producers, show_markers);
+    }
+    markers.iter().for_each(|markers| markers.log.tell_append(!markers.offsets.is_empty()));
 }

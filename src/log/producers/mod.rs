@@ -13,8 +13,9 @@
 
 mod aborted;
 mod checkpoint;
-mod markers;
+pub(super) mod markers;
 pub(crate) mod names;
+pub(super) mod outcomes;
 pub(crate) mod snapshot;
 pub(super) mod stable_offset;
 pub(crate) mod state;
@@ -34,7 +35,7 @@ use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 pub(super) use aborted::TxnEnds;
 use aborted::Walked;
-pub(crate) use markers::Markers;
+
 use state::{Checked, LastOfProducer, ProducerEntry, ProducerState, Refused};
 
 /// The producers of one partition.
@@ -164,7 +165,7 @@ impl Producers {
     fn up_to_date<'k>(&self, known: &'k mut Known) -> Result<&'k mut ProducerState> {
         // In a read-only store, the state follows the writer when it is needed. If the writer has cut its
         // log, the state is loaded again.
-        let end = match self.context.read_only {
+        let end = match self.context.is_read_only() {
             true => self.ends.high_watermark(),
             false => known.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end),
         };
@@ -180,12 +181,12 @@ impl Producers {
             }
             _ => {
                 let state = self.read(known, end)?;
-                if !self.context.read_only {
+                if !self.context.is_read_only() {
                     // Appends add to these entries.
                     self.segments.last().map_or(Ok(()), |active| active.load_aborted(end))?;
                 }
                 known.state = Some(state);
-                self.ready.store(!self.context.read_only, Ordering::Release);
+                self.ready.store(!self.context.is_read_only(), Ordering::Release);
             }
         }
         Ok(known.state.get_or_insert_default())
@@ -208,8 +209,7 @@ impl Producers {
             // replay: a transaction that is open in the snapshot keeps its producer, but may have ended
             // since.
             let (now_ms, context) = (self.context.clock.now_ms(), &self.context);
-            state
-                .expire(now_ms, context.producer_id_expiration_ms, |id| context.producer_names.is_in_use(id));
+            state.expire(now_ms, context.producers.expiration_ms, |id| context.producers.names.is_in_use(id));
         }
         Ok(state)
     }
@@ -228,7 +228,7 @@ impl Producers {
                 return Ok((Some(state), bad));
             }
             bad.push(at);
-            if !self.context.read_only {
+            if !self.context.is_read_only() {
                 // If this fails, the file is only read once more.
                 let _ = self.context.storage.remove_file(&path);
             }
@@ -283,7 +283,7 @@ impl Producers {
     /// Limits the memory for producers that were opened, used and closed.
     fn bound(&self, state: &mut ProducerState) {
         if state.is_crowded() {
-            state.forget_closed(|id| self.context.producer_names.may_write(id));
+            state.forget_closed(|id| self.context.producers.names.may_write(id));
         }
     }
 
@@ -398,7 +398,7 @@ impl Producers {
     pub(crate) fn expire(&self) {
         // This is the user's clock, so it is called with no lock held.
         let now = self.context.clock.steady();
-        let long_ago = now.checked_sub(Duration::from_millis(self.context.producer_id_expiration_ms));
+        let long_ago = now.checked_sub(Duration::from_millis(self.context.producers.expiration_ms));
         let mut known = self.known.lock();
         let Known { state: Some(state), ends, .. } = &mut *known else { return };
         if ends.back().is_none_or(|(_, end)| *end < state.end()) {
@@ -407,9 +407,9 @@ impl Producers {
         let old = ends.partition_point(|(at, _)| Some(*at) <= long_ago);
         ends.drain(..old.saturating_sub(1));
         if let (Some((_, end)), true) = (ends.front(), old > 0) {
-            state.expire_below(*end, |id| self.context.producer_names.is_in_use(id));
+            state.expire_below(*end, |id| self.context.producers.names.is_in_use(id));
         }
-        state.forget_closed(|id| self.context.producer_names.may_write(id));
+        state.forget_closed(|id| self.context.producers.names.may_write(id));
     }
 
     // ───────── snapshots
@@ -424,7 +424,7 @@ impl Producers {
             if state.end() <= newest {
                 return Ok(());
             }
-            state.forget_closed(|id| self.context.producer_names.may_write(id));
+            state.forget_closed(|id| self.context.producers.names.may_write(id));
             (state.end(), snapshot::encode(state))
         };
         self.write_snapshot(at, &bytes, sync)
@@ -466,7 +466,7 @@ impl Producers {
     fn would_miss_snapshot(&self) -> bool {
         let known = self.known.lock();
         let would_miss = |(id, entry): (i64, &ProducerEntry)| {
-            entry.txn_first.is_some() || !self.contiguous || self.context.producer_names.is_named(id)
+            entry.txn_first.is_some() || !self.contiguous || self.context.producers.names.is_named(id)
         };
         known.state.as_ref().is_some_and(|state| state.entries().any(would_miss))
     }

@@ -96,7 +96,7 @@ impl Opening<'_> {
                         }
                     }
                     (Some(Digested::Compacted(told)), None) if told == len => found.has_last = true,
-                    (Some(Digested::Compacted(_)), None) if self.context.read_only => {}
+                    (Some(Digested::Compacted(_)), None) if self.context.is_read_only() => {}
                     // The segment is going to grow, so the digest would never fit.
                     (Some(Digested::Compacted(_)), None) => {
                         storage.remove_file(&self.dir.join(name::digest(base)))?
@@ -108,7 +108,7 @@ impl Opening<'_> {
                 .missing
                 .extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
         }
-        if self.context.read_only
+        if self.context.is_read_only()
             && !found.changed.is_empty()
             && compact::readable(storage, &self.dir)?.exchanges != self.cleaned.exchanges
         {

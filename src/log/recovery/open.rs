@@ -116,7 +116,7 @@ impl<'c> Opening<'c> {
     ) -> Result<Self> {
         let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
         let slot = match Committed::read(context.storage.as_ref(), &dir) {
-            Err(error) if error.is_unreadable() && !context.read_only => {
+            Err(error) if error.is_unreadable() && !context.is_read_only() => {
                 // A block that cannot be read cannot be changed in place either.
                 context.storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
                 None
@@ -124,7 +124,7 @@ impl<'c> Opening<'c> {
             slot => slot?.filter(|_| hints.contiguous),
         };
         let point = hints.recovery_point;
-        let is_closed = hints.clean || (context.read_only && is_marked_clean(context)?);
+        let is_closed = hints.clean || (context.is_read_only() && is_marked_clean(context)?);
         let stop = match is_closed && hints.contiguous {
             true => Stop::read(context.storage.as_ref(), &dir, slot, point)?,
             false => None,
@@ -136,7 +136,7 @@ impl<'c> Opening<'c> {
             (_, Some(told)) if hints.clean => told,
             (point, told) => point.max(told).unwrap_or(0),
         };
-        let is_told = slot.is_some() && context.read_only && context.shows == ReadOnly::Committed;
+        let is_told = slot.is_some() && context.shows(ReadOnly::Committed);
         // Nobody has opened the store for writing since the machine has restarted, so the log ends where a recovery
         // would end it.
         let is_outlived = is_told && is_outlived(context.storage.as_ref(), &dir)?;
@@ -234,7 +234,7 @@ impl<'c> Opening<'c> {
             if !walked.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
                 walked.cut = self.ends_before_gap(&segment, next_offset, later)?;
             }
-            if next_base == Some(next_offset) && walked.end < len && !self.context.read_only {
+            if next_base == Some(next_offset) && walked.end < len && !self.context.is_read_only() {
                 // A crash came before the zeros ahead of the data were durably cut.
                 let file = segment.file(Open::Write)?;
                 file.set_len(walked.end)?;
@@ -245,7 +245,7 @@ impl<'c> Opening<'c> {
                 self.set_aside_all(later)?;
             }
             if is_last && !walked.rotten {
-                if next_base.is_some() && !self.context.read_only {
+                if next_base.is_some() && !self.context.is_read_only() {
                     // It was read as a closed segment, and the index files of those are written later.
                     segment.sync_index()?;
                 }
@@ -269,7 +269,7 @@ impl<'c> Opening<'c> {
     /// Syncs the segments that recovery will read, several at once, because there may be thousands of small
     /// ones.
     fn sync_logs(&self, unproven: &[(Offset, u64)]) -> Result<()> {
-        if self.context.read_only || self.hints.clean {
+        if self.context.is_read_only() || self.hints.clean {
             return Ok(());
         }
         let (storage, dir) = (&self.context.storage, &self.dir);
@@ -282,7 +282,7 @@ impl<'c> Opening<'c> {
     /// Writes the indexes of closed segments to their files, durably, and removes them from memory.
     fn close_indexes(&self, closed: &mut Vec<Arc<Segment>>) -> Result<()> {
         let closed = std::mem::take(closed);
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Ok(());
         }
         in_parallel(self.threads(), &closed, |segment| {
@@ -293,7 +293,7 @@ impl<'c> Opening<'c> {
 
     /// Returns how many threads may work on this partition. Others may be recovered at the same time.
     fn threads(&self) -> usize {
-        self.context.threads.min(RECOVERY_THREADS_MAX)
+        self.context.helpers.threads_max().min(RECOVERY_THREADS_MAX)
     }
 
     /// Returns true if a crash may have come before the indexes of a closed segment were durable. They become
@@ -301,7 +301,7 @@ impl<'c> Opening<'c> {
     fn may_lack_index(&self, base: Offset, next_base: Option<Offset>) -> bool {
         let synced = self.hints.recovery_point.unwrap_or(0);
         let has_both = self.indexes.get(&base).is_some_and(|files| *files == 2);
-        !self.context.read_only
+        !self.context.is_read_only()
             && !self.hints.clean
             && (!has_both || next_base.is_none_or(|next| next >= synced))
     }
@@ -336,7 +336,7 @@ impl<'c> Opening<'c> {
             }
             return self.go_on_behind_rot(segments, next_offset);
         }
-        if let (Some(stop), Some(last), false) = (self.stop, segments.last(), self.context.read_only)
+        if let (Some(stop), Some(last), false) = (self.stop, segments.last(), self.context.is_read_only())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
         {
@@ -345,12 +345,14 @@ impl<'c> Opening<'c> {
         if segments.is_empty() {
             return self.fresh(next_offset);
         }
-        if let Some(last) = segments.last().filter(|_| self.compacted.has_last && !self.context.read_only) {
+        if let Some(last) =
+            segments.last().filter(|_| self.compacted.has_last && !self.context.is_read_only())
+        {
             // Its digest would not know new batches.
             last.seal();
             return self.go_on_behind_rot(segments, next_offset.max(self.cleaned.sparse_below));
         }
-        if let Some(active) = segments.last().filter(|_| !self.context.read_only) {
+        if let Some(active) = segments.last().filter(|_| !self.context.is_read_only()) {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
                 // Zeros that were written ahead of the data.
@@ -393,15 +395,15 @@ impl<'c> Opening<'c> {
         let config = LogCore::segment_config(self.config, self.hints.contiguous);
         // Readers only map what no recovery cuts: closed segments below the committed end.
         SegmentConfig {
-            maps: !self.context.read_only || self.limit.is_some(),
-            followed: self.context.read_only,
+            maps: !self.context.is_read_only() || self.limit.is_some(),
+            followed: self.context.is_read_only(),
             ..config
         }
     }
 
     /// Creates a log with one empty segment.
     fn fresh(&self, base: Offset) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             let segment = self.segment(base);
             segment.begin_index();
             return Ok((vec![segment], base));
@@ -415,8 +417,8 @@ impl<'c> Opening<'c> {
 
     /// Reads the batches of a segment after the proven part, and decides where it ends.
     fn walk(&mut self, segment: &Segment, len: u64, later: &[(Offset, u64)]) -> Result<Walked> {
-        let how = if self.context.read_only { Open::Read } else { Open::Write };
-        let looks = !self.context.read_only && !self.hints.clean;
+        let how = if self.context.is_read_only() { Open::Read } else { Open::Write };
+        let looks = !self.context.is_read_only() && !self.hints.clean;
         if how == Open::Write && (self.shared.remove(&segment.base()) || looks && self.is_mapped(segment)?) {
             // The file may be cut here or grow, which must not affect its other names or the maps of readers.
             // Mapped pages also stay in the page cache, whether the device has them or not; the copy is synced.
@@ -437,7 +439,7 @@ impl<'c> Opening<'c> {
             segment.begin_index();
             (0, segment.base())
         } else {
-            segment.resume_index(self.proven, len, self.hints.clean, self.context.read_only)?
+            segment.resume_index(self.proven, len, self.hints.clean, self.context.is_read_only())?
         };
         let batches = segment.batches(file.as_ref(), position..len, expected, true)?.below(next_base);
         let mut batches = if looks { batches.reading_ahead() } else { batches };
@@ -507,7 +509,7 @@ impl<'c> Opening<'c> {
             None => here,
         };
         let mut verdict = judge(expected, self.proven, behind, self.window(segment)?);
-        if self.context.read_only && is_whole(segment, bad.clone(), expected)? {
+        if self.context.is_read_only() && is_whole(segment, bad.clone(), expected)? {
             // The writer was still writing this batch when it was read before.
             verdict = Verdict::Residue;
         }

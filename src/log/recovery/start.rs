@@ -136,7 +136,7 @@ impl Opening<'_> {
         self.proven = self.proven.max(start);
         self.limit = self.limit.map(|limit| limit.max(start));
         let left = found.split_off(below(start, bases.into_iter()));
-        if !self.context.read_only && !found.is_empty() {
+        if !self.context.is_read_only() && !found.is_empty() {
             self.snapshots.retain(|offset| found.iter().all(|(base, _)| base != offset));
             let storage = &self.context.storage;
             for file in
@@ -159,7 +159,7 @@ impl Opening<'_> {
         let own = self.own_start;
         // Recovery ignores a start after the log's end, because Kafka's files may be wrong. `logstead-start`
         // is right: all remaining records were deleted.
-        if self.context.read_only && self.hints.contiguous && self.hints.log_start.unwrap_or(0) < first {
+        if self.context.is_read_only() && self.hints.contiguous && self.hints.log_start.unwrap_or(0) < first {
             self.reread_start(segments);
         }
         let told = self.hints.log_start.max(own);
@@ -174,7 +174,7 @@ impl Opening<'_> {
             return start;
         }
         let start = told.unwrap_or(0).max(first);
-        if !self.context.read_only {
+        if !self.context.is_read_only() {
             self.mend_starts(segments, own, start);
         }
         start

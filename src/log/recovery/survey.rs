@@ -24,7 +24,7 @@ impl Opening<'_> {
     pub(in crate::log) fn survey(&mut self) -> Result<Vec<(Offset, u64)>> {
         let storage = Arc::clone(&self.context.storage);
         (self.in_flux, self.stand_in) = (None, None);
-        self.cleaned = match self.context.read_only {
+        self.cleaned = match self.context.is_read_only() {
             true => compact::readable(storage.as_ref(), &self.dir)?,
             false => {
                 let ours = self.hints.contiguous;
@@ -40,7 +40,7 @@ impl Opening<'_> {
             *limit = (*limit).max(self.cleaned.needed_to);
         }
         let mut entries = storage.list(&self.dir)?;
-        if self.context.read_only {
+        if self.context.is_read_only() {
             // A segment's length is read after the next segment was seen, so it is complete.
             let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
             let seen: HashSet<String> = entries.into_iter().filter(is_log).map(|entry| entry.name).collect();
@@ -108,10 +108,10 @@ impl Opening<'_> {
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
-                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() && self.context.read_only => {
+                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() && self.context.is_read_only() => {
                     self.in_flux = Some(entry.name.clone());
                 }
-                Some(SegmentFile::Swap) if !self.context.read_only => {
+                Some(SegmentFile::Swap) if !self.context.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
                 Some(SegmentFile::Swap) => {}
@@ -125,7 +125,7 @@ impl Opening<'_> {
         if self.cleaned.sparse_below == Offset::MAX {
             // It is not known which segments were compacted. The active one was not.
             self.cleaned.sparse_below = logs.last().map_or(0, |last| last.0);
-            if !self.context.read_only {
+            if !self.context.is_read_only() {
                 self.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
@@ -133,7 +133,7 @@ impl Opening<'_> {
         let lost = self.survey_compacted(&entries, &logs)?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
-        if !self.context.read_only && !leftovers.is_empty() {
+        if !self.context.is_read_only() && !leftovers.is_empty() {
             for name in leftovers {
                 let file = self.dir.join(name);
                 self.context.storage.remove_file(&file)?;
@@ -155,7 +155,7 @@ impl Opening<'_> {
         let mut snapshots = std::mem::take(&mut self.snapshots);
         let gone = snapshot::to_remove(&snapshots, &bases, log_start, end);
         snapshots.retain(|offset| !gone.contains(offset));
-        if !self.context.read_only && !gone.is_empty() {
+        if !self.context.is_read_only() && !gone.is_empty() {
             for offset in gone {
                 self.context.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
             }
@@ -164,7 +164,7 @@ impl Opening<'_> {
         }
         // Done after a clean stop too: a roll does not sync its snapshot, and the power may fail soon after
         // the stop.
-        if !self.context.read_only {
+        if !self.context.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
         let unproven = match self.hints.clean {
@@ -194,7 +194,7 @@ impl Opening<'_> {
         why: Invalid,
         keep: bool,
     ) -> Result<()> {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return Ok(());
         }
         let quarantine = match keep {
@@ -216,7 +216,7 @@ impl Opening<'_> {
 
     /// Removes segments from the log by renaming them.
     pub(in crate::log) fn set_aside_all(&mut self, later: &[(Offset, u64)]) -> Result<()> {
-        if later.is_empty() || self.context.read_only {
+        if later.is_empty() || self.context.is_read_only() {
             return Ok(());
         }
         let storage = &self.context.storage;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::error::{ErrorKind, Result, each};
 use crate::log::Log;
-use crate::log::env::quota::Doomed;
+use crate::log::env::cleaner::Doomed;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::{self, Held, Judged, Rules, Stamp, View, stamp};
@@ -92,7 +92,7 @@ impl<'l> Retention<'l> {
             Err(Fault::Bytes { .. }) => None,
             Err(Fault::Disk(error)) => return Err(error),
         };
-        stamp(youngest, || segment.modified_ms(), self.log.context.upkeep.opened_ms(), now_ms)
+        stamp(youngest, || segment.modified_ms(), self.log.context.opened_ms, now_ms)
     }
 
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
@@ -288,13 +288,12 @@ impl<'l> Retention<'l> {
     fn doom(&self, names: Vec<String>, bytes: u64, pause: Duration) {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         if !has_records {
-            self.log.context.upkeep.quota.gave_back(bytes);
+            self.log.context.quota.gave_back(bytes);
         }
         if !names.is_empty() {
             let (log, bytes) = (Arc::downgrade(self.log), if has_records { bytes } else { 0 });
             let due = self.log.context.clock.monotonic() + pause;
-            self.log.context.upkeep.doomed.lock().push(Doomed { due, log, names, bytes });
-            self.log.context.upkeep.wake.wake();
+            self.log.context.cleaner.add_delete(Doomed { due, log, names, bytes });
         }
     }
 

@@ -566,7 +566,7 @@ fn readers_of_committed_records_pass_a_transaction_when_its_outcome_is_shown() {
     let markers = Markers::write(&log, &[(1, 0)], Abort, 0).unwrap();
     log.wait_committed(3, None).unwrap();
     assert_eq!((log.high_watermark(), log.read_end(ReadCommitted).unwrap()), (3, 0));
-    crate::log::show(&[markers]);
+    crate::log::producers::markers::show(&[markers]);
     assert_eq!(log.read_end(ReadCommitted).unwrap(), 3);
     assert!(committed_offsets(&log).is_empty());
 }

@@ -21,11 +21,11 @@ use crate::log::{Log, Moment};
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{EntryKind, Open, write_new};
+use crate::store::Store;
 use crate::store::broker::{Broker, Copying, Piece, Transfer};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::parse_dir;
 use crate::store::open::{CLEAN_SHUTDOWN, list_root};
-use crate::store::{Shared, Store};
 use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, TopicState};
@@ -85,7 +85,18 @@ impl Store {
     ///
     /// [`ErrorKind::Full`](crate::ErrorKind::Full) means that there is not enough space.
     pub fn hand_to_broker(&self, topic: &str, log_dir: impl AsRef<Path>) -> Result<Transfer> {
-        self.shared().hand_to_broker(topic, log_dir.as_ref())
+        callback::check_outside("Store::hand_to_broker")?;
+        self.shared().check_writable()?;
+        let topic = self.shared().topics.get(topic)?;
+        let broker = Broker::lock(&self.shared().context, log_dir.as_ref(), &topic.name)?;
+        broker.expects(&topic)?;
+        let mut done = Transfer { partitions: topic.partitions(), ..Transfer::default() };
+        let prepared = broker.prepare(&topic, &mut done);
+        if prepared.is_err() {
+            broker.take_back(topic.partitions());
+        }
+        broker.exchange(&prepared?)?;
+        Ok(done)
     }
 }
 
@@ -97,23 +108,6 @@ struct Prepared {
     /// The first offset, and whether it is inside a segment.
     start: Offset,
     inside: bool,
-}
-
-impl Shared {
-    fn hand_to_broker(&self, topic: &str, dir: &Path) -> Result<Transfer> {
-        callback::check_outside("Store::hand_to_broker")?;
-        self.check_writable()?;
-        let topic = self.topics.get(topic)?;
-        let broker = Broker::lock(&self.context, dir, &topic.name)?;
-        broker.expects(&topic)?;
-        let mut done = Transfer { partitions: topic.partitions(), ..Transfer::default() };
-        let prepared = broker.prepare(&topic, &mut done);
-        if prepared.is_err() {
-            broker.take_back(topic.partitions());
-        }
-        broker.exchange(&prepared?)?;
-        Ok(done)
-    }
 }
 
 impl Broker<'_> {

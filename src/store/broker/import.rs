@@ -9,13 +9,9 @@
 use std::path::Path;
 
 use crate::config::TopicConfig;
-#[cfg(doc)]
-use crate::error::ErrorKind;
 use crate::error::Result;
 use crate::log::OpenHints;
-use crate::log::offset_files::{
-    LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets, write_offsets,
-};
+use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{Broker, Copying, OpenTransaction, Piece, Transfer};
@@ -103,7 +99,7 @@ impl Shared {
         match taken {
             Ok((topic, done)) => {
                 let bytes = topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum();
-                self.context.upkeep.quota.took(bytes);
+                self.context.quota.took(bytes);
                 self.topics.insert(&topic);
                 Ok(done)
             }
@@ -133,16 +129,12 @@ impl Shared {
             hints.push(Some(OpenHints { log_start, ..OpenHints::default() }));
         }
         broker.storage.sync_dir(&self.context.root)?;
-        if !kept.is_empty() {
-            let mut offset_files = self.offset_files.lock();
-            offset_files.saved.log_starts.extend(kept);
-            let path = self.context.root.join(LOG_STARTS);
-            write_offsets(broker.storage, &path, &offset_files.saved.log_starts)?;
-        }
+        self.offset_files.forget(&broker.topic)?;
+        self.offset_files.raise_log_starts(kept, || ())?;
         let (index, context) = (self.topics.next_index(), Arc::clone(&self.context));
         let topic = TopicInner::new(index, broker.topic.clone(), None, entry.config.clone(), context, hints);
         let partitions: Vec<u32> = (0..entry.config.partitions).collect();
-        in_parallel(self.context.threads, &partitions, |partition| {
+        in_parallel(self.context.helpers.threads_max(), &partitions, |partition| {
             topic.open(i32::try_from(*partition).unwrap_or(i32::MAX)).map(drop)
         })?;
         for (partition, log) in topic.opened_logs() {

@@ -12,9 +12,9 @@ mod read_only;
 
 use std::collections::{BTreeMap, HashMap};
 
+use super::Checkpointer;
 use crate::error::Result;
 use crate::log::{Log, Moment, Noted};
-use crate::store::Shared;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
@@ -29,18 +29,18 @@ pub(super) struct Cut {
     pub(super) clean: bool,
 }
 
-impl Shared {
+impl Checkpointer<'_> {
     /// Takes a cut. It is durable in this store when this returns.
     pub(super) fn cut(&self, busy: &mut Busy) -> Result<Cut> {
-        if self.context.read_only {
+        if self.context.is_read_only() {
             return self.cut_beside(busy);
         }
         let logs = opened(&self.topics.sorted());
         let mut begun: HashMap<u64, _> = logs.iter().map(|log| (log.instance(), Noted::begin(log))).collect();
         let (topics, catalog, noted) = {
             let _still = self.context.hold_clock();
-            let _undecided = self.coordinator.hold_decisions();
-            let catalog = self.catalog.lock();
+            let _undecided = self.store.coordinator.hold_decisions();
+            let catalog = self.store.catalog.lock();
             let topics = self.topics.sorted();
             let mut note = |topic: &TopicInner, partition| {
                 let log = topic.log_as_it_is(partition)?;
@@ -55,7 +55,7 @@ impl Shared {
         let _ = self.context.helpers.for_each(logs, |log| log.sync_all());
         let finish = |noted: Vec<Result<Noted>>| noted.into_iter().map(|noted| noted?.finish()).collect();
         let topics = topics.into_iter().zip(noted.into_iter().map(finish)).collect();
-        Ok(Cut { topics, catalog, clean: self.may_count_as_clean() })
+        Ok(Cut { topics, catalog, clean: self.store.may_count_as_clean() })
     }
 }
 

@@ -32,11 +32,11 @@ use super::open::LOCK;
 use super::{Shared, Store, meta};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
-use crate::log::Moment;
+use crate::log::{Context, Moment};
 use crate::storage::read_small;
 use crate::sync::{Arc, callback};
-use crate::topic::TopicInner;
 use crate::topic::catalog::{TopicId, TopicState};
+use crate::topic::{TopicInner, Topics};
 use cut::{Busy, Cut};
 use marker::Marker;
 use partition::Placing;
@@ -122,7 +122,7 @@ impl Store {
     ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
     ///   cannot be opened. So if the damage cannot be repaired, continue with a new directory.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
-        self.shared().checkpoint(dir.as_ref())
+        Checkpointer::new(self.shared()).checkpoint(dir.as_ref())
     }
 }
 
@@ -187,10 +187,21 @@ impl Filling<'_> {
     }
 }
 
-impl Shared {
+/// Makes one checkpoint of a store.
+struct Checkpointer<'s> {
+    store: &'s Shared,
+    context: &'s Arc<Context>,
+    topics: &'s Topics,
+}
+
+impl<'s> Checkpointer<'s> {
+    fn new(store: &'s Shared) -> Self {
+        Checkpointer { store, context: &store.context, topics: &store.topics }
+    }
+
     fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
         callback::check_outside("Store::checkpoint")?;
-        self.check_open()?;
+        self.store.check_open()?;
         let storage = self.context.storage.as_ref();
         let root = super::absolute(dir)?;
         let root = resolved(storage, &self.context.root, root)?;
@@ -234,7 +245,7 @@ impl Shared {
         target.prepare(&catalog, meta, clean)?;
         // The directory can be opened as a store at any time. A named producer that has written new records must not
         // get an epoch there that it already had.
-        self.context.producer_names.copy(target.storage, &target.root)?;
+        self.context.producers.names.copy(target.storage, &target.root)?;
         let root = target.root.clone();
         let placing = Placing::new(target.storage, &root);
         let (ends, tails, stale, left, damage) = Default::default();
@@ -249,14 +260,14 @@ impl Shared {
                 .filter(|entry| entry.state == TopicState::Ready)
                 .map(|entry| entry.id);
             for (partition, moment) in (0..).zip(moments) {
-                self.check_open()?;
+                self.store.check_open()?;
                 if stays {
                     filling.leave(&topic, partition);
                     continue;
                 }
                 let place = |moment| filling.place(&self.context.root, (&topic, partition), id, &moment);
                 let Err(error) = moment.and_then(place) else { continue };
-                self.check_open()?;
+                self.store.check_open()?;
 
                 match error.kind() {
                     _ if self.is_gone(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => {
@@ -269,7 +280,7 @@ impl Shared {
                     // The partition was recovered after the cut.
                     ErrorKind::Closed if may_repeat => return Ok(None),
                     // There are too many files to keep all of them open, and the writer has replaced one.
-                    _ if error.is_moved() && may_repeat && self.context.read_only => {
+                    _ if error.is_moved() && may_repeat && self.context.is_read_only() => {
                         busy.insert((topic.name.to_string(), partition));
                         return Ok(None);
                     }
@@ -292,19 +303,10 @@ impl Shared {
 
     /// Returns true if a topic was deleted after the cut.
     fn is_gone(&self, topic: &Arc<TopicInner>) -> bool {
-        match self.context.read_only {
+        match self.context.is_read_only() {
             true => topic.is_deleted_elsewhere(),
             // A topic is removed from this list before its directories are removed or reused.
             false => !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic)),
         }
-    }
-
-    /// Returns `true` if a broker may treat the current state as cleanly shut down.
-    pub(super) fn may_count_as_clean(&self) -> bool {
-        // After a clean shutdown, a broker that finds no snapshot assumes that there are no producers. It
-        // would then return the records of an open transaction as committed. After an unclean shutdown it
-        // reads the producers from the log.
-        let mut logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
-        self.report.clean || !logs.any(|(_, log)| log.producers.lacks_snapshot())
     }
 }

@@ -9,11 +9,14 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use crate::error::{ErrorKind, Result};
-use crate::log::Log;
 use crate::log::compact::{CompactOptions, CompactionReport};
-use crate::log::env::quota::Need;
-use crate::store::{Shared, Store, StoreOptions};
+use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::hooks::Need;
+use crate::log::{Context, Log};
+use crate::store::offset_files::OffsetFiles;
+use crate::store::{Store, StoreOptions};
 use crate::sync::{Arc, Mutex};
+use crate::topic::Topics;
 
 /// Kafka's `log.cleaner.dedupe.buffer.size`.
 const DEDUPE_BUFFER_BYTES: usize = 128 * 1024 * 1024;
@@ -29,11 +32,12 @@ const PAUSE: Duration = Duration::from_secs(15);
 /// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
 const TIGHT_PARTS: u64 = 8;
 
-/// The settings of compaction, when to look for work next, and which logs failed.
-#[derive(Debug)]
+/// Compacts the logs of a store, one at a time.
 pub(in crate::store) struct Compactor {
-    dedupe_buffer_bytes: usize,
-    bytes_per_second: Option<u64>,
+    context: Arc<Context>,
+    topics: Arc<Topics>,
+    offset_files: Arc<OffsetFiles>,
+    options: CompactorOptions,
     /// On the monotonic clock.
     due: Mutex<Duration>,
     /// By topic and partition: when to try again, on the monotonic clock, and the length of that pause.
@@ -70,11 +74,6 @@ impl StoreOptions {
     pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
         self.compactor.bytes_per_second = Some(bytes);
         self
-    }
-
-    pub(in crate::store) fn compactor(&self, now: Duration) -> Compactor {
-        let CompactorOptions { dedupe_buffer_bytes, bytes_per_second } = self.compactor;
-        Compactor { dedupe_buffer_bytes, bytes_per_second, due: Mutex::new(now), failed: Mutex::default() }
     }
 }
 
@@ -137,7 +136,7 @@ impl Store {
                 log.roll_active()?;
                 loop {
                     let before = log.size_bytes();
-                    match shared.compact(&log, true, &|| false) {
+                    match shared.scheduler.compactor.compact(&log, true, &|| false) {
                         // The space that was freed before the disk was full may be enough for the rest.
                         Err(error)
                             if matches!(error.kind(), ErrorKind::Full { .. })
@@ -158,29 +157,49 @@ impl Store {
         }
         outcome?;
         shared.check_open()?;
-        shared.write_offset_files()?;
+        shared.offset_files.write()?;
         Ok(reports)
     }
 }
 
-impl Shared {
+impl Compactor {
+    pub(super) fn new(
+        context: &Arc<Context>,
+        topics: &Arc<Topics>,
+        offset_files: &Arc<OffsetFiles>,
+        options: CompactorOptions,
+    ) -> Self {
+        Compactor {
+            context: Arc::clone(context),
+            topics: Arc::clone(topics),
+            offset_files: Arc::clone(offset_files),
+            options,
+            due: Mutex::new(context.clock.monotonic()),
+            failed: Mutex::default(),
+        }
+    }
+
     /// Returns when to look for a log to compact, on the monotonic clock, or `None` if no topic uses
     /// compaction.
-    pub(in crate::store) fn compaction_due(&self) -> Option<Duration> {
+    pub(in crate::store) fn due(&self) -> Option<Duration> {
         self.topics.sorted().iter().any(|topic| topic.config().cleanup.compact).then(|| {
-            if self.context.upkeep.is_compactable() { Duration::ZERO } else { *self.compactor.due.lock() }
+            if self.context.cleaner.is_requested(CleanerWork::Compact) {
+                Duration::ZERO
+            } else {
+                *self.due.lock()
+            }
         })
     }
 
     /// Compacts one log, if it is time. `stop` cancels the compaction without leaving it half done.
-    pub(in crate::store) fn compaction_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+    pub(in crate::store) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         let now = self.context.clock.monotonic();
-        if crate::sync::callback::is_inside() || self.compaction_due().is_none_or(|due| due > now) {
+        if crate::sync::callback::is_inside() || self.due().is_none_or(|due| due > now) {
             return Ok(());
         }
-        self.context.upkeep.take_compactable();
+        self.context.cleaner.take_request(CleanerWork::Compact);
         let done = self.compact_one(stop);
-        *self.compactor.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
+        *self.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
         done.map(drop)
     }
 
@@ -208,11 +227,11 @@ impl Shared {
 
     /// Compacts the log that needs it most. Returns `None` if there is nothing to compact.
     fn compact_one(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<Option<CompactionReport>> {
-        let Some(log) = self.filthiest() else { return Ok(None) };
+        let Some(log) = self.dirtiest() else { return Ok(None) };
         let key = (log.topic().to_owned(), log.partition());
         let compacted = self.compact(&log, false, stop);
         let now = self.context.clock.monotonic();
-        let mut failed = self.compactor.failed.lock();
+        let mut failed = self.failed.lock();
         match &compacted {
             Ok(_) => {
                 failed.remove(&key);
@@ -224,7 +243,7 @@ impl Shared {
         }
         drop(failed);
         if matches!(compacted, Ok(Some(_))) {
-            self.write_offset_files()?;
+            self.offset_files.write()?;
         }
         compacted
     }
@@ -237,21 +256,21 @@ impl Shared {
     ) -> Result<Option<CompactionReport>> {
         let compacted = log.compactor().compact(&CompactOptions {
             wait,
-            map_bytes: self.compactor.dedupe_buffer_bytes,
-            bytes_per_second: self.compactor.bytes_per_second,
+            map_bytes: self.options.dedupe_buffer_bytes,
+            bytes_per_second: self.options.bytes_per_second,
             stop,
         });
         if log.key_index().exists() {
-            self.context.upkeep.tell_index_news();
+            self.context.cleaner.request(CleanerWork::Index);
         }
         compacted
     }
 
     /// Among the logs that are due, returns the one with the largest share of records that were never
     /// compacted.
-    fn filthiest(&self) -> Option<Arc<Log>> {
+    fn dirtiest(&self) -> Option<Arc<Log>> {
         let now = self.context.clock.monotonic();
-        let mut filthiest: Option<(f64, Arc<Log>)> = None;
+        let mut dirtiest: Option<(f64, Arc<Log>)> = None;
         for topic in self.topics.sorted() {
             let config = topic.config();
             if !config.cleanup.compact {
@@ -261,7 +280,7 @@ impl Shared {
                 // A partition that cannot be opened or read is skipped. Its users get the error.
                 let Ok(log) = topic.log(i32::try_from(partition).unwrap_or(i32::MAX)) else { continue };
                 let waits = {
-                    let failed = self.compactor.failed.lock();
+                    let failed = self.failed.lock();
                     failed
                         .get(&(log.topic().to_owned(), log.partition()))
                         .is_some_and(|(until, _)| *until > now)
@@ -270,11 +289,11 @@ impl Shared {
                     continue;
                 };
                 let ratio = what.ratio();
-                if what.is_due(&config) && filthiest.as_ref().is_none_or(|(most, _)| ratio > *most) {
-                    filthiest = Some((ratio, log));
+                if what.is_due(&config) && dirtiest.as_ref().is_none_or(|(most, _)| ratio > *most) {
+                    dirtiest = Some((ratio, log));
                 }
             }
         }
-        filthiest.map(|(_, log)| log)
+        dirtiest.map(|(_, log)| log)
     }
 }

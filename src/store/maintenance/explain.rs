@@ -3,11 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::retention::Cleaner;
 use crate::config::Cleanup;
 use crate::error::{Error, Result};
 use crate::log::{AgedBy, Fate};
+use crate::store::Store;
 use crate::store::stats::{size, table};
-use crate::store::{Shared, Store};
 use crate::topic::TopicInner;
 use crate::types::Offset;
 
@@ -94,52 +95,49 @@ impl Store {
     /// partition cannot be opened or read.
     pub fn explain_retention(&self, topic: &str) -> Result<RetentionReport> {
         self.shared().check_open()?;
-        self.shared().explain_retention(&*self.shared().topics.get(topic)?)
+        explain(&self.shared().scheduler.cleaner, &*self.shared().topics.get(topic)?)
     }
 }
 
-impl Shared {
-    fn explain_retention(&self, topic: &TopicInner) -> Result<RetentionReport> {
-        let (config, upkeep) = (topic.config(), &self.context.upkeep);
-        let trusted = upkeep.now(self.context.clock.as_ref());
-        let mut partitions = Vec::new();
-        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
-            let log = match topic.log(partition) {
-                // This is a broker's topic, and the directory contains only some of its partitions.
-                Err(error) if matches!(error.kind(), crate::error::ErrorKind::UnknownPartition { .. }) => {
-                    continue;
-                }
-                log => log?,
-            };
-            let looked =
-                log.retention().look_for_retention(trusted.now_ms, self.held(topic, partition, &config));
-            let judged = log.retention().judge(&looked, true)?;
-            let segments = looked.views.iter().zip(judged).map(|(view, judged)| SegmentRetention {
-                base: view.base,
-                end: view.end,
-                bytes: view.bytes,
-                fate: judged.fate,
-                aged_ms: judged.stamp.map(|stamp| stamp.ms),
-                aged_by: judged.stamp.map(|stamp| stamp.by),
-                until_ms: judged.until_ms,
-            });
-            partitions.push(PartitionRetention {
-                partition,
-                log_start: looked.rules.log_start,
-                segments: segments.collect(),
-            });
-        }
-        Ok(RetentionReport {
-            topic: topic.name.to_string(),
-            cleanup: config.cleanup,
-            retention_ms: config.retention.ms,
-            retention_bytes: config.retention.bytes,
-            now_ms: trusted.now_ms,
-            clock_ahead: Duration::from_millis(trusted.ahead_ms),
-            partitions,
-            failure: self.cleaner.failure(),
-        })
+fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
+    let (config, trusted) = (topic.config(), topic.context.trusted_now());
+    let mut partitions = Vec::new();
+    for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
+        let log = match topic.log(partition) {
+            // This is a broker's topic, and the directory contains only some of its partitions.
+            Err(error) if matches!(error.kind(), crate::error::ErrorKind::UnknownPartition { .. }) => {
+                continue;
+            }
+            log => log?,
+        };
+        let looked =
+            log.retention().look_for_retention(trusted.now_ms, cleaner.held(topic, partition, &config));
+        let judged = log.retention().judge(&looked, true)?;
+        let segments = looked.views.iter().zip(judged).map(|(view, judged)| SegmentRetention {
+            base: view.base,
+            end: view.end,
+            bytes: view.bytes,
+            fate: judged.fate,
+            aged_ms: judged.stamp.map(|stamp| stamp.ms),
+            aged_by: judged.stamp.map(|stamp| stamp.by),
+            until_ms: judged.until_ms,
+        });
+        partitions.push(PartitionRetention {
+            partition,
+            log_start: looked.rules.log_start,
+            segments: segments.collect(),
+        });
     }
+    Ok(RetentionReport {
+        topic: topic.name.to_string(),
+        cleanup: config.cleanup,
+        retention_ms: config.retention.ms,
+        retention_bytes: config.retention.bytes,
+        now_ms: trusted.now_ms,
+        clock_ahead: Duration::from_millis(trusted.ahead_ms),
+        partitions,
+        failure: cleaner.failure(),
+    })
 }
 
 const COLUMNS: [&str; 6] = ["segment", "offsets", "bytes", "youngest", "until", "why"];

@@ -7,9 +7,10 @@ use std::task::Wake;
 use std::time::Duration;
 
 use crate::error::{Result, each};
+use crate::log::env::cleaner::CleanerWork;
 use crate::log::{Context, Log};
-use crate::store::Shared;
 use crate::sync::{Arc, Bell, Bells, Mutex, Rank, Weak, callback};
+use crate::topic::Topics;
 
 /// How long to wait before looking again while records are committed.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -17,7 +18,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait after an error, such as that of a full disk.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 
-pub(in crate::store) struct Indexer {
+pub(super) struct Indexer {
+    context: Arc<Context>,
+    topics: Arc<Topics>,
     /// Whether a thread of the store does this work. Otherwise nobody can be woken.
     has_thread: bool,
     /// Locked by the thread that does this work.
@@ -34,12 +37,60 @@ struct Watch {
 }
 
 impl Indexer {
-    pub(in crate::store) fn new(has_thread: bool) -> Self {
+    pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>, has_thread: bool) -> Self {
         Indexer {
+            context: Arc::clone(context),
+            topics: Arc::clone(topics),
             has_thread,
             turn: Mutex::ranked(Rank::Indexer, Watch::default()),
             due: Mutex::new(Duration::MAX),
         }
+    }
+
+    /// Returns when indexes need attention, on the monotonic clock.
+    pub(super) fn due(&self) -> Duration {
+        if self.context.cleaner.is_requested(CleanerWork::Index) { Duration::ZERO } else { *self.due.lock() }
+    }
+
+    /// Does a part of the work on each index that needs it.
+    pub(super) fn run_slice(&self) -> Result<()> {
+        let _still = self.context.hold_clock();
+        let now = self.context.clock.monotonic();
+        if callback::is_inside() || self.due() > now {
+            return Ok(());
+        }
+        let mut watch = self.turn.lock();
+        let had_news = self.context.cleaner.take_request(CleanerWork::Index);
+        watch.take_off();
+        let topics = self.topics.sorted();
+        let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
+        let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
+        let (mut has_grown, mut has_more) = (false, false);
+        let done = each(logs.iter().map(|log| {
+            let tended = log.key_index().maintain()?;
+            has_grown |= tended.has_grown;
+            has_more |= tended.has_more;
+            Ok(())
+        }));
+        let pause = match (&done, has_more) {
+            (Err(_), _) => PAUSE_AFTER_ERROR,
+            (_, true) => Duration::ZERO,
+            // After an append that is not committed yet, a bell would ring again at the next one.
+            _ if has_grown || had_news => PAUSE,
+            _ if logs.is_empty() => Duration::MAX,
+            _ if !self.has_thread => PAUSE,
+            _ => {
+                watch.bell.wake_task(&Arc::new(News(Arc::downgrade(&self.context))).into());
+                watch.hang(&logs);
+                // Records that were committed before the bells were hung have rung none.
+                match logs.iter().any(|log| log.key_index().has_grown()) {
+                    true => PAUSE,
+                    false => Duration::MAX,
+                }
+            }
+        };
+        *self.due.lock() = now.saturating_add(pause);
+        done
     }
 }
 
@@ -72,55 +123,7 @@ struct News(Weak<Context>);
 impl Wake for News {
     fn wake(self: Arc<Self>) {
         if let Some(context) = self.0.upgrade() {
-            context.upkeep.tell_index_news();
+            context.cleaner.request(CleanerWork::Index);
         }
-    }
-}
-
-impl Shared {
-    /// Returns when indexes need attention, on the monotonic clock.
-    pub(in crate::store) fn index_due(&self) -> Duration {
-        if self.context.upkeep.has_index_news() { Duration::ZERO } else { *self.indexer.due.lock() }
-    }
-
-    /// Does a part of the work on each index that needs it.
-    pub(in crate::store) fn index_slice(&self) -> Result<()> {
-        let _still = self.context.hold_clock();
-        let now = self.context.clock.monotonic();
-        if callback::is_inside() || self.index_due() > now {
-            return Ok(());
-        }
-        let mut watch = self.indexer.turn.lock();
-        let had_news = self.context.upkeep.take_index_news();
-        watch.take_off();
-        let topics = self.topics.sorted();
-        let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
-        let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
-        let (mut has_grown, mut has_more) = (false, false);
-        let done = each(logs.iter().map(|log| {
-            let tended = log.key_index().maintain()?;
-            has_grown |= tended.has_grown;
-            has_more |= tended.has_more;
-            Ok(())
-        }));
-        let pause = match (&done, has_more) {
-            (Err(_), _) => PAUSE_AFTER_ERROR,
-            (_, true) => Duration::ZERO,
-            // After an append that is not committed yet, a bell would ring again at the next one.
-            _ if has_grown || had_news => PAUSE,
-            _ if logs.is_empty() => Duration::MAX,
-            _ if !self.indexer.has_thread => PAUSE,
-            _ => {
-                watch.bell.wake_task(&Arc::new(News(Arc::downgrade(&self.context))).into());
-                watch.hang(&logs);
-                // Records that were committed before the bells were hung have rung none.
-                match logs.iter().any(|log| log.key_index().has_grown()) {
-                    true => PAUSE,
-                    false => Duration::MAX,
-                }
-            }
-        };
-        *self.indexer.due.lock() = now.saturating_add(pause);
-        done
     }
 }

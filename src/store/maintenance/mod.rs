@@ -1,34 +1,30 @@
 //! The maintenance work of a store: batches after `linger.ms`, syncs after `flush.ms`, offset files, and
 //! expired members of groups.
 //!
-//! `Store::maintain` does the work that is due, for programs without threads. Otherwise the store's threads
-//! do the same. `logstead-timer` finds out what is due, and never accesses files. The `logstead-flush`
-//! threads do the work, at most one of them for each partition or producer. `logstead-clean` frees disk space
-//! and tends the indexes by keys on its own schedule, so that this slow work does not delay any syncs.
+//! The store's [`threads`] do the work that is due. In a program without threads, `Store::maintain` does it.
 
 pub(super) mod compaction;
 pub(super) mod explain;
-pub(super) mod index;
+mod index;
 pub(super) mod retention;
+pub(super) mod threads;
 
-use std::collections::HashSet;
-use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
-
-use super::Shared;
-use super::producers::EXPIRATION_INTERVAL;
-use crate::error::{Error, Result, each};
-use crate::log::{Log, OFFSET_FILES_INTERVAL};
+use super::offset_files::OffsetFiles;
+use super::{Maintenance, Shared, StoreOptions};
+use crate::error::{Result, each};
+use crate::group::{Groups, Positions};
+use crate::log::{Context, Log};
 use crate::producer::Shared as ProducerShared;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
+use crate::sync::{Arc, Mutex};
+use crate::topic::Topics;
+use compaction::Compactor;
+use index::Indexer;
+use retention::Cleaner;
 
-/// How long the timer pauses while work is running or about to be due.
-const TICK: Duration = Duration::from_millis(1);
-
-/// How long the timer sleeps when nothing is due. It can be woken earlier.
-const IDLE: Duration = Duration::from_secs(3_600);
+/// How often partitions forget expired producers (Kafka's `producer.id.expiration.check.interval.ms`).
+const EXPIRATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The result of [`Store::maintain`](crate::Store::maintain).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,239 +58,107 @@ impl Job {
             Job::Export => 3,
         }
     }
+
+    fn run(&self, store: &Shared) -> Result<()> {
+        match self {
+            Job::Drain(producer) => producer.drain_due(store.context.clock.monotonic()),
+            Job::Sync(log) => log.sync_due()?,
+            Job::OffsetFiles => store.offset_files.write()?,
+            Job::ExpireProducers => store.scheduler.expire_producers(store),
+            Job::Groups => store.groups.tick()?,
+            Job::Transactions => store.coordinator.tick()?,
+            #[cfg(feature = "metrics")]
+            Job::Export => store.exporter.export(store),
+        }
+        Ok(())
+    }
 }
 
-impl Shared {
-    /// Returns the work that is due now, and how long until the next is due.
-    fn due(&self) -> (Vec<Job>, Option<Duration>) {
-        let now = self.context.clock.monotonic();
-        let (logs, mut next) = self.context.unsynced.due(now);
-        let mut sooner = |left: Duration| next = Some(next.map_or(left, |n| n.min(left)));
+/// Knows when each kind of maintenance is due.
+pub(super) struct Scheduler {
+    pub(super) cleaner: Cleaner,
+    pub(super) compactor: Compactor,
+    indexer: Indexer,
+    /// When producers last expired, on the monotonic clock.
+    expired_at: Mutex<Duration>,
+}
+
+impl Scheduler {
+    pub(super) fn new(
+        options: &StoreOptions,
+        context: &Arc<Context>,
+        topics: &Arc<Topics>,
+        groups: &Arc<Groups>,
+        offset_files: &Arc<OffsetFiles>,
+    ) -> Self {
+        let positions =
+            options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
+        Scheduler {
+            cleaner: Cleaner::new(context, topics, offset_files, positions, options.retention_check_interval),
+            compactor: Compactor::new(context, topics, offset_files, options.compactor),
+            indexer: Indexer::new(context, topics, options.maintenance == Maintenance::Threads),
+            expired_at: Mutex::new(context.clock.monotonic()),
+        }
+    }
+
+    /// Returns the jobs that are due now, and how long until the next one is due.
+    fn due(&self, store: &Shared) -> (Vec<Job>, Option<Duration>) {
+        let now = store.context.clock.monotonic();
+        let (logs, mut next) = store.context.flush.unsynced.due(now);
         let mut jobs: Vec<Job> = Vec::new();
-        for (producer, due) in self.lingering.due() {
-            if due <= now { jobs.push(Job::Drain(producer)) } else { sooner(due - now) }
-        }
-        // While another thread writes the offset files, they are not due.
-        if let Some(offset_files) = self.offset_files.try_lock()
-            && self.context.offset_files_due.load(Ordering::SeqCst)
-        {
-            let due = offset_files.written_at + OFFSET_FILES_INTERVAL;
-            if due <= now { jobs.push(Job::OffsetFiles) } else { sooner(due - now) }
-        }
-        match self.groups.due(now) {
-            (true, _) => jobs.push(Job::Groups),
-            (false, left) => left.into_iter().for_each(&mut sooner),
-        }
-        match self.coordinator.due(now) {
-            (true, _) => jobs.push(Job::Transactions),
-            (false, left) => left.into_iter().for_each(&mut sooner),
-        }
-        jobs.extend(logs.into_iter().map(Job::Sync));
+        let mut add = |job: Job, due: Option<Duration>| match due {
+            Some(due) if due <= now => jobs.push(job),
+            Some(due) => next = Some(next.map_or(due - now, |next| next.min(due - now))),
+            None => {}
+        };
+        let at = |(is_due, left): (bool, Option<Duration>)| match is_due {
+            true => Some(now),
+            false => left.map(|left| now.saturating_add(left)),
+        };
+        store.lingering.due().into_iter().for_each(|(producer, due)| add(Job::Drain(producer), Some(due)));
+        add(Job::OffsetFiles, store.offset_files.due());
+        add(Job::Groups, at(store.groups.due(now)));
+        add(Job::Transactions, at(store.coordinator.due(now)));
+        logs.into_iter().for_each(|log| add(Job::Sync(log), Some(now)));
         // The timer is not woken for this, because it does no harm if it happens late.
-        if *self.expired_at.lock() + EXPIRATION_INTERVAL <= now {
-            jobs.push(Job::ExpireProducers);
-        }
+        let expiration = *self.expired_at.lock() + EXPIRATION_INTERVAL;
+        add(Job::ExpireProducers, (expiration <= now).then_some(now));
         #[cfg(feature = "metrics")]
-        if let Some(due) = self.export_due() {
-            if due <= now {
-                jobs.push(Job::Export)
-            } else {
-                next = Some(next.map_or(due - now, |n| n.min(due - now)))
-            }
-        }
+        add(Job::Export, store.exporter.due());
         (jobs, next)
     }
 
-    fn run(&self, job: &Job) -> Result<()> {
-        match job {
-            Job::Drain(producer) => {
-                producer.drain_due(self.context.clock.monotonic());
-                Ok(())
-            }
-            Job::Sync(log) => log.sync_due(),
-            Job::OffsetFiles => self.write_offset_files(),
-            Job::ExpireProducers => {
-                self.expire_producers();
-                self.expire_transactional_ids();
-                Ok(())
-            }
-            Job::Groups => self.groups.tick(),
-            Job::Transactions => self.coordinator.tick(),
-            #[cfg(feature = "metrics")]
-            Job::Export => {
-                self.export();
-                Ok(())
-            }
+    /// Makes the store forget producers and transactional ids that were not used for a long time.
+    fn expire_producers(&self, store: &Shared) {
+        *self.expired_at.lock() = store.context.clock.monotonic();
+        for topic in store.topics.sorted() {
+            topic.opened_logs().iter().for_each(|(_, log)| log.producers.expire());
         }
+        // If this fails, the next check tries again.
+        let _ = store.coordinator.expire_ids();
     }
 
-    pub(super) fn maintain(&self) -> Result<super::Maintained> {
-        if let Some(lookout) = &self.context.lookout {
-            lookout.look_at_others();
-            return Ok(super::Maintained { next_due: lookout.next_due() });
-        }
-        let (jobs, _) = self.due();
-        let done = each(jobs.iter().map(|job| self.run(job)));
-        let now = self.context.clock.monotonic();
-        let done = match self.clean_due() <= now {
-            true => done.and(self.clean_slice().map(drop)),
-            false => done,
-        };
-        done.and(self.compaction_slice(&|| false)).and(self.index_slice())?;
-        let clean = self.cleaner_due().saturating_sub(self.context.clock.monotonic());
-        let next = self.due().1;
-        Ok(super::Maintained { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
-    }
-}
-
-impl Shared {
     /// Returns when there is something to delete, to compact or to index, on the monotonic clock.
-    fn cleaner_due(&self) -> Duration {
-        let clean = self.clean_due().min(self.index_due());
-        self.compaction_due().map_or(clean, |compaction| compaction.min(clean))
-    }
-}
-
-pub(super) struct Threads {
-    timer: JoinHandle<()>,
-    cleaner: JoinHandle<()>,
-    flushers: Arc<Flushers>,
-    stop: Arc<AtomicBool>,
-}
-
-impl Threads {
-    pub(super) fn start(shared: &Arc<Shared>, flush_threads: usize) -> Result<Threads> {
-        let (jobs, taken) = unbounded();
-        let flushers = Arc::new(Flushers {
-            jobs: Mutex::new(Some(jobs)),
-            taken,
-            at_work: Mutex::default(),
-            threads: Mutex::ranked(Rank::FlushThreads, Vec::new()),
-            threads_max: flush_threads,
-        });
-        let stop = Arc::new(AtomicBool::new(false));
-        let timer = {
-            let (shared, flushers, stop) = (Arc::clone(shared), Arc::clone(&flushers), Arc::clone(&stop));
-            spawn("logstead-timer", move || run_timer(&shared, &flushers, &stop))?
-        };
-        let cleaner = {
-            let (shared, stop) = (Arc::clone(shared), Arc::clone(&stop));
-            spawn("logstead-clean", move || run_cleaner(&shared, &stop))
-        };
-        match cleaner {
-            Ok(cleaner) => Ok(Threads { timer, cleaner, flushers, stop }),
-            Err(error) => {
-                stop.store(true, Ordering::SeqCst);
-                shared.context.wake.wake_always();
-                let _ = timer.join();
-                Err(error)
-            }
-        }
+    fn cleaning_due(&self) -> Duration {
+        let due = self.cleaner.due().min(self.indexer.due());
+        self.compactor.due().map_or(due, |compaction| compaction.min(due))
     }
 
-    /// Stops the threads after they have finished their jobs.
-    pub(super) fn stop(self, shared: &Shared) {
-        self.stop.store(true, Ordering::SeqCst);
-        shared.context.wake.wake_always();
-        // If a thread has panicked, there is nothing left to do for it.
-        let _ = self.timer.join();
-        shared.context.upkeep.wake.wake_always();
-        let _ = self.cleaner.join();
-        self.flushers.jobs.lock().take();
-        for thread in std::mem::take(&mut *self.flushers.threads.lock()) {
-            let _ = thread.join();
-        }
+    /// Does one slice of each of these, if it is due. Deleting comes first, because it frees space.
+    fn clean(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        self.cleaner.run_slice().and(self.compactor.run_slice(stop)).and(self.indexer.run_slice())
     }
-}
 
-/// Starts a thread that closing the store waits for.
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
-    let body = || {
-        callback::belong_to_store();
-        body();
-    };
-    Builder::new()
-        .name(name.to_owned())
-        .spawn(body)
-        .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
-}
-
-fn run_timer(shared: &Arc<Shared>, flushers: &Arc<Flushers>, stop: &AtomicBool) {
-    while !stop.load(Ordering::SeqCst) {
-        shared.context.wake.fall_asleep();
-        let now = shared.context.clock.monotonic();
-        let (jobs, next) = shared.due();
-        let busy = !jobs.is_empty();
-        for job in jobs {
-            flushers.hand_out(shared, job);
+    /// Does all work that is due, on the caller's thread.
+    pub(super) fn maintain(&self, store: &Shared) -> Result<Maintained> {
+        if let Some(lookout) = store.context.lookout() {
+            lookout.look_at_others();
+            return Ok(Maintained { next_due: lookout.next_due() });
         }
-        if !stop.load(Ordering::SeqCst) {
-            let pause = if busy { TICK } else { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) };
-            shared.context.wake.sleep(now, pause);
-        }
-    }
-}
-
-fn run_cleaner(shared: &Shared, stop: &AtomicBool) {
-    while !stop.load(Ordering::SeqCst) {
-        shared.context.upkeep.wake.fall_asleep();
-        let (due, now) = (shared.cleaner_due(), shared.context.clock.monotonic());
-        if due <= now {
-            // Errors are reported by `explain_retention`, and the work is tried again. Deleting comes first,
-            // because it frees space.
-            if shared.clean_due() <= now {
-                let _ = shared.clean_slice();
-            }
-            let _ = shared.compaction_slice(&|| stop.load(Ordering::SeqCst));
-            let _ = shared.index_slice();
-        } else if !stop.load(Ordering::SeqCst) {
-            shared.context.upkeep.wake.sleep(now, (due - now).min(IDLE));
-        }
-    }
-}
-
-/// The threads that access files. Another one is started when there is work for it.
-struct Flushers {
-    /// `None` once the store is closing.
-    jobs: Mutex<Option<Sender<Job>>>,
-    taken: Receiver<Job>,
-    at_work: Mutex<HashSet<usize>>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
-    threads_max: usize,
-}
-
-impl Flushers {
-    fn hand_out(self: &Arc<Self>, shared: &Arc<Shared>, job: Job) {
-        let at_work = {
-            let mut at_work = self.at_work.lock();
-            if !at_work.insert(job.key()) {
-                return;
-            }
-            at_work.len()
-        };
-        let mut threads = self.threads.lock();
-        if threads.len() < self.threads_max && threads.len() < at_work {
-            let (flushers, shared) = (Arc::clone(self), Arc::clone(shared));
-            let thread = spawn("logstead-flush", move || {
-                for job in &flushers.taken {
-                    // The partition keeps the error, and its next user gets it.
-                    let _ = shared.run(&job);
-                    flushers.at_work.lock().remove(&job.key());
-                }
-            });
-            // If no thread can be started, the job stays due and is tried again.
-            match thread {
-                Ok(thread) => threads.push(thread),
-                Err(_) if threads.is_empty() => {
-                    self.at_work.lock().remove(&job.key());
-                    return;
-                }
-                Err(_) => {}
-            }
-        }
-        if let Some(jobs) = &*self.jobs.lock() {
-            // The receiver exists as long as `self`, so this cannot fail.
-            let _ = jobs.send(job);
-        }
+        let (jobs, _) = self.due(store);
+        each(jobs.iter().map(|job| job.run(store))).and(self.clean(&|| false))?;
+        let clean = self.cleaning_due().saturating_sub(store.context.clock.monotonic());
+        let next = self.due(store).1;
+        Ok(Maintained { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
     }
 }

@@ -16,22 +16,23 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use super::compaction::Compactor;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
-use crate::group::Positions;
-use crate::log::env::quota::Need;
-use crate::log::offset_files::{LOG_STARTS, write_offsets};
+use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::hooks::Need;
 use crate::log::retention::{Held, stamp};
-use crate::log::{Gone, GroupPositions, Log, Move};
+use crate::log::{Context, Gone, GroupPositions, Log, Move};
 use crate::metrics::span;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
 use crate::storage::{EntryKind, Open};
+use crate::store::Store;
+use crate::store::offset_files::OffsetFiles;
 use crate::store::open::holds_log;
 use crate::store::stats::size;
-use crate::store::{Shared, Store};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Rank, callback};
-use crate::topic::TopicInner;
+use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 
 /// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
@@ -93,9 +94,13 @@ impl RetentionRun {
     }
 }
 
-/// The schedule of this work, and whether a thread is doing it.
-#[derive(Debug)]
+/// Applies retention to all partitions of a store.
 pub(in crate::store) struct Cleaner {
+    context: Arc<Context>,
+    topics: Arc<Topics>,
+    offset_files: Arc<OffsetFiles>,
+    /// Knows how far groups have read.
+    positions: Arc<dyn GroupPositions>,
     interval: Duration,
     /// Whether a limit in bytes is also checked when a segment is closed.
     follows_growth: bool,
@@ -145,16 +150,26 @@ impl Drop for Turn<'_> {
 }
 
 impl Cleaner {
-    pub(in crate::store) fn new(interval: Option<Duration>, now: Duration) -> Cleaner {
+    pub(super) fn new(
+        context: &Arc<Context>,
+        topics: &Arc<Topics>,
+        offset_files: &Arc<OffsetFiles>,
+        positions: Arc<dyn GroupPositions>,
+        interval: Option<Duration>,
+    ) -> Cleaner {
         let (follows_growth, interval) = (interval.is_none(), interval.unwrap_or(INTERVAL));
         let state = State {
             at_it: false,
-            due: now + interval.min(FIRST),
+            due: context.clock.monotonic() + interval.min(FIRST),
             left: VecDeque::new(),
             relief_failed: None,
             failure: None,
         };
         Cleaner {
+            context: Arc::clone(context),
+            topics: Arc::clone(topics),
+            offset_files: Arc::clone(offset_files),
+            positions,
             interval,
             follows_growth,
             state: Mutex::ranked(Rank::Cleaner, state),
@@ -180,136 +195,40 @@ impl Cleaner {
     pub(in crate::store) fn failure(&self) -> Option<Error> {
         self.state.lock().failure.clone()
     }
-}
 
-/// Sets up the functions that free space and that return groups' positions, in a store that was just opened
-/// for writing.
-pub(in crate::store) fn begin(
-    shared: &Arc<Shared>,
-    positions: Option<Arc<dyn GroupPositions>>,
-    max_store_bytes: Option<u64>,
-) {
-    let upkeep = &shared.context.upkeep;
-    let own = || Arc::new(Positions(Arc::downgrade(&shared.groups))) as Arc<dyn GroupPositions>;
-    // This is the only place that sets the value.
-    let _ = upkeep.positions.set(positions.unwrap_or_else(own));
-    if let Some(limit) = max_store_bytes {
-        upkeep.quota.begin(limit, shared.measure());
-    }
-    let weak = Arc::downgrade(shared);
-    upkeep.relieve_by(move |need| weak.upgrade().is_some_and(|shared| shared.relieve(need)));
-}
-
-impl Store {
-    /// Runs retention for all topics now, without waiting for the next check. [`Store::explain_retention`]
-    /// tells what is kept and why.
-    ///
-    /// # Errors
-    /// Returns the first error. The other partitions are processed nevertheless. Returns
-    /// [`ErrorKind::ReadOnly`] for a read-only store, and [`ErrorKind::WouldWaitForItself`] if a delivery
-    /// hook or a [`GroupPositions`](crate::GroupPositions) calls this.
-    pub fn run_retention_now(&self) -> Result<RetentionRun> {
-        callback::check_outside("Store::run_retention_now")?;
-        self.shared().check_writable()?;
-        let run = self.shared().clean_all(false);
-        // The deletion comes first, because it may free the space for this.
-        self.shared().expire_transactional_ids();
-        run
-    }
-
-    /// Deletes the records before an offset, and returns the new start of the log. The deletion is durable
-    /// when this returns. With -1, this deletes all committed records. If the log already starts at or after
-    /// the offset, nothing changes.
-    ///
-    /// Disk space is released when whole segments are deleted. Records before the offset that are in the same
-    /// segment can no longer be read, but need space until the segment is deleted. Unless `segment.bytes` is set,
-    /// an active segment of at least 1 MiB is closed for that. Records that were read
-    /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
-    /// settings that keep records for groups have no effect here.
-    ///
-    /// ```
-    /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
-    ///
-    /// let store = Store::in_memory()?;
-    /// let topic = store.create_topic("t", TopicConfig::default())?;
-    /// let partition = topic.partition(0)?;
-    /// for value in ["a", "b", "c"] {
-    ///     partition.append([Record::to(&topic).value(value)], None, Acks::All)?;
-    /// }
-    /// assert_eq!(store.delete_records("t", 0, 2)?, 2);
-    /// assert_eq!((partition.log_start_offset(), partition.high_watermark()), (2, 3));
-    /// assert!(matches!(partition.read(1, 100).unwrap_err().kind(), ErrorKind::OffsetOutOfRange { .. }));
-    /// # Ok::<(), logstead::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// - [`ErrorKind::OffsetOutOfRange`] if the offset is above the high watermark
-    /// - [`ErrorKind::NotDeletable`] if the topic's `cleanup.policy` does not contain `delete`
-    /// - [`ErrorKind::InvalidTopic`] if the topic is append-only
-    /// - [`ErrorKind::UnknownTopic`], [`ErrorKind::UnknownPartition`], [`ErrorKind::Poisoned`] or
-    ///   [`ErrorKind::ReadOnly`]
-    /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
-    ///
-    /// After any other error the records may or may not be deleted. Call this again to make sure.
-    pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
-        self.shared().check_writable()?;
-        let log = self.shared().topics.get(topic)?.log(partition)?;
-        if let Some(before) = log.retention().check_before(before)? {
-            span!("delete_records", topic, partition, before);
-            log.retention().close_before_deleting(before)?;
-            let plan = log.retention().plan_to(before)?;
-            let (_, done) = self.shared().carry_out(&[(Arc::clone(&log), plan)], true);
-            done?;
-        }
-        Ok(log.log_start())
-    }
-
-    /// Trusts the wall clock again after it was corrected.
-    ///
-    /// Retention compares the wall clock with a steady clock that nobody can set. If the wall clock jumps
-    /// forward by more than five minutes, it is not trusted, because all records would suddenly be old. The
-    /// age of records is then measured by the steady clock. This ends when you call this method, when the
-    /// wall clock is set back, or when the store is reopened.
-    pub fn trust_clock(&self) {
-        let context = &self.shared().context;
-        context.upkeep.believe(context.clock.as_ref());
-    }
-}
-
-impl Shared {
     /// Returns when the next work is due, on the monotonic clock.
-    pub(in crate::store) fn clean_due(&self) -> Duration {
-        let has_grown = self.cleaner.follows_growth && self.context.upkeep.has_grown();
-        let state = self.cleaner.state.lock();
-        if !state.left.is_empty() || self.context.upkeep.is_asked() || has_grown {
+    pub(in crate::store) fn due(&self) -> Duration {
+        let has_grown = self.follows_growth && self.context.cleaner.has_grown();
+        let state = self.state.lock();
+        if !state.left.is_empty() || self.context.cleaner.is_requested(CleanerWork::FreeSpace) || has_grown {
             return Duration::ZERO;
         }
-        let unlink = self.context.upkeep.next_due();
+        let unlink = self.context.cleaner.next_delete();
         unlink.map_or(state.due, |unlink| unlink.min(state.due))
     }
 
-    /// Does one slice of the work that is due. Returns `true` if more is due now.
-    pub(in crate::store) fn clean_slice(&self) -> Result<bool> {
-        if callback::is_inside() {
-            return Ok(false);
+    /// Does one slice of the work, if it is due.
+    pub(in crate::store) fn run_slice(&self) -> Result<()> {
+        if callback::is_inside() || self.due() > self.context.clock.monotonic() {
+            return Ok(());
         }
         let _still = self.context.hold_clock();
-        let _turn = self.cleaner.turn();
-        let asked = self.context.upkeep.take_asked();
+        let _turn = self.turn();
+        let asked = self.context.cleaner.take_request(CleanerWork::FreeSpace);
         let (_, unlinked) = self.unlink_due(asked);
         let now = self.context.clock.monotonic();
         let begins = {
-            let state = self.cleaner.state.lock();
+            let state = self.state.lock();
             state.left.is_empty() && (asked || state.due <= now)
         };
-        let all = begins.then(|| self.partitions());
+        let all = begins.then(|| partitions(&self.topics));
         let grown = self.take_grown();
         let slice: Vec<_> = {
-            let mut state = self.cleaner.state.lock();
+            let mut state = self.state.lock();
             if let Some(all) = all {
                 state.left = all.into();
                 state.failure = None;
-                state.due = now + self.cleaner.interval;
+                state.due = now + self.interval;
             }
             for (topic, partition) in grown {
                 if !state
@@ -324,16 +243,16 @@ impl Shared {
             state.left.drain(..count).collect()
         };
         let (_, retained) = self.retain(&slice);
-        let more = !self.cleaner.state.lock().left.is_empty();
+
         if let Err(error) = &retained {
-            self.cleaner.note(error);
+            self.note(error);
         }
-        unlinked.and(retained).map(|()| more)
+        unlinked.and(retained)
     }
 
     /// Returns the partitions that are to be checked because they have closed a segment.
     fn take_grown(&self) -> Vec<(Arc<TopicInner>, i32)> {
-        let grown = self.context.upkeep.take_grown().into_iter().filter(|_| self.cleaner.follows_growth);
+        let grown = self.context.cleaner.take_grown().into_iter().filter(|_| self.follows_growth);
         grown.filter_map(|(topic, partition)| Some((self.topics.known(&topic).ok()?, partition))).collect()
     }
 
@@ -341,7 +260,7 @@ impl Shared {
     /// `file.delete.delay.ms`.
     fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
         let _still = self.context.hold_clock();
-        let _turn = self.cleaner.turn();
+        let _turn = self.turn();
         let (freed, unlinked) = self.unlink_due(in_need);
         let mut run = RetentionRun { bytes: freed, ..RetentionRun::default() };
         if !in_need {
@@ -349,7 +268,7 @@ impl Shared {
             run.bytes = 0;
         }
         let mut done = unlinked;
-        for slice in self.partitions().chunks(SLICE) {
+        for slice in partitions(&self.topics).chunks(SLICE) {
             let (more, retained) = self.retain(slice);
             run.plus(more);
             done = done.and(retained);
@@ -362,11 +281,11 @@ impl Shared {
     }
 
     /// Frees space for a thread that waits for it. Returns `true` if any was freed.
-    pub(in crate::store) fn relieve(&self, need: Need) -> bool {
-        let quota = &self.context.upkeep.quota;
+    pub(in crate::store) fn free_space(&self, need: Need, compactor: &Compactor) -> bool {
+        let quota = &self.context.quota;
         let attempt = Attempt { at: self.context.clock.monotonic(), need, used: quota.used() };
-        if self.cleaner.state.lock().relief_failed.is_some_and(|failed| attempt.repeats(failed))
-            && self.context.upkeep.next_due().is_none()
+        if self.state.lock().relief_failed.is_some_and(|failed| attempt.repeats(failed))
+            && self.context.cleaner.next_delete().is_none()
         {
             return false;
         }
@@ -376,12 +295,12 @@ impl Shared {
         let mut freed = free() || self.commit_all() && free();
         // On a full disk there is no space for new segments, so this is only for the limit of the store.
         if !freed && quota.limit().is_some() {
-            freed = self.close_deleted() && free() || self.compact_for_room(need) || has_shrunk();
+            freed = self.close_deleted() && free() || compactor.compact_for_room(need) || has_shrunk();
         }
         if quota.is_tight() {
             quota.note_held(self.space_held());
         }
-        self.cleaner.state.lock().relief_failed = (!freed).then_some(attempt);
+        self.state.lock().relief_failed = (!freed).then_some(attempt);
         freed
     }
 
@@ -404,18 +323,10 @@ impl Shared {
         })
     }
 
-    fn partitions(&self) -> Vec<(Arc<TopicInner>, i32)> {
-        let of = |topic: Arc<TopicInner>| {
-            let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(0);
-            partitions.map(move |partition| (Arc::clone(&topic), partition))
-        };
-        self.topics.sorted().into_iter().flat_map(of).collect()
-    }
-
     /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
     /// records in bytes.
     fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
-        let due = self.context.upkeep.take_due(self.context.clock.monotonic(), all);
+        let due = self.context.cleaner.take_deletes(self.context.clock.monotonic(), all);
         let mut bytes = 0;
         let removed = each(due.into_iter().map(|doomed| match doomed.log.upgrade() {
             Some(log) => {
@@ -428,7 +339,7 @@ impl Shared {
     }
 
     fn retain(&self, partitions: &[(Arc<TopicInner>, i32)]) -> (RetentionRun, Result<()>) {
-        let trusted = self.context.upkeep.now(self.context.clock.as_ref());
+        let trusted = self.context.trusted_now();
         let mut plans = Vec::new();
         let mut done = Ok(());
         for (topic, partition) in partitions {
@@ -456,16 +367,13 @@ impl Shared {
         partition: i32,
         config: &TopicConfig,
     ) -> Option<Held> {
-        let positions = self.context.upkeep.positions.get();
         Held::by(&config.retention.hold, |group| {
             let mut found = Ok(None);
-            if let Some(positions) = positions {
-                // This calls the user's code. It must not wait for the store, and a panic must not end this
-                // thread.
-                callback::run(|| found = positions.position(group, topic.name.as_str(), partition));
-            }
+            // This calls the user's code. It must not wait for the store, and a panic must not end this
+            // thread.
+            callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
             found.unwrap_or_else(|error| {
-                self.cleaner.note(&error);
+                self.note(&error);
                 None
             })
         })
@@ -555,32 +463,17 @@ impl Shared {
 
     /// Saves the new starts in the store's file, and then makes them visible to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, Move, MutexGuard<'_, ()>)]) -> Result<()> {
-        let mut offset_files = self.offset_files.lock();
-        let mut log_starts = offset_files.saved.log_starts.clone();
-        for (log, plan, _) in moves {
-            let start = log_starts.entry(log.key()).or_insert(0);
-            *start = plan.to.max(*start);
-        }
-        if log_starts != offset_files.saved.log_starts {
-            let path = self.context.root.join(LOG_STARTS);
-            write_offsets(self.context.storage.as_ref(), &path, &log_starts)?;
-            offset_files.saved.log_starts = log_starts;
-        }
-        // Publish the starts before `offset_files` is unlocked. The next write of the file uses the starts
-        // that the logs report.
-        for (log, plan, _) in moves {
-            log.retention().publish_start(plan.to);
-        }
-        Ok(())
+        let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(plan.to));
+        self.offset_files.raise_log_starts(moves.iter().map(|(log, plan, _)| (log.key(), plan.to)), publish)
     }
 
     /// Returns the largest partitions, and why their data is kept.
     fn space_held(&self) -> Vec<HeldSpace> {
-        let now_ms = self.context.upkeep.now(self.context.clock.as_ref()).now_ms;
-        let mut all: Vec<_> = (self.partitions().into_iter())
+        let now_ms = self.context.trusted_now().now_ms;
+        let mut all: Vec<_> = (partitions(&self.topics).into_iter())
             .map(|(topic, partition)| {
                 let log = topic.opened_log(partition);
-                (self.partition_bytes(&topic, partition), topic, partition, log)
+                (partition_bytes(&topic, partition), topic, partition, log)
             })
             .collect();
         all.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
@@ -598,28 +491,82 @@ impl Shared {
         });
         named.filter(|held| held.bytes > 0).collect()
     }
-
-    /// Returns the size of the records of a partition, whether it is open or not.
-    pub(in crate::store) fn partition_bytes(&self, topic: &TopicInner, partition: i32) -> u64 {
-        match topic.opened_log(partition) {
-            Some(log) => log.size_bytes(),
-            None => bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name))),
-        }
-    }
-
-    /// Returns the size of all records, including those whose files are about to be removed.
-    pub(in crate::store) fn measure(&self) -> u64 {
-        let dirs = self.partitions().into_iter();
-        dirs.map(|(topic, partition)| {
-            bytes_in(self, &self.context.root.join(format!("{}-{partition}", topic.name)))
-        })
-        .sum()
-    }
 }
 
-fn bytes_in(shared: &Shared, dir: &Path) -> u64 {
-    let entries = shared.context.storage.list(dir).unwrap_or_default();
-    entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()
+impl Store {
+    /// Runs retention for all topics now, without waiting for the next check. [`Store::explain_retention`]
+    /// tells what is kept and why.
+    ///
+    /// # Errors
+    /// Returns the first error. The other partitions are processed nevertheless. Returns
+    /// [`ErrorKind::ReadOnly`] for a read-only store, and [`ErrorKind::WouldWaitForItself`] if a delivery
+    /// hook or a [`GroupPositions`](crate::GroupPositions) calls this.
+    pub fn run_retention_now(&self) -> Result<RetentionRun> {
+        callback::check_outside("Store::run_retention_now")?;
+        self.shared().check_writable()?;
+        let run = self.shared().scheduler.cleaner.clean_all(false);
+        // The deletion comes first, because it may free the space for this.
+        // If this fails, the next check tries again.
+        let _ = self.shared().coordinator.expire_ids();
+        run
+    }
+
+    /// Deletes the records before an offset, and returns the new start of the log. The deletion is durable
+    /// when this returns. With -1, this deletes all committed records. If the log already starts at or after
+    /// the offset, nothing changes.
+    ///
+    /// Disk space is released when whole segments are deleted. Records before the offset that are in the same
+    /// segment can no longer be read, but need space until the segment is deleted. Unless `segment.bytes` is set,
+    /// an active segment of at least 1 MiB is closed for that. Records that were read
+    /// before stay valid. Reading from before the offset returns [`ErrorKind::OffsetOutOfRange`]. The topic's
+    /// settings that keep records for groups have no effect here.
+    ///
+    /// ```
+    /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("t", TopicConfig::default())?;
+    /// let partition = topic.partition(0)?;
+    /// for value in ["a", "b", "c"] {
+    ///     partition.append([Record::to(&topic).value(value)], None, Acks::All)?;
+    /// }
+    /// assert_eq!(store.delete_records("t", 0, 2)?, 2);
+    /// assert_eq!((partition.log_start_offset(), partition.high_watermark()), (2, 3));
+    /// assert!(matches!(partition.read(1, 100).unwrap_err().kind(), ErrorKind::OffsetOutOfRange { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::OffsetOutOfRange`] if the offset is above the high watermark
+    /// - [`ErrorKind::NotDeletable`] if the topic's `cleanup.policy` does not contain `delete`
+    /// - [`ErrorKind::InvalidTopic`] if the topic is append-only
+    /// - [`ErrorKind::UnknownTopic`], [`ErrorKind::UnknownPartition`], [`ErrorKind::Poisoned`] or
+    ///   [`ErrorKind::ReadOnly`]
+    /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
+    ///
+    /// After any other error the records may or may not be deleted. Call this again to make sure.
+    pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
+        self.shared().check_writable()?;
+        let log = self.shared().topics.get(topic)?.log(partition)?;
+        if let Some(before) = log.retention().check_before(before)? {
+            span!("delete_records", topic, partition, before);
+            log.retention().close_before_deleting(before)?;
+            let plan = log.retention().plan_to(before)?;
+            let (_, done) = self.shared().scheduler.cleaner.carry_out(&[(Arc::clone(&log), plan)], true);
+            done?;
+        }
+        Ok(log.log_start())
+    }
+
+    /// Trusts the wall clock again after it was corrected.
+    ///
+    /// Retention compares the wall clock with a steady clock that nobody can set. If the wall clock jumps
+    /// forward by more than five minutes, it is not trusted, because all records would suddenly be old. The
+    /// age of records is then measured by the steady clock. This ends when you call this method, when the
+    /// wall clock is set back, or when the store is reopened.
+    pub fn trust_clock(&self) {
+        self.shared().context.trust_clock();
+    }
 }
 
 /// Writes something that needs a little space. On a full disk, calls `free` and tries once more.
@@ -631,4 +578,28 @@ fn with_space_freed(write: impl Fn() -> Result<()>, free: impl FnOnce()) -> Resu
         }
         written => written,
     }
+}
+
+fn partitions(topics: &Topics) -> Vec<(Arc<TopicInner>, i32)> {
+    let of = |topic: Arc<TopicInner>| {
+        let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(0);
+        partitions.map(move |partition| (Arc::clone(&topic), partition))
+    };
+    topics.sorted().into_iter().flat_map(of).collect()
+}
+
+/// Returns the size of the records of a partition, whether it is open or not.
+pub(in crate::store) fn partition_bytes(topic: &TopicInner, partition: i32) -> u64 {
+    topic.opened_log(partition).map_or_else(|| bytes_in_directory(topic, partition), |log| log.size_bytes())
+}
+
+/// Returns the size of all records, including those whose files are about to be removed.
+pub(in crate::store) fn stored_bytes(topics: &Topics) -> u64 {
+    partitions(topics).iter().map(|(topic, partition)| bytes_in_directory(topic, *partition)).sum()
+}
+
+fn bytes_in_directory(topic: &TopicInner, partition: i32) -> u64 {
+    let dir = topic.context.root.join(format!("{}-{partition}", topic.name));
+    let entries = topic.context.storage.list(&dir).unwrap_or_default();
+    entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()
 }

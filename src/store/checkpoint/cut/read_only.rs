@@ -16,7 +16,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
 use crate::log::{Log, Moment};
-use crate::store::{Shared, open};
+use crate::store::checkpoint::Checkpointer;
+use crate::store::open;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::txn::STATE_TOPIC;
@@ -44,7 +45,7 @@ impl Between {
     }
 }
 
-impl Shared {
+impl Checkpointer<'_> {
     pub(super) fn cut_beside(&self, busy: &mut Busy) -> Result<Cut> {
         let mut starts = Offsets::new();
         for _ in 0..ATTEMPTS {
@@ -52,7 +53,8 @@ impl Shared {
                 // The names are read after the records. If one were missing, a new producer could get its identity.
                 return match self
                     .context
-                    .producer_names
+                    .producers
+                    .names
                     .read(self.context.storage.as_ref(), &self.context.root)
                 {
                     Err(error) if !error.is_corrupt() => Err(error),
@@ -74,7 +76,7 @@ impl Shared {
         }
         let between = self.ends_between_decisions()?;
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
-        let offsets = open::reread(&self.context)?.topics.sorted().into_iter().find(is_offsets);
+        let offsets = open::reread(self.context)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets {
             // These are copied last, so all their files stay open.
@@ -82,7 +84,7 @@ impl Shared {
             taken.extend(partitions(topic).map(|partition| (key(topic, partition), moment(partition))));
         }
         // Listed after the offsets were read, so that every partition that these name is listed.
-        let found = open::reread(&self.context)?;
+        let found = open::reread(self.context)?;
         let mut topics = found.topics.sorted();
         if topics.iter().any(is_offsets) != offsets.is_some() {
             return Ok(None);
@@ -95,7 +97,7 @@ impl Shared {
         others.sort_by_cached_key(|(topic, partition)| !busy.contains(&key(topic, *partition)));
         let mut room = storage.max_open_files() / 2;
         for (topic, partition) in others {
-            self.check_open()?;
+            self.store.check_open()?;
             let (key, mut moment) =
                 (key(topic, partition), moment(topic, partition, between.as_ref(), &mut room));
             if let Ok(Some(Moment { log_start, .. })) = moment
@@ -127,7 +129,7 @@ impl Shared {
     }
 
     fn has_transactions_now(&self) -> Result<bool> {
-        self.follow_topics(None)?;
+        self.store.follow_topics(None)?;
         Ok(self.topics.contains(STATE_TOPIC))
     }
 
@@ -137,7 +139,7 @@ impl Shared {
     /// decision is known to them. So it is enough that the decisions are the same before and after.
     fn ends_between_decisions(&self) -> Result<Option<Between>> {
         for attempt in 0..END_ATTEMPTS {
-            self.check_open()?;
+            self.store.check_open()?;
             if attempt % 100 == 0 && !self.has_transactions_now()? {
                 return Ok(None);
             }

@@ -1,0 +1,35 @@
+//! All calls from the layers below the store up to it.
+
+use crate::error::Result;
+use crate::log::producers::outcomes::{Decided, Decision};
+use crate::sync::Arc;
+
+/// How urgently space is needed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Need {
+    /// Little is left. Only work that frees much is worth it.
+    Soon,
+    /// A write is refused otherwise.
+    Now,
+}
+
+/// What logs, topics, groups and transactions need from their store. They call it with no lock held.
+pub(crate) trait StoreHooks: Send + Sync {
+    /// Deletes and compacts what it can, and waits for that. Returns true if this freed space.
+    fn free_space(&self, need: Need) -> bool;
+
+    /// Compares the offsets of groups with the ends of the logs that were opened since the last call.
+    fn check_opened_logs(&self);
+
+    /// Creates `__consumer_offsets` or `__transaction_state`, unless it exists.
+    fn create_internal_topic(&self, name: &str) -> Result<()>;
+
+    /// In a read-only store: takes over the changes that the writer has made to this topic.
+    fn refresh_topic(&self, name: &str) -> Result<()>;
+
+    /// In a read-only store: returns the transactions that the writer has decided up to now.
+    fn decided(&self) -> Result<Arc<Decided>>;
+
+    /// In a read-only store: returns the transactions that were committed after these decisions were read.
+    fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>>;
+}

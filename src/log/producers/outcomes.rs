@@ -1,0 +1,154 @@
+//! The outcomes of transactions whose markers may be missing: those that this process has committed, and in a read-only
+//! store those that the writer has decided.
+
+use std::collections::{HashMap, HashSet};
+
+use super::names::is_for_transactions;
+use crate::error::{Error, Result};
+use crate::log::LogCore;
+use crate::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
+use crate::types::Offset;
+
+/// Lets all logs of a store show the outcome of a transaction at the same moment.
+#[derive(Debug)]
+pub(crate) struct Outcomes {
+    /// Locked for writing while outcomes are shown.
+    moment: RwLock<()>,
+    /// How often outcomes were shown.
+    shown: AtomicU64,
+    /// The ids and epochs of the producers whose last transaction is committed, but may lack markers.
+    commits: Mutex<HashSet<(i64, i16)>>,
+    /// Why the recovery could not read which transactions of earlier processes are committed.
+    unreadable: Mutex<Option<Error>>,
+}
+
+/// The known outcomes of transactions whose markers may be missing.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Decided {
+    /// The committed transactions, by the ids of their producers.
+    pub(crate) commits: HashMap<i64, Decision>,
+    /// The writer does not exist any more. All other transactions of this crate are aborted.
+    pub(crate) is_final: bool,
+    /// For each partition of `__transaction_state` the number of its log, and up to where it was read.
+    pub(crate) read_to: HashMap<i32, (u64, Offset)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Decision {
+    pub(crate) epoch: i16,
+    /// By topic.
+    pub(crate) partitions: Vec<(String, Vec<i32>)>,
+    /// Where the transaction begins in each of these partitions, or -1 where it has written nothing. Empty if an
+    /// earlier version of this crate has committed it.
+    pub(crate) first_offsets: Vec<Offset>,
+    /// The offset of its record, so that two decisions about the same partitions differ.
+    pub(crate) at: Offset,
+}
+
+impl Decision {
+    fn places(&self) -> impl Iterator<Item = (&str, i32)> {
+        self.partitions
+            .iter()
+            .flat_map(|(topic, numbers)| numbers.iter().map(|number| (topic.as_str(), *number)))
+    }
+
+    fn includes(&self, log: &LogCore) -> bool {
+        self.places().any(|place| place == (log.topic(), log.partition()))
+    }
+
+    /// Returns where the transaction begins in a log, if this is known.
+    pub(super) fn first_in(&self, log: &LogCore) -> Option<Offset> {
+        let mut firsts = self.places().zip(&self.first_offsets);
+        let (_, first) = firsts.find(|(place, _)| *place == (log.topic(), log.partition()))?;
+        Some(*first).filter(|first| *first >= 0)
+    }
+}
+
+/// The decisions that a reader found before and after it read the ends of some partitions. If a transaction was decided
+/// before, all its records are below these ends. An open transaction in one of the partitions is the decided one, and
+/// not a later one of the same producer, if it begins at the same offset. It also is if the decision is still the last
+/// one of its producer afterwards.
+pub(crate) struct Looked {
+    pub(in crate::log) before: Arc<Decided>,
+    pub(in crate::log) after: Arc<Decided>,
+}
+
+impl Default for Outcomes {
+    fn default() -> Self {
+        let moment = RwLock::ranked(Rank::Outcomes, ());
+        Outcomes { moment, shown: AtomicU64::new(0), commits: Mutex::default(), unreadable: Mutex::default() }
+    }
+}
+
+impl Outcomes {
+    /// Returns a number that changes whenever outcomes of transactions are shown.
+    pub(crate) fn shown(&self) -> u64 {
+        self.shown.load(Ordering::SeqCst)
+    }
+
+    /// In a writable store: returns true if the open transaction of this producer is committed.
+    pub(crate) fn is_committed(&self, producer_id: i64, epoch: i16) -> bool {
+        self.commits.lock().contains(&(producer_id, epoch))
+    }
+
+    /// Must be called after the markers of a commit are synced, and before its producer begins another transaction.
+    pub(crate) fn forget_commit(&self, producer_id: i64, epoch: i16) {
+        self.commits.lock().remove(&(producer_id, epoch));
+    }
+
+    pub(crate) fn set_unreadable(&self, why: Option<Error>) {
+        *self.unreadable.lock() = why;
+    }
+
+    /// Returns an error if [`Outcomes::is_committed`] may not know about a commit.
+    pub(crate) fn check_readable(&self) -> Result<()> {
+        self.unreadable.lock().clone().map_or(Ok(()), Err)
+    }
+
+    /// Shows the transactions of these producers (ids and epochs) as committed, at one moment with what `also` shows.
+    pub(super) fn show(&self, producers: impl IntoIterator<Item = (i64, i16)>, also: impl FnOnce()) {
+        let _moment = self.moment.write();
+        self.commits.lock().extend(producers);
+        self.shown.fetch_add(1, Ordering::SeqCst);
+        also();
+    }
+
+    /// Calls `read` while no outcome is being shown.
+    pub(super) fn at_one_moment<T>(&self, read: impl FnOnce() -> T) -> T {
+        let _moment = self.moment.read();
+        read()
+    }
+}
+
+/// The outcome of a transaction that has no marker in a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Unknown,
+    Committed,
+    Aborted,
+}
+
+impl Looked {
+    /// Returns true if the open transaction of this producer in a log is committed.
+    pub(crate) fn is_committed(&self, log: &LogCore, producer_id: i64, epoch: i16) -> bool {
+        self.outcome(log, producer_id, epoch, None) == Outcome::Committed
+    }
+
+    /// `first` is the offset at which the open transaction begins in the log, if it is known.
+    pub(super) fn outcome(
+        &self,
+        log: &LogCore,
+        producer_id: i64,
+        epoch: i16,
+        first: Option<Offset>,
+    ) -> Outcome {
+        let is_here = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
+        let is_final = self.before.is_final && Arc::ptr_eq(&self.before, &self.after);
+        match self.before.commits.get(&producer_id).filter(is_here) {
+            Some(decision) if first.is_some() && decision.first_in(log) == first => Outcome::Committed,
+            Some(decision) if self.after.commits.get(&producer_id) == Some(decision) => Outcome::Committed,
+            None if is_final && is_for_transactions(producer_id) => Outcome::Aborted,
+            _ => Outcome::Unknown,
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! What the store does when the layers below it ask.
+
+use super::Shared;
+use crate::config::TopicConfig;
+use crate::error::{ErrorKind, Result};
+use crate::log::env::hooks::{Need, StoreHooks};
+use crate::log::{Decided, Decision};
+use crate::sync::Arc;
+use crate::types::TopicName;
+
+/// The number of partitions of internal topics. Kafka's `offsets.topic.num.partitions` is 50, to distribute
+/// the groups over the brokers of a cluster. Here one process coordinates all groups, and each partition is a
+/// file that has to be synced. With a single partition, the commits of all groups share their syncs. Any
+/// number works, as with Kafka's broker: to use another one, create the topic `__consumer_offsets` before the
+/// first commit.
+const INTERNAL_PARTITIONS: u32 = 1;
+
+impl StoreHooks for Shared {
+    fn free_space(&self, need: Need) -> bool {
+        !self.context.is_read_only() && self.scheduler.cleaner.free_space(need, &self.scheduler.compactor)
+    }
+
+    fn check_opened_logs(&self) {
+        self.groups.settle_opened();
+    }
+
+    fn create_internal_topic(&self, name: &str) -> Result<()> {
+        let created =
+            self.create_topic(TopicName::new(name)?, TopicConfig::default().partitions(INTERNAL_PARTITIONS));
+        self.topics.tell_change();
+        match created {
+            Err(error) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    fn refresh_topic(&self, name: &str) -> Result<()> {
+        self.follow_topics(Some(name))
+    }
+
+    fn decided(&self) -> Result<Arc<Decided>> {
+        self.coordinator.decided()
+    }
+
+    fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
+        self.coordinator.decided_after(before)
+    }
+}

@@ -1,0 +1,140 @@
+//! Kafka's offset files in the root of a store: recovery points, log starts, cleaner offsets and high watermarks.
+//!
+//! Invariants:
+//! - The files never claim more than what is synced.
+//! - A file is written before its copy in memory changes. So after an error the next call still finds a difference.
+
+use std::time::Duration;
+
+use crate::error::Result;
+use crate::log::offset_files::{
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
+};
+use crate::log::{Context, OFFSET_FILES_INTERVAL};
+use crate::sync::{Arc, Mutex, Ordering, Rank};
+use crate::topic::Topics;
+use crate::types::{Offset, TopicName};
+
+/// The contents of the offset files.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SavedOffsets {
+    pub(super) recovery_points: Offsets,
+    pub(super) log_starts: Offsets,
+    pub(super) cleaned: Offsets,
+}
+
+pub(super) struct OffsetFiles {
+    context: Arc<Context>,
+    topics: Arc<Topics>,
+    /// What the files contain, and when they were last written, on the monotonic clock.
+    saved: Mutex<(SavedOffsets, Duration)>,
+}
+
+impl OffsetFiles {
+    pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>, saved: SavedOffsets) -> Self {
+        let saved = Mutex::ranked(Rank::OffsetFiles, (saved, context.clock.monotonic()));
+        OffsetFiles { context: Arc::clone(context), topics: Arc::clone(topics), saved }
+    }
+
+    /// Returns when the files should be written, or `None` if nothing has changed or another thread writes them.
+    pub(super) fn due(&self) -> Option<Duration> {
+        let (_, written_at) = *self.saved.try_lock()?;
+        self.context
+            .flush
+            .offset_files_due
+            .load(Ordering::SeqCst)
+            .then_some(written_at + OFFSET_FILES_INTERVAL)
+    }
+
+    /// Writes the files whose offsets have changed.
+    pub(super) fn write(&self) -> Result<()> {
+        let (_still, is_due) = (self.context.hold_clock(), &self.context.flush.offset_files_due);
+        let (saved, written_at) = &mut *self.saved.lock();
+        // Clear the flag before the logs are read, so that later changes cause another write.
+        is_due.store(false, Ordering::SeqCst);
+        let written = self.write_changed(saved);
+        *written_at = self.context.clock.monotonic();
+        written.inspect_err(|_| is_due.store(true, Ordering::SeqCst))
+    }
+
+    /// Writes the files of a store that is being closed.
+    pub(super) fn write_last(&self) -> Result<()> {
+        self.write()?;
+        // Only a broker that takes over the directory reads the high watermarks.
+        let mut high_watermarks = self.saved.lock().0.recovery_points.clone();
+        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        high_watermarks.extend(logs.map(|(_, log)| (log.key(), log.high_watermark())));
+        write_offsets(
+            self.context.storage.as_ref(),
+            &self.context.root.join(HIGH_WATERMARKS),
+            &high_watermarks,
+        )
+    }
+
+    fn write_changed(&self, saved: &mut SavedOffsets) -> Result<()> {
+        let SavedOffsets { mut recovery_points, mut log_starts, mut cleaned } = saved.clone();
+        for (_, log) in self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()) {
+            recovery_points.insert(log.key(), log.recovery_point_to_remember());
+            cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
+            match log.log_start_to_remember() {
+                Some(start) => log_starts.insert(log.key(), start),
+                None => log_starts.remove(&log.key()),
+            };
+        }
+        replace(&self.context, RECOVERY_POINTS, &mut saved.recovery_points, recovery_points)?;
+        replace(&self.context, LOG_STARTS, &mut saved.log_starts, log_starts)?;
+        replace(&self.context, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)
+    }
+
+    /// Saves new starts of logs, and then calls `publish`. No other write comes in between, because it would use the
+    /// starts that the logs report.
+    pub(super) fn raise_log_starts(
+        &self,
+        starts: impl IntoIterator<Item = ((String, i32), Offset)>,
+        publish: impl FnOnce(),
+    ) -> Result<()> {
+        let (saved, _) = &mut *self.saved.lock();
+        let mut log_starts = saved.log_starts.clone();
+        for (partition, to) in starts {
+            let start = log_starts.entry(partition).or_insert(0);
+            *start = to.max(*start);
+        }
+        replace(&self.context, LOG_STARTS, &mut saved.log_starts, log_starts)?;
+        publish();
+        Ok(())
+    }
+
+    /// See [`SavedOffsets::forget`].
+    pub(super) fn forget(&self, name: &TopicName) -> Result<()> {
+        self.saved.lock().0.forget(&self.context, name)
+    }
+}
+
+impl SavedOffsets {
+    /// Removes a topic. Its offsets would be wrong for a later topic with the same name.
+    pub(super) fn forget(&mut self, context: &Context, name: &TopicName) -> Result<()> {
+        let files = [
+            (RECOVERY_POINTS, &mut self.recovery_points),
+            (LOG_STARTS, &mut self.log_starts),
+            (CLEANER_OFFSETS, &mut self.cleaned),
+        ];
+        let partitions = (name.to_string(), 0)..=(name.to_string(), i32::MAX);
+        for (file, saved) in files {
+            if saved.range(partitions.clone()).next().is_some() {
+                let mut kept = saved.clone();
+                kept.retain(|(topic, _), _| topic != name.as_str());
+                replace(context, file, saved, kept)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes a file if its offsets have changed.
+fn replace(context: &Context, file: &str, saved: &mut Offsets, new: Offsets) -> Result<()> {
+    if new != *saved {
+        write_offsets(context.storage.as_ref(), &context.root.join(file), &new)?;
+        *saved = new;
+    }
+    Ok(())
+}
