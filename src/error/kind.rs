@@ -448,6 +448,15 @@ pub enum ErrorKind {
         /// The file or directory that should have been changed.
         path: PathBuf,
     },
+    /// Another thread panicked while it did work for this call, for example in the program's [`Clock`](crate::Clock).
+    /// The work may or may not be done.
+    #[error(
+        "a thread panicked while it {work}, so the result is not known; close the store and open it again"
+    )]
+    Panicked {
+        /// What the thread was doing.
+        work: &'static str,
+    },
     /// The operating system returned an error.
     #[error("could not {} {}: {kind}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default())]
     Io {

@@ -1,5 +1,7 @@
 //! Appends sealed batches: checks them, gives them offsets, writes and publishes them.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
 use super::producers::state::goes_on;
 use super::producers::{First, refusal};
 use super::roll::{RollCheck, should_roll};
@@ -301,7 +303,15 @@ impl Log {
         tail.rolling = true;
         let (base, old, config) = (tail.next_offset, Arc::clone(&tail.active), Arc::clone(&tail.config));
         drop(tail);
-        let rolled = self.roll(&config, &old, base, now_ms);
+        // A subscriber of `tracing` can panic. Other threads must not go on waiting for the new segment.
+        let rolled = catch_unwind(AssertUnwindSafe(|| self.roll(&config, &old, base, now_ms)))
+            .unwrap_or_else(|panic| {
+                self.fail(&ErrorKind::Panicked { work: "created a segment" }.into());
+                self.writer.tail.lock().rolling = false;
+                self.writer.rolled.notify_all();
+                self.tell_failure();
+                resume_unwind(panic)
+            });
         tail = self.writer.tail.lock();
         tail.rolling = false;
         if let Ok(new) = &rolled {

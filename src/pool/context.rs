@@ -359,7 +359,7 @@ impl PoolContext {
             let mut in_time = true;
             while in_time && state.moves == moves && !self.is_stopping() {
                 match deadline {
-                    Some(deadline) => in_time = !self.moved.wait_until(&mut state, deadline).timed_out(),
+                    Some(deadline) => in_time = self.moved.wait_until(&mut state, deadline),
                     None => self.moved.wait(&mut state),
                 }
             }

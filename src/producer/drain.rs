@@ -13,6 +13,7 @@
 //!   later ones fail too.
 
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Instant;
 
 use super::appended::Appended;
@@ -44,10 +45,8 @@ impl Lane {
         let mut state = self.state.lock();
         while state.draining {
             state.open_wanted = true;
-            match deadline {
-                None => self.drained.wait(&mut state),
-                Some(deadline) if self.drained.wait_until(&mut state, deadline).timed_out() => return None,
-                Some(_) => {}
+            if !self.drained.wait_until(&mut state, deadline) {
+                return None;
             }
         }
         state.open_wanted = true;
@@ -117,6 +116,7 @@ impl Lane {
     pub(super) fn drain_locked<'s>(self: &'s Arc<Self>, mut state: MutexGuard<'s, State>) -> Left {
         state.draining = true;
         let _busy = callback::Busy::begin();
+        let mut panic = None;
         let left = loop {
             if std::mem::take(&mut state.open_wanted) {
                 self.queue_open(&mut state);
@@ -141,7 +141,11 @@ impl Lane {
             // The log that took the last batch most likely takes these, too.
             let last_log = state.appended.last().map(|(log, _)| log).filter(|log| log.is_in_use());
             drop(state);
-            let left = self.append(&mut batches, &mut work, last_log);
+            let left = catch_unwind(AssertUnwindSafe(|| self.append(&mut batches, &mut work, last_log)));
+            let left = left.unwrap_or_else(|payload| {
+                panic = Some(payload);
+                self.stop_after_panic(&mut batches, &mut work)
+            });
             state = self.state.lock();
             (state.appender, state.stopped) = (work.appender, work.stopped);
             if let Some((log, end)) = work.end {
@@ -167,7 +171,21 @@ impl Lane {
         }
         drop(state);
         self.drained.notify_all();
+        if let Some(panic) = panic {
+            resume_unwind(panic);
+        }
         left
+    }
+
+    /// Fails these batches and all later ones. It is not known which sequence numbers the log has seen, so it could
+    /// take a later batch for a duplicate.
+    #[cold]
+    fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut Work) -> Left {
+        let error: Error = ErrorKind::Panicked { work: "appended records of this producer" }.into();
+        work.stopped = Some(error.clone());
+        self.give_up(&error, work);
+        self.seal(batches, work);
+        Left::Nothing
     }
 
     /// Seals batches, appends all sealed ones in order, and completes their deliveries.

@@ -475,7 +475,7 @@ impl Shared {
                 Some((_, lane)) => lane.drain_in_bounds(Some(deadline))?,
                 None => {
                     let mut room = self.room.lock();
-                    *room != seen || !self.moved.wait_until(&mut room, deadline).timed_out()
+                    *room != seen || self.moved.wait_until(&mut room, deadline)
                 }
             };
             if !in_time {

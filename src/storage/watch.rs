@@ -51,13 +51,7 @@ impl Watch for Timer {
     fn wait(&self, timeout: Option<Duration>) -> Changes {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut woken = self.woken.lock();
-        while !*woken {
-            match until {
-                None => self.wakes.wait(&mut woken),
-                Some(until) if self.wakes.wait_until(&mut woken, until).timed_out() => break,
-                Some(_) => {}
-            }
-        }
+        while !*woken && self.wakes.wait_until(&mut woken, until) {}
         *woken = false;
         Changes::In(Vec::new())
     }

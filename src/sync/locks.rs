@@ -92,14 +92,19 @@ impl Condvar {
         self.0.wait(&mut guard.raw);
     }
 
+    /// Waits until it is notified, or until the deadline if there is one. Returns false if the time was up.
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn wait_until<T>(
         &self,
         guard: &mut MutexGuard<'_, T>,
-        deadline: Instant,
-    ) -> raw::WaitTimeoutResult {
+        deadline: impl Into<Option<Instant>>,
+    ) -> bool {
+        let Some(deadline) = deadline.into() else {
+            self.wait(guard);
+            return true;
+        };
         guard.place.check_wait();
-        self.0.wait_until(&mut guard.raw, deadline)
+        !self.0.wait_until(&mut guard.raw, deadline).timed_out()
     }
 
     pub(crate) fn notify_all(&self) {

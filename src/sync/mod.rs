@@ -20,7 +20,7 @@ pub(crate) use notify::{Bell, Bells};
 pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;
-pub(crate) use parallel::{Round, helpers, in_parallel};
+pub(crate) use parallel::in_parallel;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Help, Helpers};
 pub(crate) use timer::Wake;

@@ -41,11 +41,7 @@ impl Bell {
     /// Waits until the bell is rung or the time is up. If it was rung before, the wait ends at once.
     pub(crate) fn wait_until(&self, deadline: Instant) {
         let mut state = self.state.lock();
-        while !state.rung {
-            if self.ringing.wait_until(&mut state, deadline).timed_out() {
-                break;
-            }
-        }
+        while !state.rung && self.ringing.wait_until(&mut state, deadline) {}
         state.rung = false;
     }
 

@@ -91,8 +91,6 @@ pub(crate) enum Rank {
     Lingering,
     /// What retention does next: `store::maintenance::retention`.
     Cleaner,
-    /// The threads that sync and compact: `store::maintenance`.
-    FlushThreads,
     /// The directories that a disk has locked: `storage::writer`.
     DirLocks,
     /// The file descriptors of a disk: `storage::pool`.

@@ -1,6 +1,8 @@
 //! Calls a function for many items, on several threads.
 
+use std::any::Any;
 use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::{Condvar, Mutex, order};
 use crate::error::{Error, Result};
@@ -19,7 +21,7 @@ pub(crate) fn in_parallel<T: Sync>(
         for _ in 0..helpers {
             // If a thread cannot be started, the others do its work.
             let _ = std::thread::Builder::new()
-                .name("logstead-flush".to_owned())
+                .name("logstead-task".to_owned())
                 .spawn_scoped(scope, || round.help());
         }
         round.finish()
@@ -27,7 +29,7 @@ pub(crate) fn in_parallel<T: Sync>(
 }
 
 /// Returns how many threads are useful in addition to the caller's.
-pub(crate) fn helpers(threads: usize, items: usize) -> usize {
+pub(super) fn helpers(threads: usize, items: usize) -> usize {
     if cfg!(logstead_shuttle) { 0 } else { threads.min(items).saturating_sub(1) }
 }
 
@@ -76,11 +78,13 @@ struct State<T> {
     taken: usize,
     running: usize,
     failed: Option<(usize, Error)>,
+    /// The first panic, which is passed on to the caller.
+    panic: Option<Box<dyn Any + Send>>,
 }
 
 impl<T, F: Fn(&T) -> Result<()>> Round<T, F> {
     pub(crate) fn new(items: Vec<T>, f: F) -> Round<T, F> {
-        let state = State { items: items.into(), taken: 0, running: 0, failed: None };
+        let state = State { items: items.into(), taken: 0, running: 0, failed: None, panic: None };
         Round { f, caller: Caller::this_thread(), state: Mutex::new(state), done: Condvar::new() }
     }
 
@@ -95,41 +99,36 @@ impl<T, F: Fn(&T) -> Result<()>> Round<T, F> {
                 state.running += 1;
                 (state.taken, item)
             };
-            let running = Running(self);
-            let result = (self.f)(&item);
+            let result = catch_unwind(AssertUnwindSafe(|| (self.f)(&item)));
             // The item is dropped before it counts as done: the caller may rely on that.
             drop(item);
-            if let Err(error) = result {
-                let failed = &mut self.state.lock().failed;
-                if failed.as_ref().is_none_or(|(first, _)| number < *first) {
-                    *failed = Some((number, error));
+            let mut state = self.state.lock();
+            match result {
+                Ok(Err(error)) if state.failed.as_ref().is_none_or(|(first, _)| number < *first) => {
+                    state.failed = Some((number, error))
                 }
+                Ok(_) => {}
+                Err(panic) => state.panic = state.panic.take().or(Some(panic)),
             }
-            drop(running);
+            state.running -= 1;
+            if state.running == 0 && state.items.is_empty() {
+                self.done.notify_all();
+            }
         }
     }
 
     /// Like [`Round::help`], but returns only when the calls of all threads have returned. If some failed,
-    /// returns the error of the first such item.
+    /// returns the error of the first such item. If one panicked, this panics too.
     pub(crate) fn finish(&self) -> Result<()> {
         self.help();
         let mut state = self.state.lock();
         while state.running > 0 {
             self.done.wait(&mut state);
         }
-        state.failed.take().map_or(Ok(()), |(_, error)| Err(error))
-    }
-}
-
-/// Counts an item as running until its call has returned or panicked.
-struct Running<'r, T, F>(&'r Round<T, F>);
-
-impl<T, F> Drop for Running<'_, T, F> {
-    fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        state.running -= 1;
-        if state.running == 0 && state.items.is_empty() {
-            self.0.done.notify_all();
+        if let Some(panic) = state.panic.take() {
+            drop(state);
+            resume_unwind(panic);
         }
+        state.failed.take().map_or(Ok(()), |(_, error)| Err(error))
     }
 }

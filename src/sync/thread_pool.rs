@@ -1,27 +1,33 @@
-//! Threads that help a caller: they sync several partitions at the same time, or append what a producer has collected
-//! while it goes on. They are kept for a while, because starting a thread takes about as long as a sync.
+//! A pool of threads that are started when there is work, and end when there was none for a while. They are kept
+//! that long because starting a thread takes about as long as a sync.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
+use super::parallel::{Round, helpers};
+use super::{Arc, AtomicUsize, Mutex, Ordering, callback};
 use crate::error::Result;
-use crate::sync::{self, Arc, AtomicUsize, Ordering, Round};
 
 const IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Helpers {
-    calls: Sender<Arc<dyn Help>>,
-    taken: Receiver<Arc<dyn Help>>,
+    name: &'static str,
+    /// `None` ends the thread that takes it.
+    sender: Sender<Option<Arc<dyn Help>>>,
+    receiver: Receiver<Option<Arc<dyn Help>>>,
     threads: Arc<AtomicUsize>,
-    /// The largest number of threads for one call, including the caller's.
     threads_max: usize,
     /// A thread ends after it had nothing to do for this long.
     idle: Duration,
+    /// The threads, if closing the store waits for them.
+    handles: Option<Mutex<Vec<JoinHandle<()>>>>,
 }
 
-/// Work for a helper.
+/// Work for a thread of a pool.
 pub(crate) trait Help: Send + Sync {
     fn help(self: Arc<Self>);
 }
@@ -33,63 +39,90 @@ impl<T: Send, F: Fn(&T) -> Result<()> + Send + Sync> Help for Round<T, F> {
 }
 
 impl Helpers {
-    pub(crate) fn new(threads_max: usize) -> Helpers {
-        let (calls, taken) = unbounded();
-        Helpers { calls, taken, threads: Arc::default(), threads_max, idle: IDLE }
+    /// Creates a pool whose threads end by themselves when it is dropped.
+    pub(crate) fn new(name: &'static str, threads_max: usize) -> Helpers {
+        let (sender, receiver) = unbounded();
+        Helpers { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE, handles: None }
     }
 
-    /// Calls `f` for every item, on this thread and the helpers, and returns when all calls have returned. If some
+    /// Creates a pool whose threads [belong to the store](callback::belong_to_store). It needs [`Helpers::join`].
+    pub(crate) fn joinable(name: &'static str, threads_max: usize) -> Helpers {
+        Helpers { handles: Some(Mutex::default()), ..Helpers::new(name, threads_max) }
+    }
+
+    /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If some
     /// fail, returns the error of the first such item.
     pub(crate) fn for_each<T: Send + 'static>(
         &self,
         items: Vec<T>,
         f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
     ) -> Result<()> {
-        let helpers = sync::helpers(self.threads_max, items.len());
+        let others = helpers(self.threads_max, items.len());
         let round = Arc::new(Round::new(items, f));
-        for _ in 0..helpers {
-            self.call(Arc::clone(&round) as Arc<dyn Help>, helpers);
+        for _ in 0..others {
+            self.send(Arc::clone(&round) as Arc<dyn Help>, others);
         }
         round.finish()
-    }
-
-    /// Has a helper do `work` soon, while the caller goes on. Returns `false` if there are no helpers. Then the caller
-    /// has to do the work itself.
-    pub(crate) fn start(&self, work: Arc<dyn Help>) -> bool {
-        if sync::helpers(self.threads_max, 2) == 0 {
-            return false;
-        }
-        self.call(work, 1);
-        // If the system could not start a thread, the work is still in the channel, and is removed from it here.
-        self.threads.load(Ordering::SeqCst) > 0 || self.taken.try_recv().is_err()
-    }
-
-    /// Sends a call to the threads, and starts a thread if there are fewer than `wanted`. If that fails, the other
-    /// threads do more.
-    fn call(&self, call: Arc<dyn Help>, wanted: usize) {
-        // This cannot fail, because `self` has a receiver. The call is sent before the threads are counted: a thread
-        // that ends lowers the count first, and then checks the channel a last time.
-        let _ = self.calls.send(call);
-        let threads = &self.threads;
-        let is_wanted = |threads| (threads < wanted).then_some(threads + 1);
-        if threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
-            return;
-        }
-        let (calls, counted, idle) = (self.taken.clone(), Counted(Arc::clone(threads)), self.idle);
-        let body = move || {
-            // Also ends when the store is closed, because the sender is dropped then.
-            while let Ok(call) = calls.recv_timeout(idle) {
-                call.help();
-            }
-            drop(counted);
-            calls.try_iter().for_each(|call| call.help());
-        };
-        let _ = std::thread::Builder::new().name("logstead-flush".to_owned()).spawn(body);
     }
 
     /// Returns the largest number of threads for one call, including the caller's.
     pub(crate) fn threads_max(&self) -> usize {
         self.threads_max
+    }
+
+    /// Has another thread do `work` soon, while the caller goes on. Returns `false` if there is none. Then the caller
+    /// has to do the work itself.
+    pub(crate) fn start(&self, work: Arc<dyn Help>) -> bool {
+        helpers(self.threads_max, 2) > 0 && self.submit(work, 1)
+    }
+
+    /// Queues work, and starts a thread if there are fewer than `wanted`. Returns `false` and drops the work if there
+    /// is no thread and the system cannot start one.
+    pub(crate) fn submit(&self, work: Arc<dyn Help>, wanted: usize) -> bool {
+        self.send(work, wanted.min(self.threads_max));
+        self.threads.load(Ordering::SeqCst) > 0 || self.receiver.try_recv().is_err()
+    }
+
+    /// If no further thread can be started, the others do more.
+    fn send(&self, work: Arc<dyn Help>, wanted: usize) {
+        // This cannot fail, because `self` has a receiver. The work is sent before the threads are counted: a thread
+        // that ends lowers the count first, and then checks the channel a last time.
+        let _ = self.sender.send(Some(work));
+        let is_wanted = |threads| (threads < wanted).then_some(threads + 1);
+        if self.threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
+            return;
+        }
+        let (receiver, counted) = (self.receiver.clone(), Counted(Arc::clone(&self.threads)));
+        let (idle, is_joined) = (self.idle, self.handles.is_some());
+        let body = move || {
+            if is_joined {
+                callback::belong_to_store();
+            }
+            // After a panic the thread goes on, because more work may be queued.
+            let run = |work: Arc<dyn Help>| drop(catch_unwind(AssertUnwindSafe(|| work.help())));
+            // Also ends when the pool is dropped, because the sender is dropped then.
+            while let Ok(work) = receiver.recv_timeout(idle) {
+                let Some(work) = work else { return };
+                run(work);
+            }
+            drop(counted);
+            receiver.try_iter().map_while(|work| work).for_each(run);
+        };
+        if let (Ok(thread), Some(handles)) =
+            (Builder::new().name(self.name.to_owned()).spawn(body), &self.handles)
+        {
+            let mut handles = handles.lock();
+            handles.retain(|thread| !thread.is_finished());
+            handles.push(thread);
+        }
+    }
+
+    /// Waits until the queued work is done and the threads have ended. No work may be added from now on.
+    pub(crate) fn join(&self) {
+        let threads =
+            self.handles.as_ref().map(|handles| std::mem::take(&mut *handles.lock())).unwrap_or_default();
+        threads.iter().for_each(|_| drop(self.sender.send(None)));
+        threads.into_iter().for_each(|thread| drop(thread.join()));
     }
 }
 
@@ -106,11 +139,10 @@ impl Drop for Counted {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
-    use crate::sync::Mutex;
     use std::sync::Barrier;
 
     fn numbers(threads: usize, count: usize) -> (Vec<usize>, Result<()>) {
-        let helpers = Helpers::new(threads);
+        let helpers = Helpers::new("test", threads);
         let done: Arc<Mutex<Vec<usize>>> = Arc::default();
         let seen = Arc::clone(&done);
         let result = helpers.for_each((0..count).collect(), move |number| {
@@ -149,7 +181,7 @@ mod tests {
 
     #[test]
     fn work_is_done_even_if_the_last_thread_was_about_to_end() {
-        let helpers = Helpers { idle: Duration::ZERO, ..Helpers::new(2) };
+        let helpers = Helpers { idle: Duration::ZERO, ..Helpers::new("test", 2) };
         for _ in 0..10_000 {
             let (tell, told) = unbounded();
             let is_taken = helpers.start(Arc::new(Tell(tell)));
@@ -158,17 +190,17 @@ mod tests {
     }
 
     #[test]
-    fn work_is_taken_if_there_are_helpers() {
+    fn work_is_taken_if_there_are_threads() {
         for (threads, are_there) in [(0, false), (1, false), (2, true), (16, true)] {
             let (tell, told) = unbounded();
-            assert_eq!(Helpers::new(threads).start(Arc::new(Tell(tell))), are_there);
+            assert_eq!(Helpers::new("test", threads).start(Arc::new(Tell(tell))), are_there);
             assert_eq!(told.recv().is_ok(), are_there);
         }
     }
 
     #[test]
     fn threads_work_at_the_same_time_and_are_kept_for_the_next_call() {
-        let helpers = Helpers::new(4);
+        let helpers = Helpers::new("test", 4);
         for _ in 0..50 {
             let barrier = Arc::new(Barrier::new(4));
             helpers
@@ -178,6 +210,39 @@ mod tests {
                 })
                 .unwrap();
             assert_eq!(helpers.threads.load(Ordering::Relaxed), 3);
+        }
+    }
+
+    #[test]
+    fn a_panic_on_any_thread_reaches_the_caller_after_all_items_are_done() {
+        let pool = Helpers::new("test", 2);
+        for bad in [0, 1] {
+            let (barrier, done) = (Barrier::new(2), Arc::new(AtomicUsize::new(0)));
+            let count = Arc::clone(&done);
+            let each = move |number: &usize| {
+                barrier.wait();
+                assert_ne!(*number, bad, "this item panics");
+                count.fetch_add(1, Ordering::SeqCst);
+                Ok(())
+            };
+            assert!(catch_unwind(AssertUnwindSafe(|| pool.for_each(vec![0, 1], each))).is_err());
+            assert_eq!(done.load(Ordering::SeqCst), 1);
+        }
+    }
+
+    #[test]
+    fn joining_waits_for_all_queued_work_even_if_some_of_it_panics() {
+        for idle in [Duration::ZERO, Duration::from_secs(3_600)] {
+            let pool = Helpers { idle, ..Helpers::joinable("test", 3) };
+            let (tell, told) = unbounded();
+            let is_taken = (0..100).map(|number| {
+                // Sending panics if there is no receiver.
+                let sender = if number == 50 { unbounded().0 } else { tell.clone() };
+                pool.submit(Arc::new(Tell(sender)), number + 1) && number != 50
+            });
+            let taken = is_taken.filter(|is_taken| *is_taken).count();
+            pool.join();
+            assert_eq!((told.len(), pool.threads.load(Ordering::SeqCst)), (taken, 0));
         }
     }
 }

@@ -5,10 +5,12 @@
 //! Invariants:
 //! - A decision is written after everything that the transaction has written is synced, whatever the durability of
 //!   its topics. Markers are written after the decision is synced.
+//! - Each transaction of a round gets an outcome, even if the leader panics.
 //! - From the first decision of a round until its markers are written, `decisions` is locked for reading. So a thread
 //!   that locks it for writing finds each transaction either undecided or with all its markers.
 
 use std::collections::{BTreeMap, HashMap};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::slot::Slot;
 use super::{Coordinator, StateValue};
@@ -40,6 +42,14 @@ struct Commit {
     logs: Vec<Arc<Log>>,
     outcome: Mutex<Option<Result<()>>>,
     ended: Condvar,
+}
+
+/// How far the leader of a round has come.
+enum Progress {
+    Syncing,
+    Synced,
+    /// Decisions may have been written to this log.
+    Deciding(Arc<Log>),
 }
 
 impl Rounds {
@@ -74,16 +84,21 @@ impl Coordinator {
         let (slot, logs) = (Arc::clone(slot), slot.logs());
         let commit = Arc::new(Commit { slot, logs, outcome: Mutex::default(), ended: Condvar::new() });
         if let Some(round) = self.rounds.join(&commit) {
-            self.lead(&round);
+            let mut progress = Progress::Syncing;
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.lead(&round, &mut progress))) {
+                self.end_after_panic(&round, progress);
+                resume_unwind(panic);
+            }
         }
         commit.wait()
     }
 
     /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
     /// that have written to it.
-    fn lead(&self, round: &[Arc<Commit>]) {
+    fn lead(&self, round: &[Arc<Commit>], progress: &mut Progress) {
         let data = Goal::durable(round.iter().flat_map(|commit| &commit.logs).cloned());
         self.context.sync_together(&data, None);
+        *progress = Progress::Synced;
         self.rounds.let_next_begin();
         let mut synced = Vec::with_capacity(round.len());
         for commit in round {
@@ -93,11 +108,29 @@ impl Coordinator {
             }
         }
         if !synced.is_empty() {
-            self.decide(&synced);
+            self.decide(&synced, progress);
         }
     }
 
-    fn decide(&self, commits: &[&Arc<Commit>]) {
+    /// Ends the transactions of a round that have no outcome yet, so that their threads do not wait for ever.
+    #[cold]
+    fn end_after_panic(&self, round: &[Arc<Commit>], progress: Progress) {
+        let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
+        let open = round.iter().filter(|commit| commit.outcome.lock().is_none());
+        if matches!(progress, Progress::Syncing) {
+            self.rounds.let_next_begin();
+        }
+        match progress {
+            Progress::Syncing | Progress::Synced => open.for_each(|commit| commit.fail(error.clone())),
+            Progress::Deciding(states) => {
+                // The next recovery of this log finds out which decisions it has.
+                let error = states.poison(&error);
+                open.for_each(|commit| commit.doubt(&states, Offset::MAX, &error));
+            }
+        }
+    }
+
+    fn decide(&self, commits: &[&Arc<Commit>], progress: &mut Progress) {
         let states = match self.states.log() {
             Ok(states) => states,
             Err(error) => return commits.iter().for_each(|commit| commit.fail(error.clone())),
@@ -106,6 +139,7 @@ impl Coordinator {
         let now_ms = self.context.clock.now_ms();
         let decisions: Vec<(&str, StateValue)> =
             commits.iter().map(|commit| (commit.slot.id.as_str(), commit.slot.decision(now_ms))).collect();
+        *progress = Progress::Deciding(Arc::clone(&states));
         let written = self.states.write(&states, &decisions);
         let (decided, others) = commits.split_at(written.count);
         for commit in others {
@@ -164,7 +198,7 @@ impl Commit {
     fn wait(&self) -> Result<()> {
         let mut outcome = self.outcome.lock();
         loop {
-            match outcome.take() {
+            match outcome.clone() {
                 Some(outcome) => return outcome,
                 None => self.ended.wait(&mut outcome),
             }

@@ -29,6 +29,7 @@ mod last_handle;
 mod names;
 mod open_transactions;
 mod own_clock;
+mod panics;
 mod pool;
 mod producer;
 mod resume;

@@ -121,7 +121,7 @@ impl Context {
             opened_ms: checked_clock.now(clock.as_ref()).now_ms,
             clock,
             checked_clock,
-            helpers: Helpers::new(options.threads),
+            helpers: Helpers::new("logstead-io", options.threads),
             flush: FlushScheduler { dirty_max, ..Default::default() },
             cleaner: CleanerQueue::default(),
             quota: Quota::default(),

@@ -7,14 +7,12 @@
 
 use std::time::{Duration, Instant};
 
+use super::gather::gather;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Log;
 use crate::segment::Segment;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
 use crate::types::Offset;
-
-/// A leader waits no longer than this for other threads to append.
-const GATHER_MAX: Duration = Duration::from_millis(1);
 
 /// Whether a thread leads a sync, and who waits for it.
 #[derive(Debug, Default)]
@@ -61,14 +59,7 @@ impl Flush {
     fn wait(&self, deadline: Option<Instant>) -> bool {
         let mut waiting = self.waiting.lock();
         self.waiters.fetch_add(1, Ordering::SeqCst);
-        let in_time = match (self.leading.load(Ordering::SeqCst), deadline) {
-            (false, _) => true,
-            (true, None) => {
-                self.done.wait(&mut waiting);
-                true
-            }
-            (true, Some(deadline)) => !self.done.wait_until(&mut waiting, deadline).timed_out(),
-        };
+        let in_time = !self.leading.load(Ordering::SeqCst) || self.done.wait_until(&mut waiting, deadline);
         self.waiters.fetch_sub(1, Ordering::SeqCst);
         in_time
     }
@@ -90,17 +81,13 @@ impl Drop for Lead<'_> {
 
 impl Lead<'_> {
     /// Gives the threads that the last leader has woken time to append again, so that the next sync covers
-    /// all of them and not only the first. This takes no longer than a quarter of a sync.
+    /// all of them and not only the first.
     pub(crate) fn gather(&self) {
         let flush = &self.log.flush.leader;
         let expected = flush.woken.load(Ordering::Relaxed);
-        if expected < 2 || cfg!(logstead_shuttle) {
-            return;
-        }
-        let limit = Duration::from_micros(flush.sync_micros.load(Ordering::Relaxed) / 4).min(GATHER_MAX);
-        let began = Instant::now();
-        while flush.waiters.load(Ordering::Relaxed) < expected && began.elapsed() < limit {
-            std::thread::yield_now();
+        if expected >= 2 {
+            let last_sync = Duration::from_micros(flush.sync_micros.load(Ordering::Relaxed));
+            gather(last_sync, || flush.waiters.load(Ordering::Relaxed) >= expected);
         }
     }
 

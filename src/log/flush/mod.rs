@@ -2,6 +2,7 @@
 
 pub(crate) mod committed_file;
 pub(super) mod completions;
+mod gather;
 mod group_commit;
 pub(super) mod multi_log;
 pub(super) mod unsynced;

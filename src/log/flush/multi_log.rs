@@ -8,13 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use super::gather::gather;
 use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::sync::{Arc, Condvar, Helpers, Mutex, OnceLock};
 use crate::types::Offset;
-
-/// A round waits no longer than this for the threads of the last one.
-const GATHER_MAX: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
@@ -132,13 +130,7 @@ impl Rounds {
         let mut queue = self.queue.lock();
         queue.waiting.push(Arc::clone(goal));
         while queue.is_syncing {
-            let in_time = match deadline {
-                None => {
-                    self.moved.wait(&mut queue);
-                    true
-                }
-                Some(deadline) => !self.moved.wait_until(&mut queue, deadline).timed_out(),
-            };
+            let in_time = self.moved.wait_until(&mut queue, deadline);
             // The round that has just ended may have included this goal, or synced the same records.
             let is_over = goal.is_over();
             if is_over || !in_time {
@@ -147,38 +139,41 @@ impl Rounds {
             }
         }
         queue.is_syncing = true;
+        let (expected, last_round) = (queue.expected, queue.took);
         drop(queue);
-        let round = self.gather();
-        let began = Instant::now();
-        let failed = Arc::new(sync_all_of(helpers, &round));
-        for goal in &round {
+        gather(last_round, || self.queue.lock().waiting.len() >= expected);
+        let goals = std::mem::take(&mut self.queue.lock().waiting);
+        let round = Round { rounds: self, leader: goal, goals, began: Instant::now() };
+        let failed = Arc::new(sync_all_of(helpers, &round.goals));
+        for goal in &round.goals {
             // If the goal was reached already, this is ignored.
             let _ = goal.failed.set(Arc::clone(&failed));
         }
-        // The thread of a transaction has something else to sync first.
-        let may_come_again = round.iter().filter(|goal| !goal.parts.iter().any(|part| part.durable)).count();
-        let mut queue = self.queue.lock();
-        queue.is_syncing = false;
-        queue.expected = may_come_again + queue.waiting.len();
-        queue.took = began.elapsed();
-        self.moved.notify_all();
         true
     }
+}
 
-    /// Gives the threads of the last round time to come again, so that this one covers all of them. Otherwise two
-    /// threads would take turns, each with a round of its own. This takes no longer than a quarter of a round.
-    fn gather(&self) -> Vec<Arc<Goal>> {
-        let began = Instant::now();
-        loop {
-            {
-                let mut queue = self.queue.lock();
-                let is_complete = queue.waiting.len() >= queue.expected || cfg!(logstead_shuttle);
-                if is_complete || began.elapsed() >= (queue.took / 4).min(GATHER_MAX) {
-                    return std::mem::take(&mut queue.waiting);
-                }
-            }
-            std::thread::yield_now();
-        }
+/// A round that is being synced. Dropping it lets the next one begin.
+struct Round<'r> {
+    rounds: &'r Rounds,
+    leader: &'r Arc<Goal>,
+    goals: Vec<Arc<Goal>>,
+    began: Instant,
+}
+
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        // The thread of a transaction has something else to sync first.
+        let may_come_again =
+            self.goals.iter().filter(|goal| !goal.parts.iter().any(|part| part.durable)).count();
+        let mut queue = self.rounds.queue.lock();
+        queue.is_syncing = false;
+        queue.expected = may_come_again + queue.waiting.len();
+        queue.took = self.began.elapsed();
+        // If the leader has panicked, one of the others leads them again.
+        let is_left = |goal: &&Arc<Goal>| goal.failed.get().is_none() && !Arc::ptr_eq(goal, self.leader);
+        queue.waiting.extend(self.goals.iter().filter(is_left).cloned());
+        self.rounds.moved.notify_all();
     }
 }
 

@@ -8,12 +8,10 @@ use std::collections::HashSet;
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
-
 use super::Job;
 use crate::error::{Error, Result};
 use crate::store::Shared;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
+use crate::sync::{Arc, AtomicBool, Help, Helpers, Mutex, Ordering, callback};
 
 /// How long the timer pauses while work is running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
@@ -24,20 +22,13 @@ const IDLE: Duration = Duration::from_secs(3_600);
 pub(in crate::store) struct Threads {
     timer: JoinHandle<()>,
     cleaner: JoinHandle<()>,
-    flushers: Arc<Flushers>,
+    flushers: Arc<Helpers>,
     stop: Arc<AtomicBool>,
 }
 
 impl Threads {
     pub(in crate::store) fn start(shared: &Arc<Shared>, flush_threads: usize) -> Result<Threads> {
-        let (jobs, taken) = unbounded();
-        let flushers = Arc::new(Flushers {
-            jobs: Mutex::new(Some(jobs)),
-            taken,
-            at_work: Mutex::default(),
-            threads: Mutex::ranked(Rank::FlushThreads, Vec::new()),
-            threads_max: flush_threads,
-        });
+        let flushers = Arc::new(Helpers::joinable("logstead-flush", flush_threads));
         let stop = Arc::new(AtomicBool::new(false));
         let timer = {
             let (shared, flushers, stop) = (Arc::clone(shared), Arc::clone(&flushers), Arc::clone(&stop));
@@ -53,6 +44,7 @@ impl Threads {
                 stop.store(true, Ordering::SeqCst);
                 shared.context.flush.timer.wake_always();
                 let _ = timer.join();
+                flushers.join();
                 Err(error)
             }
         }
@@ -66,10 +58,7 @@ impl Threads {
         let _ = self.timer.join();
         shared.context.cleaner.wake.wake_always();
         let _ = self.cleaner.join();
-        self.flushers.jobs.lock().take();
-        for thread in std::mem::take(&mut *self.flushers.threads.lock()) {
-            let _ = thread.join();
-        }
+        self.flushers.join();
     }
 }
 
@@ -85,14 +74,25 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<JoinHandle<
         .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
 }
 
-fn run_timer(shared: &Arc<Shared>, flushers: &Arc<Flushers>, stop: &AtomicBool) {
+fn run_timer(shared: &Arc<Shared>, flushers: &Helpers, stop: &AtomicBool) {
+    let running: Arc<Mutex<HashSet<usize>>> = Arc::default();
     while !stop.load(Ordering::SeqCst) {
         shared.context.flush.timer.fall_asleep();
         let now = shared.context.clock.monotonic();
         let (jobs, next) = shared.scheduler.due(shared);
         let busy = !jobs.is_empty();
         for job in jobs {
-            flushers.hand_out(shared, job);
+            let count = {
+                let mut running = running.lock();
+                running.insert(job.key()).then(|| running.len())
+            };
+            if let Some(count) = count {
+                // If no thread can be started, the job stays due and is tried again.
+                flushers.submit(
+                    Arc::new(RunningJob { job, store: Arc::clone(shared), keys: Arc::clone(&running) }),
+                    count,
+                );
+            }
         }
         if !stop.load(Ordering::SeqCst) {
             let pause = if busy { TICK } else { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) };
@@ -114,48 +114,22 @@ fn run_cleaner(shared: &Shared, stop: &AtomicBool) {
     }
 }
 
-/// The threads that access files. Another one is started when there is work for it.
-struct Flushers {
-    /// `None` once the store is closing.
-    jobs: Mutex<Option<Sender<Job>>>,
-    taken: Receiver<Job>,
-    at_work: Mutex<HashSet<usize>>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
-    threads_max: usize,
+/// A job that is queued or running. Until it is dropped, no other job with its key is started.
+struct RunningJob {
+    job: Job,
+    store: Arc<Shared>,
+    keys: Arc<Mutex<HashSet<usize>>>,
 }
 
-impl Flushers {
-    fn hand_out(self: &Arc<Self>, shared: &Arc<Shared>, job: Job) {
-        let at_work = {
-            let mut at_work = self.at_work.lock();
-            if !at_work.insert(job.key()) {
-                return;
-            }
-            at_work.len()
-        };
-        let mut threads = self.threads.lock();
-        if threads.len() < self.threads_max && threads.len() < at_work {
-            let (flushers, shared) = (Arc::clone(self), Arc::clone(shared));
-            let thread = spawn("logstead-flush", move || {
-                for job in &flushers.taken {
-                    // The partition keeps the error, and its next user gets it.
-                    let _ = job.run(&shared);
-                    flushers.at_work.lock().remove(&job.key());
-                }
-            });
-            // If no thread can be started, the job stays due and is tried again.
-            match thread {
-                Ok(thread) => threads.push(thread),
-                Err(_) if threads.is_empty() => {
-                    self.at_work.lock().remove(&job.key());
-                    return;
-                }
-                Err(_) => {}
-            }
-        }
-        if let Some(jobs) = &*self.jobs.lock() {
-            // The receiver exists as long as `self`, so this cannot fail.
-            let _ = jobs.send(job);
-        }
+impl Help for RunningJob {
+    fn help(self: Arc<Self>) {
+        // The partition keeps the error, and its next user gets it.
+        let _ = self.job.run(&self.store);
+    }
+}
+
+impl Drop for RunningJob {
+    fn drop(&mut self) {
+        self.keys.lock().remove(&self.job.key());
     }
 }
