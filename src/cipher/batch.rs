@@ -11,7 +11,6 @@ use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
     check_records, compression, decompress, unpacked,
 };
-use crate::sync::Mutex;
 use crate::types::{Offset, TopicName};
 
 /// The header that has the envelope of a record without a value.
@@ -23,10 +22,6 @@ const EMPTY: &[u8] = &[1, 0];
 /// How many buffers of encrypted batches a store keeps for later ones, and up to which size.
 const BUFFERS_MAX: usize = 16;
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
-
-/// Buffers for encrypted batches. Using new memory for each batch would take a third of the time of the encryption.
-#[derive(Default)]
-pub(super) struct Buffers(Mutex<Vec<Vec<u8>>>);
 
 /// Encrypts and decrypts the records of one log.
 #[derive(Debug)]

@@ -4,7 +4,6 @@ use std::collections::HashSet;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use super::batch::Buffers;
 use super::derived::DerivedKeys;
 use super::{Key, KeyId};
 use crate::error::{Error, ErrorKind, Result};
@@ -108,6 +107,10 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
         (**self).is_erased(id, topic, record_key)
     }
 }
+
+/// Buffers for encrypted batches. Using new memory for each batch would take a third of the time of the encryption.
+#[derive(Default)]
+pub(super) struct Buffers(pub(super) Mutex<Vec<Vec<u8>>>);
 
 /// The keyring of a store, if it has one, and what its logs share.
 #[derive(Clone, Default)]

@@ -5,10 +5,7 @@ use std::fmt;
 
 use super::offsets::Change;
 use super::replay::GroupOffsets;
-use super::reset::plan;
-use super::{
-    Assignor, By, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata, ResetPlan, ResetTo,
-};
+use super::{Assignor, By, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
 use crate::sync::Arc;
 use crate::types::TopicPartition;
@@ -108,7 +105,7 @@ impl Group {
         self
     }
 
-    fn cell(&self) -> Result<Arc<GroupCell>> {
+    pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {
         let cell = self.groups.cell(&self.id)?;
         if self.is_driven {
             cell.set_keeps_offsets(true);
@@ -198,30 +195,6 @@ impl Group {
         let offsets: Vec<_> =
             offsets.into_iter().map(|(topic, p, offset)| (topic, p, offset.into())).collect();
         self.groups.commit(&*self.cell()?, By::Outside, &offsets, true)
-    }
-
-    /// Computes new offsets for a topic without changing anything. [`ResetPlan::apply`] commits them.
-    ///
-    /// ```
-    /// # use logstead::{Acks, Record, ResetTo, Store, TopicConfig};
-    /// # let store = Store::in_memory()?;
-    /// # let topic = store.create_topic("orders", TopicConfig::default())?;
-    /// # topic.partition(0)?.append((0..9).map(|_| Record::to(&topic).value("v")), None, Acks::All)?;
-    /// let billing = store.group("billing");
-    /// billing.commit_offsets([("orders", 0, 9)])?;
-    ///
-    /// let plan = billing.plan_reset("orders", ResetTo::Shift(-2))?;
-    /// assert_eq!((plan.moves[0].from, plan.moves[0].to), (Some(9), 7));
-    /// assert_eq!(billing.committed()?[0].1.offset, 9, "a plan changes nothing");
-    /// plan.apply()?;
-    /// assert_eq!(billing.committed()?[0].1.offset, 7);
-    /// # Ok::<(), logstead::Error>(())
-    /// ```
-    ///
-    /// # Errors
-    /// Returns [`ErrorKind::UnknownTopic`] if the topic does not exist, or an error of reading a partition.
-    pub fn plan_reset(&self, topic: &str, to: ResetTo) -> Result<ResetPlan> {
-        plan(self, &*self.cell()?, topic, to)
     }
 
     /// Deletes the group and all its committed offsets.

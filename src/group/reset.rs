@@ -70,7 +70,7 @@ impl fmt::Display for ResetPlan {
     }
 }
 
-pub(super) fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<ResetPlan> {
+fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<ResetPlan> {
     let inner = group.groups.topics.get(topic)?;
     let partitions = 0..i32::try_from(inner.partitions()).unwrap_or(i32::MAX);
     let names: Vec<(&str, i32)> = partitions.clone().map(|partition| (topic, partition)).collect();
@@ -95,4 +95,30 @@ pub(super) fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) ->
         moves.push(OffsetMove { partition: at, from, to: to.clamp(start, end) });
     }
     Ok(ResetPlan { group: group.clone(), moves })
+}
+
+impl Group {
+    /// Computes new offsets for a topic without changing anything. [`ResetPlan::apply`] commits them.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, ResetTo, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let topic = store.create_topic("orders", TopicConfig::default())?;
+    /// # topic.partition(0)?.append((0..9).map(|_| Record::to(&topic).value("v")), None, Acks::All)?;
+    /// let billing = store.group("billing");
+    /// billing.commit_offsets([("orders", 0, 9)])?;
+    ///
+    /// let plan = billing.plan_reset("orders", ResetTo::Shift(-2))?;
+    /// assert_eq!((plan.moves[0].from, plan.moves[0].to), (Some(9), 7));
+    /// assert_eq!(billing.committed()?[0].1.offset, 9, "a plan changes nothing");
+    /// plan.apply()?;
+    /// assert_eq!(billing.committed()?[0].1.offset, 7);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownTopic`] if the topic does not exist, or an error of reading a partition.
+    pub fn plan_reset(&self, topic: &str, to: ResetTo) -> Result<ResetPlan> {
+        plan(self, &*self.cell()?, topic, to)
+    }
 }

@@ -6,11 +6,10 @@ use std::ops::Range;
 
 use super::control::{self, ControlType};
 use super::header::BatchHeader;
-use super::layout as at;
 use super::record::RawRecord;
 use super::sealed::Sealed;
-use super::varint::{self, Writer};
-use super::{Compression, Header, Headers, Invalid, TimestampType, compression, unpacked};
+use super::varint::{self, Writer, len_size, nullable_size, write_nullable};
+use super::{Compression, Header, Headers, Invalid, TimestampType, compression, layout as at, unpacked};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
 
 /// The largest size of a record's length, attributes and deltas.
@@ -468,31 +467,6 @@ fn headers_size(headers: &HeadersIn<'_>) -> usize {
         size.saturating_add(nullable_size(Some(header.key.as_bytes())))
             .saturating_add(nullable_size(header.value))
     })
-}
-
-#[inline(always)]
-pub(super) fn nullable_size(field: Option<&[u8]>) -> usize {
-    match field {
-        None => 1,
-        Some(bytes) => bytes.len() + len_size(bytes.len()),
-    }
-}
-
-/// Returns the size of a length field. A length that is too large for any batch counts as the longest field.
-#[inline(always)]
-fn len_size(len: usize) -> usize {
-    i32::try_from(len).map_or(varint::MAX_32, varint::len_32)
-}
-
-#[inline(always)]
-pub(super) fn write_nullable(writer: &mut Writer<'_>, field: Option<&[u8]>) {
-    match field {
-        None => writer.varint(-1),
-        Some(bytes) => {
-            writer.varint(bytes.len() as i32);
-            writer.bytes(bytes);
-        }
-    }
 }
 
 #[inline(never)]

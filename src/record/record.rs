@@ -4,7 +4,7 @@ use std::fmt;
 use std::iter::FusedIterator;
 
 #[cfg(feature = "encryption")]
-use super::builder::{nullable_size, write_nullable};
+use super::varint::{nullable_size, write_nullable};
 use super::{Header, varint};
 
 /// A record as it is stored: offset and timestamp are relative to the batch, and the fields borrow from the section.

@@ -234,6 +234,31 @@ impl<'a> Writer<'a> {
     }
 }
 
+#[inline(always)]
+pub(super) fn nullable_size(field: Option<&[u8]>) -> usize {
+    match field {
+        None => 1,
+        Some(bytes) => bytes.len() + len_size(bytes.len()),
+    }
+}
+
+/// Returns the size of a length field. A length that is too large for any batch counts as the longest field.
+#[inline(always)]
+pub(super) fn len_size(len: usize) -> usize {
+    i32::try_from(len).map_or(MAX_32, len_32)
+}
+
+#[inline(always)]
+pub(super) fn write_nullable(writer: &mut Writer<'_>, field: Option<&[u8]>) {
+    match field {
+        None => writer.varint(-1),
+        Some(bytes) => {
+            writer.varint(bytes.len() as i32);
+            writer.bytes(bytes);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

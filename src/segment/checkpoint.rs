@@ -7,7 +7,7 @@
 
 use std::ops::Range;
 
-use super::index::Index;
+use super::index::{Index, IndexBytes};
 use super::offset_index::OffsetIndex;
 use super::scan::Step;
 use super::time_index::TimeIndex;
@@ -15,13 +15,6 @@ use super::{Found, IndexDraft, Segment};
 use crate::error::Result;
 use crate::storage::{File, Open};
 use crate::types::Offset;
-
-/// The encoded entries of a segment's two indexes.
-#[derive(Debug, Default)]
-pub(crate) struct IndexBytes {
-    pub(crate) offsets: Vec<u8>,
-    pub(crate) times: Vec<u8>,
-}
 
 /// The result of [`Segment::check`].
 #[derive(Debug, Default)]

@@ -12,7 +12,7 @@ use super::batches::Found;
 use super::offset_index::{self, OffsetIndex};
 use super::scan::Step;
 use super::time_index::{self, TimeIndex};
-use super::{Fault, IndexBytes, NOT_ASKED, Segment, SegmentConfig, name};
+use super::{Fault, NOT_ASKED, Segment, SegmentConfig, name};
 use crate::error::Result;
 use crate::record::BatchHeader;
 use crate::storage::{self, File, Open, Region};
@@ -100,6 +100,13 @@ impl IndexDraft {
         growing.times.append_last(growing.max_timestamp, growing.max_timestamp_offset);
         IndexBytes { offsets: growing.offsets.bytes().to_vec(), times: growing.times.bytes().to_vec() }
     }
+}
+
+/// The encoded entries of a segment's two indexes.
+#[derive(Debug, Default)]
+pub(crate) struct IndexBytes {
+    pub(crate) offsets: Vec<u8>,
+    pub(crate) times: Vec<u8>,
 }
 
 /// How full the active segment's indexes are, which helps to decide when to start a new segment.

@@ -40,8 +40,8 @@ use read::LogMap;
 use txn_index::{Aborted, Findings};
 
 pub(crate) use batches::{Batches, Found, Knows, Range as OffsetRange};
-pub(crate) use checkpoint::IndexBytes;
 pub(crate) use digest::{DigestDraft, Digested, reader as digest_reader};
+pub(crate) use index::IndexBytes;
 pub(crate) use index::{Fill, IndexDraft};
 pub(crate) use read::{CheckedBatch, RecordStart};
 pub(crate) use scan::{Scan, Step};

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::pool::retry;
+use super::retry::retry;
 use crate::error::{Error, Result};
 use crate::sync::{OnceLock, RwLock};
 

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
-use super::pool::retry;
+use super::retry::retry;
 
 /// What a directory is used for. Each use locks a different byte. Directories have no bytes, but record locks
 /// do not need them to exist.

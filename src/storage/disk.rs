@@ -15,7 +15,8 @@ use rustix::io::Errno;
 
 use super::lock::{self, DirLock};
 use super::mmap::{self, MapPermit};
-use super::pool::{Pool, Slot, flags_of, retry};
+use super::pool::{Pool, Slot, flags_of};
+use super::retry::retry;
 use super::{
     Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, bad_file, detach, parent, sync_error, watch,
 };

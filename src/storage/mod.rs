@@ -26,6 +26,7 @@ mod mmap;
 mod pool;
 mod record_lock;
 mod region;
+mod retry;
 mod snapshot;
 // The faults and crash states are for tests. Without the feature `testing`, only `in_memory` is used.
 #[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub))]

@@ -21,6 +21,7 @@ use rustix::io::Errno;
 
 use super::access::AccessRules;
 use super::bad_file;
+use super::retry::retry;
 use super::writer::Writer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, Weak};
@@ -421,16 +422,6 @@ impl Descriptors {
 pub(super) fn flags_of(writable: bool) -> OFlags {
     let access = if writable { OFlags::RDWR } else { OFlags::RDONLY };
     access | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY
-}
-
-/// Repeats a call that was interrupted by a signal.
-pub(super) fn retry<R>(mut call: impl FnMut() -> rustix::io::Result<R>) -> io::Result<R> {
-    loop {
-        match call() {
-            Err(Errno::INTR) => {}
-            result => return result.map_err(io::Error::from),
-        }
-    }
 }
 
 fn open_raw(path: &Path, flags: OFlags) -> rustix::io::Result<File> {

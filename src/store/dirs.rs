@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::meta;
+use crate::error::{ErrorKind, Result, each};
 use crate::key_index::range_of;
 use crate::log::compact;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, RECOVERY_POINTS, read_offsets};
-use crate::segment::name::SegmentFile;
+use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
 use crate::storage::{Entry, EntryKind, Storage, read_small};
 use crate::sync::OnceLock;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
@@ -123,4 +124,34 @@ pub(super) fn partition_dirs(
         }
     }
     found
+}
+
+pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>> {
+    storage.list(root).map_err(|error| match error.kind() {
+        ErrorKind::Io { kind: std::io::ErrorKind::NotADirectory, .. } => {
+            ErrorKind::NotAStore { path: root.to_owned(), why: "it is a file".to_owned() }.into()
+        }
+        _ => error,
+    })
+}
+
+/// Returns `true` for `.log` files, including those that are about to be removed.
+pub(super) fn holds_log(name: &str) -> bool {
+    name.strip_suffix(DELETED_SUFFIX).unwrap_or(name).ends_with(LOG_SUFFIX)
+}
+
+/// Removes a partition's directory, or as much of it as possible. The first result is the size of the removed
+/// `.log` files.
+pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, Result<()>) {
+    let entries = match storage.list(dir) {
+        Ok(entries) => entries,
+        Err(error) => return (0, Err(error)),
+    };
+    let mut given_back = 0;
+    let removed = each(entries.iter().map(|entry| {
+        storage.remove_file(&dir.join(&entry.name))?;
+        given_back += if holds_log(&entry.name) { entry.len } else { 0 };
+        Ok(())
+    }));
+    (given_back, removed.and_then(|()| storage.remove_dir(dir)))
 }

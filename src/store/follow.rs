@@ -7,7 +7,7 @@
 //! - If a topic is deleted and created again, it is a new topic. Handles of the old one return an error.
 //! - While a checkpoint is being updated and cannot be read as a store, the known topics are kept.
 
-use super::dirs::partition_dirs;
+use super::dirs::{list_root, partition_dirs};
 use super::{RecoveryReport, Shared, open};
 use crate::error::Result;
 use crate::log::checkpoint::is_unfinished;
@@ -58,7 +58,7 @@ impl Shared {
     /// have to be opened again when its topics are listed.
     fn has_same_dirs(&self, catalog: &Catalog) -> bool {
         let (storage, root) = (self.context.storage.as_ref(), &self.context.root);
-        let entries = open::list_root(storage, root);
+        let entries = list_root(storage, root);
         let dirs = entries.map(|entries| partition_dirs(storage, root, &entries, catalog));
         dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())
             && !self.topics.sorted().iter().any(|topic| topic.has_gone_logs())

@@ -9,18 +9,18 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::checkpoint::marker::{self, Marker};
-use super::dirs::{self, Found, parse_dir, partition_dirs};
+use super::dirs::{self, Found, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, meta};
 use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result, each};
+use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::log::producers::names;
 use crate::log::{Context, OpenHints, PartitionReport, RecoveryEvent};
-use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
+use crate::segment::name::SegmentFile;
 use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
@@ -144,15 +144,6 @@ fn lock_within(storage: &dyn Storage, path: &Path, timeout: Duration) -> Result<
             locked => return locked,
         }
     }
-}
-
-pub(super) fn list_root(storage: &dyn Storage, root: &Path) -> Result<Vec<Entry>> {
-    storage.list(root).map_err(|error| match error.kind() {
-        ErrorKind::Io { kind: std::io::ErrorKind::NotADirectory, .. } => {
-            ErrorKind::NotAStore { path: root.to_owned(), why: "it is a file".to_owned() }.into()
-        }
-        _ => error,
-    })
 }
 
 /// Returns an error if the directory contains something other than a store. This runs before anything is
@@ -521,11 +512,6 @@ pub(super) fn put_partitions_away(
     Ok(away)
 }
 
-/// Returns `true` for `.log` files, including those that are about to be removed.
-pub(super) fn holds_log(name: &str) -> bool {
-    name.strip_suffix(DELETED_SUFFIX).unwrap_or(name).ends_with(LOG_SUFFIX)
-}
-
 /// The ending of directory names of deleted topics.
 const DELETED: &str = "-delete";
 
@@ -539,20 +525,4 @@ fn remove_deleted(context: &Context, entries: &[Entry]) {
         // The next open removes what could not be removed now.
         let _ = remove_partition_dir(context.storage.as_ref(), &context.root.join(&entry.name));
     }
-}
-
-/// Removes a partition's directory, or as much of it as possible. The first result is the size of the removed
-/// `.log` files.
-pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, Result<()>) {
-    let entries = match storage.list(dir) {
-        Ok(entries) => entries,
-        Err(error) => return (0, Err(error)),
-    };
-    let mut given_back = 0;
-    let removed = each(entries.iter().map(|entry| {
-        storage.remove_file(&dir.join(&entry.name))?;
-        given_back += if holds_log(&entry.name) { entry.len } else { 0 };
-        Ok(())
-    }));
-    (given_back, removed.and_then(|()| storage.remove_dir(dir)))
 }

@@ -10,8 +10,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::dirs::{METADATA, holds_records, is_neutral, is_of_user};
-use super::open::list_root;
+use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Context;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};

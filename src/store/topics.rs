@@ -13,6 +13,7 @@
 
 use std::ops::{Deref, DerefMut};
 
+use super::dirs::remove_partition_dir;
 use super::{Shared, Store, meta, open, partitions as dirs, transactions};
 use crate::config::{Cleanup, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
@@ -406,7 +407,7 @@ impl Shared {
         drop(catalog);
         for dir in left {
             // The next open removes what could not be removed now.
-            let (given_back, _) = open::remove_partition_dir(self.context.storage.as_ref(), &dir);
+            let (given_back, _) = remove_partition_dir(self.context.storage.as_ref(), &dir);
             self.context.quota.gave_back(given_back);
         }
         Ok(())

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
-use super::dirs::{Found, METADATA, parse_dir, partition_dirs};
-use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog, list_root};
+use super::dirs::{Found, METADATA, list_root, parse_dir, partition_dirs};
+use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog};
 use super::{Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{

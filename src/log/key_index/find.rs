@@ -5,51 +5,18 @@ use std::iter::FusedIterator;
 use std::ops::Range;
 
 use super::unread::search_unread;
-use super::{KeyIndex, Plan, State};
-use crate::config::{IndexedBy, IsolationLevel};
+use super::{KeyIndex, State, Wanted};
+use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
 use crate::log::records::Picked;
-use crate::log::{Log, ReadOptions, RecordRef, Records, SharedRecord};
+use crate::log::{Log, ReadOptions, Records, SharedRecord};
 use crate::sync::Arc;
 use crate::types::Offset;
 
 /// How often a search continues after a damaged part of the index was built again. If the disk returns errors
 /// for every file, the search ends with an error.
 const REPAIRS_MAX: usize = 10;
-
-/// The value that records are searched by.
-#[derive(Clone, Debug)]
-pub(crate) enum Wanted {
-    Key(Vec<u8>),
-    Header(String, Vec<u8>),
-}
-
-impl Wanted {
-    fn hash(&self, plan: &Plan) -> u64 {
-        match self {
-            Wanted::Key(key) => plan.hasher.key(key),
-            Wanted::Header(name, value) => plan.hasher.header(name.as_bytes(), value),
-        }
-    }
-
-    pub(super) fn is_in(&self, record: &RecordRef<'_>) -> bool {
-        match self {
-            Wanted::Key(key) => record.key() == Some(key),
-            Wanted::Header(name, value) => {
-                let mut headers = record.headers().iter_bytes();
-                headers.any(|(other, found)| other == name.as_bytes() && found == Some(value))
-            }
-        }
-    }
-
-    fn is_indexed(&self, by: &IndexedBy) -> bool {
-        match self {
-            Wanted::Key(_) => by.keys,
-            Wanted::Header(name, _) => by.headers.contains(name),
-        }
-    }
-}
 
 /// Where a record may be: its offset, and the position of its batch.
 type Place = (Offset, u32);

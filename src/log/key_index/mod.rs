@@ -25,7 +25,7 @@ mod unread;
 
 use std::ops::{Deref, Range};
 
-use super::{Log, Place};
+use super::{Log, Place, RecordRef};
 use crate::config::IndexedBy;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Hasher, Run, range_of};
@@ -40,7 +40,6 @@ use tail::Tail;
 use unread::Unread;
 
 pub use find::OfKey;
-pub(crate) use find::Wanted;
 pub(crate) use memory::IndexMemory;
 
 /// How many entries a new file has. Smaller ones are replaced when more entries follow.
@@ -127,6 +126,39 @@ struct State {
     /// Whether the runs have no gap between them.
     is_whole: bool,
     tail: Tail,
+}
+
+/// The value that records are searched by.
+#[derive(Clone, Debug)]
+pub(crate) enum Wanted {
+    Key(Vec<u8>),
+    Header(String, Vec<u8>),
+}
+
+impl Wanted {
+    fn hash(&self, plan: &Plan) -> u64 {
+        match self {
+            Wanted::Key(key) => plan.hasher.key(key),
+            Wanted::Header(name, value) => plan.hasher.header(name.as_bytes(), value),
+        }
+    }
+
+    fn is_in(&self, record: &RecordRef<'_>) -> bool {
+        match self {
+            Wanted::Key(key) => record.key() == Some(key),
+            Wanted::Header(name, value) => {
+                let mut headers = record.headers().iter_bytes();
+                headers.any(|(other, found)| other == name.as_bytes() && found == Some(value))
+            }
+        }
+    }
+
+    fn is_indexed(&self, by: &IndexedBy) -> bool {
+        match self {
+            Wanted::Key(_) => by.keys,
+            Wanted::Header(name, _) => by.headers.contains(name),
+        }
+    }
 }
 
 /// What is indexed, and how it is hashed.

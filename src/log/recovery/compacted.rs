@@ -4,10 +4,10 @@
 //! A broker that compacts a log leaves the files of this crate behind. So they count only if no broker has used the
 //! store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::classify::RecoveryEvent;
-use super::open::Opening;
+use super::open::{Compacted, Opening};
 use crate::error::Result;
 use crate::log::{compact, origin};
 use crate::segment::name::{self, SegmentFile};
@@ -19,19 +19,6 @@ use crate::types::Offset;
 /// The description of a segment that [`without_log`] finds.
 pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
                                       files with its number to go on without them";
-
-/// What the files of a directory say about the compacted part of its log.
-#[derive(Debug, Default)]
-pub(in crate::log) struct Compacted {
-    /// The segments in this part that were never rewritten.
-    pub(super) without_gaps: BTreeSet<Offset>,
-    /// The segments that have another length than a compaction gave them, with that length.
-    pub(super) changed: BTreeMap<Offset, u64>,
-    /// The bases of segments that have existed, and whose `.log` is missing.
-    missing: BTreeSet<Offset>,
-    /// A compaction has written the last segment, so the one after it is missing.
-    pub(super) has_last: bool,
-}
 
 /// Returns the bases of segments whose `.log` is missing, although their digest or their filled index is there. A
 /// deletion removes the `.log` first too, but only below `start`. `bases` are those of the existing `.log` files, in

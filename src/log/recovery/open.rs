@@ -20,7 +20,6 @@ use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
-use crate::log::recovery::compacted::Compacted;
 use crate::log::{Context, LogCore};
 use crate::metrics::Pins;
 use crate::record::Invalid;
@@ -61,6 +60,19 @@ struct Walked {
     rotten: bool,
     /// Whether the log ends here, because what comes after it does not follow.
     cut: bool,
+}
+
+/// The compacted part of a log, according to the files in its directory.
+#[derive(Debug, Default)]
+pub(in crate::log) struct Compacted {
+    /// The segments in this part that were never rewritten.
+    pub(super) without_gaps: BTreeSet<Offset>,
+    /// The segments that have another length than a compaction gave them, with that length.
+    pub(super) changed: BTreeMap<Offset, u64>,
+    /// The bases of segments that have existed, and whose `.log` is missing.
+    pub(super) missing: BTreeSet<Offset>,
+    /// A compaction has written the last segment, so the one after it is missing.
+    pub(super) has_last: bool,
 }
 
 pub(in crate::log) struct Opening<'c> {

@@ -12,9 +12,9 @@ mod import;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::dirs::partition_dirs;
+use super::dirs::{list_root, partition_dirs};
 use super::meta;
-use super::open::{LOCK, list_root};
+use super::open::LOCK;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Context, RecoveryEvent};
 use crate::record::move_to_another_cluster;

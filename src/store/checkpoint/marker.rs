@@ -26,8 +26,8 @@ use std::path::{Path, PathBuf};
 use crate::error::{ErrorKind, Result};
 use crate::log::checkpoint::INCOMPLETE;
 use crate::storage::{Storage, check_sum, read_small, replace, replace_summed};
+use crate::store::dirs::remove_partition_dir;
 use crate::store::meta;
-use crate::store::open::remove_partition_dir;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::{Offset, TopicName};
 

@@ -38,8 +38,7 @@ use crate::storage::{
 };
 use crate::store::checkpoint::Checkpoint;
 use crate::store::checkpoint::marker::{Marker, Tail};
-use crate::store::dirs;
-use crate::store::open::remove_partition_dir;
+use crate::store::dirs::{self, remove_partition_dir};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
 use plan::{Piece, Plan, Sides, Step, has_content};

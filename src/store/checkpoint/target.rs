@@ -9,9 +9,9 @@ use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::storage::{Storage, read_small, replace};
-use crate::store::dirs::{is_neutral, partition_dirs};
+use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
-use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN, remove_partition_dir};
+use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
