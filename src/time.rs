@@ -106,72 +106,72 @@ impl Clock for ManualClock {
 
 /// The times that a clock returned at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Shown {
+pub(crate) struct FrozenTime {
     pub(crate) now_ms: i64,
     pub(crate) monotonic: Duration,
     pub(crate) steady: Duration,
 }
 
 thread_local! {
-    static STILL: Cell<Option<Shown>> = const { Cell::new(None) };
+    static FROZEN: Cell<Option<FrozenTime>> = const { Cell::new(None) };
 }
 
 /// While this exists, the current thread sees a fixed time and does not call the user's clock. A thread
 /// creates it before it takes a lock, because the user's clock may use the store.
 #[derive(Debug)]
-pub(crate) struct Still {
-    before: Option<Shown>,
+pub(crate) struct ClockFreeze {
+    before: Option<FrozenTime>,
     _of_this_thread: PhantomData<*const ()>,
 }
 
-impl Still {
-    pub(crate) fn begin(clock: &dyn Clock) -> Still {
+impl ClockFreeze {
+    pub(crate) fn begin(clock: &dyn Clock) -> ClockFreeze {
         let (now_ms, monotonic, steady) = (clock.now_ms(), clock.monotonic(), clock.steady());
-        Still::at(Some(Shown { now_ms, monotonic, steady }))
+        ClockFreeze::at(Some(FrozenTime { now_ms, monotonic, steady }))
     }
 
-    /// Fixes the time for a thread that works for another one, to what [`Still::shown`] returned there. With
+    /// Fixes the time for a thread that works for another one, to what [`ClockFreeze::frozen`] returned there. With
     /// `None`, time passes.
-    pub(crate) fn at(shown: Option<Shown>) -> Still {
+    pub(crate) fn at(frozen: Option<FrozenTime>) -> ClockFreeze {
         // A thread that is ending has no thread-local storage any more. It calls the clock.
-        let before = STILL.try_with(|still| still.replace(shown)).ok().flatten();
-        Still { before, _of_this_thread: PhantomData }
+        let before = FROZEN.try_with(|freeze| freeze.replace(frozen)).ok().flatten();
+        ClockFreeze { before, _of_this_thread: PhantomData }
     }
 
     /// Returns the fixed time of this thread, if there is one.
-    pub(crate) fn shown() -> Option<Shown> {
-        STILL.try_with(Cell::get).ok().flatten()
+    pub(crate) fn frozen() -> Option<FrozenTime> {
+        FROZEN.try_with(Cell::get).ok().flatten()
     }
 }
 
-impl Drop for Still {
+impl Drop for ClockFreeze {
     fn drop(&mut self) {
-        let _ = STILL.try_with(|still| still.set(self.before));
+        let _ = FROZEN.try_with(|freeze| freeze.set(self.before));
     }
 }
 
 /// A moment at which the wall clock and the steady clock agreed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Agreed {
+struct ClockReading {
     wall_ms: i64,
     steady: Duration,
 }
 
 /// The current time, after the check of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Trusted {
+pub(crate) struct CheckedTime {
     pub(crate) now_ms: i64,
     /// How far the wall clock is ahead of `now_ms`, or 0 if it is trusted.
     pub(crate) ahead_ms: u64,
 }
 
-impl Trusted {
+impl CheckedTime {
     /// Returns the age of a wall-clock timestamp, or `None` if the timestamp must be wrong.
     ///
     /// Everything that expires by such a timestamp follows these rules:
     /// - Time passes as fast as the steady clock says. If the wall clock jumps forward, nothing becomes
     ///   older.
-    /// - Timestamps from before such a jump are moved forward by the same amount ([`Trusted::mended`]). So
+    /// - Timestamps from before such a jump are moved forward by the same amount ([`CheckedTime::corrected`]). So
     ///   they are still right after a restart, when there is no earlier time to compare the clock with.
     /// - A timestamp from before the first stores existed comes from a machine without a clock battery. Its
     ///   clock starts in 1970 or so until it reaches a time server. A timestamp in the future comes from a
@@ -185,7 +185,7 @@ impl Trusted {
     }
 
     /// Returns the corrected timestamp, if it has to be corrected.
-    pub(crate) fn mended(self, stamp_ms: i64) -> Option<i64> {
+    pub(crate) fn corrected(self, stamp_ms: i64) -> Option<i64> {
         match (self.age_ms(stamp_ms), i64::try_from(self.ahead_ms)) {
             (None, _) => Some(self.now_ms),
             (Some(age), Ok(ahead)) if ahead > 0 && age >= 0 => Some(stamp_ms.saturating_add(ahead)),
@@ -208,12 +208,12 @@ const AHEAD_MS: i64 = 3_600_000;
 /// moment at which both agreed. If the wall clock falls behind, it is used as it is, because that makes
 /// nothing older.
 #[derive(Debug, Default)]
-pub(crate) struct Steady(Mutex<Option<Agreed>>);
+pub(crate) struct CheckedClock(Mutex<Option<ClockReading>>);
 
-impl Steady {
-    pub(crate) fn now(&self, clock: &dyn Clock) -> Trusted {
+impl CheckedClock {
+    pub(crate) fn now(&self, clock: &dyn Clock) -> CheckedTime {
         // The clock may be the user's code, so it is called before the lock is taken.
-        let seen = Agreed { wall_ms: clock.now_ms(), steady: clock.steady() };
+        let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
         let mut agreed = self.0.lock();
         let (trusted, now) = trust(*agreed, seen);
         *agreed = Some(now);
@@ -221,21 +221,23 @@ impl Steady {
     }
 
     /// Trusts the current wall-clock time.
-    pub(crate) fn believe(&self, clock: &dyn Clock) {
-        let seen = Agreed { wall_ms: clock.now_ms(), steady: clock.steady() };
+    pub(crate) fn trust_wall_clock(&self, clock: &dyn Clock) {
+        let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
         *self.0.lock() = Some(seen);
     }
 }
 
 /// Compares the clocks. Returns the current time, and the moment to compare with next time.
-fn trust(agreed: Option<Agreed>, seen: Agreed) -> (Trusted, Agreed) {
-    let sure = Trusted { now_ms: seen.wall_ms, ahead_ms: 0 };
+fn trust(agreed: Option<ClockReading>, seen: ClockReading) -> (CheckedTime, ClockReading) {
+    let sure = CheckedTime { now_ms: seen.wall_ms, ahead_ms: 0 };
     let Some(agreed) = agreed else { return (sure, seen) };
     let went_by = i64::try_from(seen.steady.saturating_sub(agreed.steady).as_millis()).unwrap_or(i64::MAX);
     let expected = agreed.wall_ms.saturating_add(went_by);
     let tolerance = i64::try_from(CLOCK_TOLERANCE.as_millis()).unwrap_or(i64::MAX);
     match seen.wall_ms.saturating_sub(expected) {
-        ahead if ahead > tolerance => (Trusted { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed),
+        ahead if ahead > tolerance => {
+            (CheckedTime { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed)
+        }
         // The wall clock is far behind. The last agreement is kept, in case the clock returns to it.
         ahead if ahead < -tolerance => (sure, agreed),
         _ => (sure, seen),
@@ -250,9 +252,9 @@ mod tests {
 
     #[test]
     fn after_a_jump_forward_time_follows_the_steady_clock() {
-        let (clock, steady) = (ManualClock::new(1_700_000_000_000), Steady::default());
+        let (clock, steady) = (ManualClock::new(1_700_000_000_000), CheckedClock::default());
         let begin = clock.now_ms();
-        assert_eq!(steady.now(&clock), Trusted { now_ms: begin, ahead_ms: 0 });
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: begin, ahead_ms: 0 });
         clock.jump(3_650 * DAY_MS);
         clock.advance(Duration::from_secs(60));
         let jumped = steady.now(&clock);
@@ -264,28 +266,28 @@ mod tests {
         }
         // When the wall clock is correct again, it is trusted again.
         clock.jump(-3_650 * DAY_MS);
-        assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
         clock.jump(DAY_MS);
         assert_ne!(steady.now(&clock).ahead_ms, 0);
-        steady.believe(&clock);
-        assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+        steady.trust_wall_clock(&clock);
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
     }
 
     #[test]
     fn a_wall_clock_that_jumped_back_is_used_and_may_return() {
-        let (clock, steady) = (ManualClock::new(1_700_000_000_000), Steady::default());
+        let (clock, steady) = (ManualClock::new(1_700_000_000_000), CheckedClock::default());
         steady.now(&clock);
         clock.jump(-400 * DAY_MS);
-        assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
         clock.advance(Duration::from_secs(60));
-        assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
         clock.jump(400 * DAY_MS);
-        assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+        assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
     }
 
     #[test]
     fn an_impossible_timestamp_makes_nothing_old() {
-        let at = |now_ms| Trusted { now_ms, ahead_ms: 0 };
+        let at = |now_ms| CheckedTime { now_ms, ahead_ms: 0 };
         let today = at(1_790_000_000_000);
         assert_eq!(today.age_ms(1_790_000_000_000 - DAY_MS), Some(DAY_MS));
         assert_eq!(today.age_ms(1_790_000_000_001), Some(-1));
@@ -293,22 +295,22 @@ mod tests {
             assert_eq!(today.age_ms(wrong), None, "{wrong}");
         }
         assert_eq!(at(DAY_MS).age_ms(60_000), Some(DAY_MS - 60_000), "both are of the same wrong clock");
-        assert_eq!((today.mended(60_000), today.mended(1_780_000_000_000)), (Some(today.now_ms), None));
+        assert_eq!((today.corrected(60_000), today.corrected(1_780_000_000_000)), (Some(today.now_ms), None));
     }
 
     #[test]
     fn timestamps_are_corrected_once_after_a_clock_jump() {
-        let jumped = Trusted { now_ms: 2 * DAY_MS, ahead_ms: 20_000 * DAY_MS as u64 };
-        assert_eq!(jumped.mended(DAY_MS), Some(20_001 * DAY_MS));
-        assert_eq!(jumped.mended(20_001 * DAY_MS), None);
+        let jumped = CheckedTime { now_ms: 2 * DAY_MS, ahead_ms: 20_000 * DAY_MS as u64 };
+        assert_eq!(jumped.corrected(DAY_MS), Some(20_001 * DAY_MS));
+        assert_eq!(jumped.corrected(20_001 * DAY_MS), None);
     }
 
     #[test]
     fn repeated_small_corrections_do_not_count_as_a_jump() {
-        let (clock, steady) = (ManualClock::new(1_700_000_000_000), Steady::default());
+        let (clock, steady) = (ManualClock::new(1_700_000_000_000), CheckedClock::default());
         for _ in 0..1_000 {
             clock.jump(i64::try_from(CLOCK_TOLERANCE.as_millis()).unwrap());
-            assert_eq!(steady.now(&clock), Trusted { now_ms: clock.now_ms(), ahead_ms: 0 });
+            assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
             clock.advance(Duration::from_secs(300));
         }
     }

@@ -3,7 +3,7 @@
 use super::Consumer;
 use super::position::Assigned;
 use crate::error::{ErrorKind, Result};
-use crate::group::{By, Done, Group, GroupMetadata, OffsetAndMetadata};
+use crate::group::{Committer, Group, GroupMetadata, OffsetAndMetadata, TxnOffsets};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -53,12 +53,12 @@ impl Consumer {
 
     fn commit_positions(&mut self, sync: bool) -> Result<()> {
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        if member.is_subscribed() && member.seat.is_none() {
+        if member.is_subscribed() && member.handle.is_none() {
             // The consumer has no partitions, so there is nothing to commit.
             return Ok(());
         }
         // Only this member commits offsets of its partitions, so it can remember what it has committed.
-        let is_member = member.seat.is_some();
+        let is_member = member.handle.is_some();
         // Positions in deleted topics are not committed.
         let is_there = |name: &str, index| self.topics.known(name).is_ok_and(|topic| topic.index == index);
         let position = |(at, assigned): (usize, &Assigned)| {
@@ -96,18 +96,18 @@ impl Consumer {
             return Err(ErrorKind::InvalidConfig { name: "enable.auto.commit", value, why }.into());
         }
         let (groups, cell) = (Arc::clone(&member.groups), Arc::clone(&member.cell));
-        Ok(GroupMetadata { groups, cell, seat: member.seat.clone() })
+        Ok(GroupMetadata { groups, cell, handle: member.handle.clone() })
     }
 
     /// Returns the positions that are not committed yet, for a transaction. `None`: there are none.
-    pub(crate) fn done(&self) -> Result<Option<Done>> {
+    pub(crate) fn done(&self) -> Result<Option<TxnOffsets>> {
         let metadata = self.group_metadata()?;
         let offset = |assigned: &Assigned| {
             Some((assigned.topic.name.shared(), assigned.partition, assigned.uncommitted()?.into()))
         };
         let offsets: Vec<_> = self.assigned.iter().filter_map(offset).collect();
-        let has_left = metadata.seat.is_none() && self.member.as_ref().is_some_and(|m| m.is_subscribed());
-        Ok((!offsets.is_empty() && !has_left).then(|| Done::new(metadata, offsets)))
+        let has_left = metadata.handle.is_none() && self.member.as_ref().is_some_and(|m| m.is_subscribed());
+        Ok((!offsets.is_empty() && !has_left).then(|| TxnOffsets::new(metadata, offsets)))
     }
 
     /// Commits the given offsets instead of the positions. Use it if the program finishes records in another
@@ -197,9 +197,9 @@ impl Consumer {
 
     pub(super) fn commit_all(&self, offsets: &[(&str, i32, OffsetAndMetadata)], sync: bool) -> Result<()> {
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        let by = match &member.seat {
-            Some(seat) => By::Member(seat),
-            None if !member.is_subscribed() => By::Outside,
+        let by = match &member.handle {
+            Some(handle) => Committer::Member(handle),
+            None if !member.is_subscribed() => Committer::Outside,
             None => {
                 let Some((topic, partition, _)) = offsets.first() else { return Ok(()) };
                 let (group, topic) = (member.cell.id.to_string(), (*topic).to_owned());

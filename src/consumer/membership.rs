@@ -13,8 +13,11 @@ use super::position::Assigned;
 use super::{Consumer, RebalanceListener};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{Assignor, Group, GroupCell, Groups, Handed, Handover, Joining, Named, Seat, Signal};
-use crate::sync::{Arc, Bell, Ordering};
+use crate::group::{
+    AssignedPartition, AssignmentChange, Assignor, Group, GroupCell, Groups, JoinSettings, MemberHandle,
+    NamedAssignor, Signal,
+};
+use crate::sync::{Arc, Notify, Ordering};
 use crate::topic::Topics;
 use crate::types::{TopicName, TopicPartition};
 
@@ -22,7 +25,7 @@ use crate::types::{TopicName, TopicPartition};
 type Pattern = Arc<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// The subscription of a consumer.
-enum Wanted {
+enum Subscription {
     Nothing,
     Topics,
     Matching(Pattern),
@@ -32,15 +35,15 @@ enum Wanted {
 pub(super) struct Membership {
     pub(super) groups: Arc<Groups>,
     pub(super) cell: Arc<GroupCell>,
-    wanted: Wanted,
+    wanted: Subscription,
     /// The names of the subscribed topics, sorted.
     list: Arc<[Arc<str>]>,
     /// The coordinator does not have this list yet.
     list_changed: bool,
-    pub(super) seat: Option<Seat>,
+    pub(super) handle: Option<MemberHandle>,
     /// Set when another consumer joined with the same `group.instance.id`. This consumer cannot join again.
     fenced: Option<Error>,
-    assignors: Arc<[Named]>,
+    assignors: Arc<[NamedAssignor]>,
     signal: Arc<Signal>,
     listener: Option<Box<dyn RebalanceListener>>,
     listening: bool,
@@ -55,23 +58,24 @@ impl Membership {
         groups: &Arc<Groups>,
         config: &ConsumerConfig,
         own: Option<Arc<dyn Assignor>>,
-        bell: &Arc<Bell>,
+        notify: &Arc<Notify>,
         topics: &Topics,
     ) -> Result<Option<Box<Self>>> {
         let Some(id) = &config.group_id else { return Ok(None) };
-        let known = config.assignment_strategies.iter().map(|strategy| Named::new(Arc::new(*strategy)));
-        let assignors: Arc<[Named]> = match own {
-            Some(own) => Arc::new([Named::new(own)]),
+        let known =
+            config.assignment_strategies.iter().map(|strategy| NamedAssignor::new(Arc::new(*strategy)));
+        let assignors: Arc<[NamedAssignor]> = match own {
+            Some(own) => Arc::new([NamedAssignor::new(own)]),
             None => known.collect(),
         };
-        let signal = Signal { bell: Arc::clone(bell), ..Signal::default() };
+        let signal = Signal { notify: Arc::clone(notify), ..Signal::default() };
         Ok(Some(Box::new(Membership {
             groups: Arc::clone(groups),
             cell: groups.cell(id)?,
-            wanted: Wanted::Nothing,
+            wanted: Subscription::Nothing,
             list: Arc::default(),
             list_changed: false,
-            seat: None,
+            handle: None,
             fenced: None,
             assignors,
             signal: Arc::new(signal),
@@ -86,21 +90,21 @@ impl Membership {
     /// user's code.
     pub(super) fn wants(&self, topic: &str) -> bool {
         match &self.wanted {
-            Wanted::Nothing => false,
-            Wanted::Topics => self.list.iter().any(|wanted| **wanted == *topic),
-            Wanted::Matching(matches) => !topic.starts_with("__") && matches(topic),
+            Subscription::Nothing => false,
+            Subscription::Topics => self.list.iter().any(|wanted| **wanted == *topic),
+            Subscription::Matching(matches) => !topic.starts_with("__") && matches(topic),
         }
     }
 
     pub(super) fn is_subscribed(&self) -> bool {
-        !matches!(self.wanted, Wanted::Nothing)
+        !matches!(self.wanted, Subscription::Nothing)
     }
 
     /// Returns an error if one of the topics that the consumer has subscribed to by name does not exist.
     pub(super) fn check_topics(&self, topics: &Topics) -> Result<()> {
         match self.wanted {
-            Wanted::Topics => self.list.iter().try_for_each(|name| topics.known(name).map(drop)),
-            Wanted::Nothing | Wanted::Matching(_) => Ok(()),
+            Subscription::Topics => self.list.iter().try_for_each(|name| topics.known(name).map(drop)),
+            Subscription::Nothing | Subscription::Matching(_) => Ok(()),
         }
     }
 
@@ -112,7 +116,7 @@ impl Membership {
 
     /// How long the consumer may sleep before it has to check for expired members.
     pub(super) fn next_look(&self) -> Option<Duration> {
-        self.groups.next_look(self.seat.as_ref()?)
+        self.groups.next_look(self.handle.as_ref()?)
     }
 
     /// Returns an error during a call of the listener, because `call` would wait for the listener.
@@ -120,7 +124,7 @@ impl Membership {
         if self.listening { Err(ErrorKind::WouldWaitForItself { call }.into()) } else { Ok(()) }
     }
 
-    fn join(&mut self, config: &ConsumerConfig) -> Result<Seat> {
+    fn join(&mut self, config: &ConsumerConfig) -> Result<MemberHandle> {
         if let Some(fenced) = &self.fenced {
             return Err(fenced.clone());
         }
@@ -128,9 +132,9 @@ impl Membership {
             Some(id) => Arc::clone(id),
             None => format!("consumer-{}", self.cell.id).into(),
         };
-        let seat = self.groups.join(
+        let handle = self.groups.join(
             &self.cell,
-            Joining {
+            JoinSettings {
                 instance_id: config.group_instance_id.clone(),
                 client_id,
                 wanted: Arc::clone(&self.list),
@@ -141,8 +145,8 @@ impl Membership {
             },
         )?;
         self.list_changed = false;
-        self.seat = Some(seat.clone());
-        Ok(seat)
+        self.handle = Some(handle.clone());
+        Ok(handle)
     }
 
     /// Updates the list of subscribed topics. Calls the user's pattern if topics were created or deleted
@@ -152,7 +156,7 @@ impl Membership {
         if version == std::mem::replace(&mut self.topics_seen, version) && !self.list_changed {
             return;
         }
-        if let Wanted::Matching(matches) = &self.wanted {
+        if let Subscription::Matching(matches) = &self.wanted {
             let all = topics.sorted();
             let names = all.iter().map(|topic| topic.name.shared());
             // As in Kafka, a pattern does not match internal topics.
@@ -209,7 +213,7 @@ impl Consumer {
         let mut list: Vec<Arc<str>> = names.collect::<Result<_>>()?;
         list.sort();
         list.dedup();
-        self.want(Wanted::Topics, list.into())
+        self.want(Subscription::Topics, list.into())
     }
 
     /// Subscribes to all topics whose names match, including topics that are created later. Internal topics,
@@ -237,15 +241,15 @@ impl Consumer {
         &mut self,
         wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Result<()> {
-        self.want(Wanted::Matching(Arc::new(wanted)), Arc::default())
+        self.want(Subscription::Matching(Arc::new(wanted)), Arc::default())
     }
 
-    fn want(&mut self, wanted: Wanted, list: Arc<[Arc<str>]>) -> Result<()> {
+    fn want(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
         let by_hand = !member.is_subscribed();
         (member.wanted, member.list, member.list_changed) = (wanted, list, true);
-        self.topics.changes().take_off(&self.bell);
-        self.topics.changes().hang(&self.bell);
+        self.topics.changes().remove(&self.notify);
+        self.topics.changes().add(&self.notify);
         if by_hand {
             self.unassign(|_| true);
         }
@@ -266,7 +270,7 @@ impl Consumer {
             return Ok(());
         }
         let mut outcome = Ok(());
-        if member.seat.is_some() {
+        if member.handle.is_some() {
             // An empty commit returns an error if the consumer is no longer a member.
             outcome =
                 if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
@@ -274,18 +278,20 @@ impl Consumer {
                 Err(error) if is_gone(&error) => Err(self.lose(error)),
                 outcome => {
                     let all = self.owned();
-                    outcome.and(self.tell(&all, |listener, consumer, all| listener.revoked(consumer, all)))
+                    outcome.and(
+                        self.call_listener(&all, |listener, consumer, all| listener.revoked(consumer, all)),
+                    )
                 }
             };
         }
         self.unassign(|_| true);
         if let Some(member) = &mut self.member {
-            if let Some(seat) = member.seat.take() {
-                member.groups.leave(&seat);
+            if let Some(handle) = member.handle.take() {
+                member.groups.leave(&handle);
             }
-            (member.wanted, member.list) = (Wanted::Nothing, Arc::default());
+            (member.wanted, member.list) = (Subscription::Nothing, Arc::default());
         }
-        self.topics.changes().take_off(&self.bell);
+        self.topics.changes().remove(&self.notify);
         outcome
     }
 
@@ -314,8 +320,8 @@ impl Consumer {
         let Some(member) = &self.member else { return };
         self.is_driven = true;
         self.config.max_poll_interval_ms.get_or_insert(u64::MAX);
-        if let Some(seat) = &member.seat {
-            member.groups.allow_poll_interval(seat, self.config.max_poll_interval());
+        if let Some(handle) = &member.handle {
+            member.groups.allow_poll_interval(handle, self.config.max_poll_interval());
         }
         // If older offsets cannot be written again now, the next commit of each one keeps it.
         let _ = member.groups.keep_offsets(&member.cell);
@@ -323,13 +329,13 @@ impl Consumer {
 
     /// Returns the member id, if the consumer is a member of a group now.
     pub fn member_id(&self) -> Option<&str> {
-        Some(&self.member.as_ref()?.seat.as_ref()?.member_id)
+        Some(&self.member.as_ref()?.handle.as_ref()?.member_id)
     }
 
     /// Returns the newest epoch of the group whose assignment this consumer has taken completely, if any.
     pub fn group_epoch(&self) -> Option<i32> {
         let member = self.member.as_ref()?;
-        member.groups.epoch_of(member.seat.as_ref()?)
+        member.groups.epoch_of(member.handle.as_ref()?)
     }
 
     /// Does what the group requires of this member, before records are read.
@@ -338,49 +344,49 @@ impl Consumer {
             && member.is_subscribed()
         {
             member.look_at_topics(&self.topics);
-            let seat = match &member.seat {
-                Some(seat) => seat.clone(),
+            let handle = match &member.handle {
+                Some(handle) => handle.clone(),
                 None => member.join(&self.config)?,
             };
             let changed = std::mem::take(&mut member.list_changed).then(|| Arc::clone(&member.list));
-            match member.groups.beat(&seat, changed) {
-                Ok(Handover::Nothing) => break,
-                Ok(Handover::GiveBack(handed)) => self.give_back(&seat, &handed)?,
-                Ok(Handover::Take(handed)) => self.take_over(&handed)?,
+            match member.groups.heartbeat(&handle, changed) {
+                Ok(AssignmentChange::Nothing) => break,
+                Ok(AssignmentChange::GiveBack(revoked)) => self.give_back(&handle, &revoked)?,
+                Ok(AssignmentChange::Take(assigned)) => self.take_over(&assigned)?,
                 Err(error) => return Err(self.lose(error)),
             }
         }
         self.start_from_committed()
     }
 
-    fn give_back(&mut self, seat: &Seat, handed: &[Handed]) -> Result<()> {
-        let partitions = names(handed);
+    fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
+        let partitions = names(revoked);
         let committed = match self.config.enable_auto_commit {
             true => self.commit(),
             false => Ok(()),
         };
-        let told = self.tell(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
+        let told = self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
         self.unassign(|assigned| {
-            handed.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
+            revoked.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
         });
         if let Some(member) = &self.member {
-            member.groups.gave_back(seat, handed);
+            member.groups.confirm_revoked(handle, revoked);
         }
         committed.and(told)
     }
 
-    fn take_over(&mut self, handed: &[Handed]) -> Result<()> {
-        for one in handed {
+    fn take_over(&mut self, assigned: &[AssignedPartition]) -> Result<()> {
+        for one in assigned {
             // If the topic was just deleted, the group will take the partition away.
             let Ok(topic) = self.topics.known(&one.topic) else { continue };
             if topic.index != one.instance {
                 continue;
             }
-            topic.bells(one.partition)?.hang(&self.bell);
+            topic.waiters(one.partition)?.add(&self.notify);
             self.assigned.push(Assigned::of_group(topic, one.partition));
             self.awaits_commits = true;
         }
-        self.tell(&names(handed), |listener, consumer, all| listener.assigned(consumer, all))
+        self.call_listener(&names(assigned), |listener, consumer, all| listener.assigned(consumer, all))
     }
 
     /// Removes all partitions if the error means that the consumer is no longer a member. Returns the error.
@@ -390,13 +396,13 @@ impl Consumer {
         }
         let all = self.owned();
         if let Some(member) = &mut self.member {
-            member.seat = None;
+            member.handle = None;
             if matches!(error.kind(), ErrorKind::FencedInstance { .. }) {
                 member.fenced = Some(error.clone());
             }
         }
         // The caller gets the reason for the loss, not the listener's error.
-        let _ = self.tell(&all, |listener, consumer, all| listener.lost(consumer, all));
+        let _ = self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
         self.unassign(|_| true);
         error
     }
@@ -408,7 +414,7 @@ impl Consumer {
 
     /// Calls the listener, if there is one and `partitions` is not empty. The listener is kept even if it
     /// panics.
-    fn tell(
+    fn call_listener(
         &mut self,
         partitions: &[TopicPartition],
         call: impl FnOnce(&mut dyn RebalanceListener, &mut Consumer, &[TopicPartition]) -> Result<()>,
@@ -443,7 +449,7 @@ impl Consumer {
         for (assigned, committed) in awaiting.zip(committed) {
             match committed {
                 Ok(committed) => {
-                    let is_member = member.seat.is_some();
+                    let is_member = member.handle.is_some();
                     if is_member && committed.is_none() {
                         let at = (assigned.topic.index, assigned.partition);
                         member.signal.positions.lock().insert(at, assigned.show());
@@ -482,20 +488,20 @@ impl Consumer {
     /// Tells the group that the poll has ended. `max.poll.interval.ms` starts now.
     pub(super) fn end_poll(&self, parked: bool) {
         if let Some(member) = &self.member
-            && let Some(seat) = &member.seat
+            && let Some(handle) = &member.handle
         {
-            self.assigned.iter().for_each(Assigned::tell_position);
-            member.groups.end_poll(seat, parked);
+            self.assigned.iter().for_each(Assigned::publish_position);
+            member.groups.end_poll(handle, parked);
         }
     }
 
     /// Leaves the group without a commit and without calling the listener.
     pub(super) fn abandon_group(&mut self) {
         if let Some(member) = &mut self.member {
-            if let Some(seat) = member.seat.take() {
-                member.groups.leave(&seat);
+            if let Some(handle) = member.handle.take() {
+                member.groups.leave(&handle);
             }
-            self.topics.changes().take_off(&self.bell);
+            self.topics.changes().remove(&self.notify);
         }
     }
 
@@ -509,9 +515,9 @@ impl Consumer {
     }
 }
 
-fn names(handed: &[Handed]) -> Vec<TopicPartition> {
-    let name = |h: &Handed| TopicPartition { topic: Arc::clone(&h.topic), partition: h.partition };
-    handed.iter().map(name).collect()
+fn names(assigned: &[AssignedPartition]) -> Vec<TopicPartition> {
+    let name = |h: &AssignedPartition| TopicPartition { topic: Arc::clone(&h.topic), partition: h.partition };
+    assigned.iter().map(name).collect()
 }
 
 /// Returns `true` if the consumer is no longer a member.

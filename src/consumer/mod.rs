@@ -20,8 +20,8 @@ use crate::config::{ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{Assignor, Groups};
 use crate::limits::FOLLOW_INTERVAL;
-use crate::log::{Context, Log, Records, stable_ends};
-use crate::sync::{Arc, AtomicBool, Bell, Ordering};
+use crate::log::{Log, LogEnv, Records, stable_ends};
+use crate::sync::{Arc, AtomicBool, Notify, Ordering};
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 pub use batches::Batches;
@@ -61,7 +61,7 @@ pub struct Consumer {
     assigned: Vec<Assigned>,
     /// The index of the next partition to read.
     turn: usize,
-    bell: Arc<Bell>,
+    notify: Arc<Notify>,
     /// The partitions know that this consumer sleeps and have to wake it.
     armed: bool,
     woken: Arc<AtomicBool>,
@@ -80,7 +80,7 @@ pub struct Consumer {
 /// Wakes a consumer that waits in [`Consumer::poll`]. It is cheap to clone and can be used from any thread.
 #[derive(Clone, Debug)]
 pub struct Waker {
-    bell: Arc<Bell>,
+    notify: Arc<Notify>,
     woken: Arc<AtomicBool>,
 }
 
@@ -88,7 +88,7 @@ impl Waker {
     /// Makes the current `poll` return [`ErrorKind::Woken`]. If none is running, the next one does.
     pub fn wake(&self) {
         self.woken.store(true, Ordering::SeqCst);
-        self.bell.ring();
+        self.notify.notify();
     }
 }
 
@@ -101,14 +101,14 @@ impl Consumer {
         own: Option<Arc<dyn Assignor>>,
         store: Arc<dyn Any + Send + Sync>,
     ) -> Result<Self> {
-        let bell = Arc::default();
-        let member = Membership::new(groups, &config, own, &bell, topics)?;
+        let notify = Arc::default();
+        let member = Membership::new(groups, &config, own, &notify, topics)?;
         Ok(Consumer {
             config,
             topics: Arc::clone(topics),
             assigned: Vec::new(),
             turn: 0,
-            bell,
+            notify,
             armed: false,
             woken: Arc::default(),
             member,
@@ -130,18 +130,18 @@ impl Consumer {
         let mut wanted: Vec<(Arc<TopicInner>, i32)> = Vec::new();
         for (name, partition) in partitions {
             let topic = self.topics.get(name)?;
-            topic.bells(partition)?;
+            topic.waiters(partition)?;
             if !wanted.iter().any(|(other, p)| *p == partition && Arc::ptr_eq(other, &topic)) {
                 wanted.push((topic, partition));
             }
         }
         self.unsubscribe()?;
         self.disarm();
-        self.take_bells_off();
+        self.unregister_waiter();
         let in_group = self.member.is_some();
         let mut before = std::mem::take(&mut self.assigned);
         for (topic, partition) in wanted {
-            topic.bells(partition)?.hang(&self.bell);
+            topic.waiters(partition)?.add(&self.notify);
             let same = before.iter().position(|a| a.partition == partition && Arc::ptr_eq(&a.topic, &topic));
             self.assigned.push(match same {
                 Some(same) => before.swap_remove(same),
@@ -374,7 +374,7 @@ impl Consumer {
 
     /// Returns a handle that wakes this consumer from another thread.
     pub fn waker(&self) -> Waker {
-        Waker { bell: Arc::clone(&self.bell), woken: Arc::clone(&self.woken) }
+        Waker { notify: Arc::clone(&self.notify), woken: Arc::clone(&self.woken) }
     }
 
     /// Returns the next records and moves the positions past them. Waits up to `timeout` for records, and
@@ -483,7 +483,7 @@ impl Consumer {
             if !records.is_empty() {
                 return task::Poll::Ready(Ok(records));
             }
-            self.bell.wake_task(cx.waker());
+            self.notify.wake_task(cx.waker());
             if let Err(error) = self.arm() {
                 return task::Poll::Ready(Err(error));
             }
@@ -514,7 +514,7 @@ impl Consumer {
         let partitions = self.assigned.len();
         let is_at_one_moment = self.config.isolation_level == IsolationLevel::ReadCommitted && partitions > 1;
         if is_at_one_moment {
-            self.note_ends();
+            self.record_ends();
         } else if let [alone] = self.assigned.as_mut_slice() {
             alone.up_to = None;
         }
@@ -560,20 +560,20 @@ impl Consumer {
 
     /// Notes where each partition ends for readers of committed records, all at one moment. So this poll returns
     /// records of a transaction from all partitions or from none.
-    fn note_ends(&mut self) {
+    fn record_ends(&mut self) {
         let Some(first) = self.assigned.first() else { return };
-        let context = Arc::clone(&first.topic.context);
-        let shown = context.producers.outcomes.shown();
+        let env = Arc::clone(&first.topic.env);
+        let shown = env.producers.outcomes.shown();
         // Where everything was returned, the position is noted without asking for the end. If no transaction is shown
         // until the other ends are noted, the markers of every shown transaction are below all noted ends, and the
         // records of every other one are behind them.
-        self.note_ends_of(&context, |assigned| !assigned.is_at_end());
-        if context.producers.outcomes.shown() != shown {
-            self.note_ends_of(&context, |_| true);
+        self.record_ends_of(&env, |assigned| !assigned.is_at_end());
+        if env.producers.outcomes.shown() != shown {
+            self.record_ends_of(&env, |_| true);
         }
     }
 
-    fn note_ends_of(&mut self, context: &Context, has_news: impl Fn(&Assigned) -> bool) {
+    fn record_ends_of(&mut self, env: &LogEnv, has_news: impl Fn(&Assigned) -> bool) {
         let mut open = Vec::new();
         for assigned in &mut self.assigned {
             if has_news(assigned) {
@@ -583,7 +583,7 @@ impl Consumer {
             }
         }
         let logs: Vec<_> = open.iter().map(|assigned| assigned.log().ok()).collect();
-        for (assigned, end) in open.into_iter().zip(stable_ends(context, &logs)) {
+        for (assigned, end) in open.into_iter().zip(stable_ends(env, &logs)) {
             assigned.up_to = end;
         }
     }
@@ -628,7 +628,7 @@ impl Consumer {
             let look_in = self.member.as_ref().and_then(|member| member.next_look());
             let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
             let look_by = look_in.map(|left| Instant::now() + left.max(Duration::from_millis(1)));
-            self.bell.wait_until(look_by.map_or(deadline, |look_by| deadline.min(look_by)));
+            self.notify.wait_until(look_by.map_or(deadline, |look_by| deadline.min(look_by)));
         }
         self.disarm();
         if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(()) }
@@ -639,7 +639,7 @@ impl Consumer {
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
         if self.member.is_some() {
-            self.topics.changes().sleep();
+            self.topics.changes().begin_wait();
         }
         self.assigned.iter().try_for_each(|a| a.topic.sleep(a.partition))
     }
@@ -647,11 +647,11 @@ impl Consumer {
     fn disarm(&mut self) {
         if std::mem::take(&mut self.armed) {
             if self.member.is_some() {
-                self.topics.changes().awake();
+                self.topics.changes().end_wait();
             }
             for assigned in &self.assigned {
-                if let Ok(bells) = assigned.topic.bells(assigned.partition) {
-                    bells.awake();
+                if let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
+                    waiters.end_wait();
                 }
             }
         }
@@ -692,18 +692,18 @@ impl Consumer {
         let before = self.assigned.len();
         self.assigned.retain(|assigned| {
             let goes = which(assigned);
-            if let (true, Ok(bells)) = (goes, assigned.topic.bells(assigned.partition)) {
-                bells.take_off(&self.bell);
+            if let (true, Ok(waiters)) = (goes, assigned.topic.waiters(assigned.partition)) {
+                waiters.remove(&self.notify);
             }
             !goes
         });
         self.assigned.len() != before
     }
 
-    fn take_bells_off(&self) {
+    fn unregister_waiter(&self) {
         for assigned in &self.assigned {
-            if let Ok(bells) = assigned.topic.bells(assigned.partition) {
-                bells.take_off(&self.bell);
+            if let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
+                waiters.remove(&self.notify);
             }
         }
     }
@@ -712,7 +712,7 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         self.disarm();
-        self.take_bells_off();
+        self.unregister_waiter();
         self.abandon_group();
     }
 }

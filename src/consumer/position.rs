@@ -5,7 +5,7 @@ use std::ops::Range;
 use super::gaps::{Gap, Gaps};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Log, Place, ReadOptions, Records};
+use crate::log::{Log, ReadCursor, ReadOptions, Records};
 use crate::sync::{Arc, AtomicI64, Ordering};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -24,7 +24,7 @@ pub(super) struct Assigned {
     /// Records that were fetched and not returned yet. They begin at `position`.
     fetched: Records,
     /// Where in the segment's file the last fetch ended.
-    place: Option<Place>,
+    place: Option<ReadCursor>,
     /// Passes the position on to the group, for partitions in which the group has not committed an offset.
     shown: Option<Arc<AtomicI64>>,
     /// The log of the last read. `None` in a read-only store, where every read may find new records.
@@ -74,7 +74,7 @@ impl Assigned {
     }
 
     /// Updates the value that `show` returned, if it was called.
-    pub(super) fn tell_position(&self) {
+    pub(super) fn publish_position(&self) {
         if let (Some(shown), Some(position)) = (&self.shown, self.position) {
             shown.store(position, Ordering::Relaxed);
         }
@@ -101,7 +101,7 @@ impl Assigned {
 
     /// Returns `true` if records are written to the partition through this store.
     pub(super) fn is_written_here(&self) -> bool {
-        !self.topic.context.is_read_only()
+        !self.topic.env.is_read_only()
     }
 
     pub(super) fn is(&self, topic: &str, partition: i32) -> bool {
@@ -146,7 +146,7 @@ impl Assigned {
     fn follow(&mut self, log: &Arc<Log>) {
         let is_another = self.read_from.as_ref().is_some_and(|before| !Arc::ptr_eq(before, log));
         if is_another
-            && let Some(end) = self.topic.context.opened.end_of(self.topic.name.as_str(), self.partition)
+            && let Some(end) = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)
             && self.position.is_some_and(|position| position > end)
         {
             (self.position, self.committed) = (Some(end), None);
@@ -214,7 +214,7 @@ impl Assigned {
                     match self.position(&log, reset) {
                         Ok(again) if again != position => {
                             if is_deleted {
-                                self.note_gap(&log, position..again, gaps);
+                                self.record_gap(&log, position..again, gaps);
                             }
                             position = again;
                             continue;
@@ -239,10 +239,10 @@ impl Assigned {
     }
 
     #[cold]
-    fn note_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
+    fn record_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
         let partition = TopicPartition { topic: self.topic.name.shared(), partition: self.partition };
         let gap = Gap { partition, offsets };
-        log.note_missed(gap.count());
+        log.record_missed(gap.count());
         gaps.push(gap);
     }
 
@@ -255,7 +255,7 @@ impl Assigned {
             AutoOffsetReset::Latest => log.high_watermark(),
             AutoOffsetReset::ByDuration(age) => {
                 let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
-                let since = self.topic.context.clock.now_ms().saturating_sub(age);
+                let since = self.topic.env.clock.now_ms().saturating_sub(age);
                 log.offset_for_time(since)?.map_or_else(|| log.high_watermark(), |(offset, _)| offset)
             }
             AutoOffsetReset::None => {

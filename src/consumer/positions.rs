@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use super::Consumer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Context;
+use crate::log::LogEnv;
 use crate::storage::{check_sum, read_small, replace_summed};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
@@ -62,8 +62,8 @@ impl Consumer {
     /// [`ErrorKind::NoPosition`] if a partition has no position and `auto.offset.reset` is `none`, and the errors of
     /// the disk. The file is unchanged then.
     pub fn save_positions(&mut self, file: impl AsRef<Path>) -> Result<()> {
-        let (context, path) = self.positions_file(file.as_ref())?;
-        let storage = context.storage.as_ref();
+        let (env, path) = self.positions_file(file.as_ref())?;
+        let storage = env.storage.as_ref();
         let before = read_small(storage, &path)?.unwrap_or_default();
         if !before.is_empty() && !before.starts_with(NAME.as_bytes()) {
             return Err(bad(path, "it contains no positions, and is not overwritten: choose another name"));
@@ -97,8 +97,8 @@ impl Consumer {
     /// in one that does not exist, [`ErrorKind::BadFile`] if the file is damaged or contains something else, and the
     /// errors of the disk. No position is changed then.
     pub fn load_positions(&mut self, file: impl AsRef<Path>) -> Result<bool> {
-        let (context, path) = self.positions_file(file.as_ref())?;
-        let Some(bytes) = read_small(context.storage.as_ref(), &path)? else { return Ok(false) };
+        let (env, path) = self.positions_file(file.as_ref())?;
+        let Some(bytes) = read_small(env.storage.as_ref(), &path)? else { return Ok(false) };
         if !bytes.starts_with(NAME.as_bytes()) {
             return Err(bad(path, "it contains no positions: choose a file of Consumer::save_positions"));
         }
@@ -126,26 +126,26 @@ impl Consumer {
     }
 
     /// Returns the absolute path of a file for positions, and the context with the disk that it is on.
-    fn positions_file(&self, file: &Path) -> Result<(Arc<Context>, PathBuf)> {
+    fn positions_file(&self, file: &Path) -> Result<(Arc<LogEnv>, PathBuf)> {
         let refuse = |name, value: String, why| Err(ErrorKind::InvalidConfig { name, value, why }.into());
         let Some(assigned) = self.assigned.first() else {
             let why = "a consumer without partitions has no positions: call Consumer::assign first";
             return refuse("assignment", "none".to_owned(), why);
         };
-        let context = Arc::clone(&assigned.topic.context);
+        let env = Arc::clone(&assigned.topic.env);
         let path = std::path::absolute(file).map_err(|error| Error::io(file, "resolve", &error))?;
-        let dir = match context.storage.canonical(path.parent().unwrap_or(&path)) {
+        let dir = match env.storage.canonical(path.parent().unwrap_or(&path)) {
             Err(error) if error.is_not_found() => {
                 let why = "its directory does not exist: create it first";
                 return refuse("positions file", path.display().to_string(), why);
             }
             dir => dir?,
         };
-        if dir.starts_with(context.storage.canonical(&context.root)?) {
+        if dir.starts_with(env.storage.canonical(&env.root)?) {
             let why = "the store's directory is only for its own files: choose a file outside of it";
             return refuse("positions file", path.display().to_string(), why);
         }
-        Ok((context, path))
+        Ok((env, path))
     }
 }
 

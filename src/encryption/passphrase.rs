@@ -77,7 +77,7 @@ impl PassphraseKey {
         let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(COPIES.unsigned_abs()))?;
         let (key, wrapped) = loop {
             if let Some(wrapped) = newest(&topic)? {
-                let wrong = || ErrorKind::WrongPassphrase { path: topic.inner.context.root.clone() };
+                let wrong = || ErrorKind::WrongPassphrase { path: topic.inner.env.root.clone() };
                 break (wrapped.open(passphrase)?.ok_or_else(wrong)?, wrapped);
             }
             let key = Key::random()?;

@@ -257,7 +257,7 @@ impl SubjectKeysInner {
     }
 
     fn is_read_only(&self) -> bool {
-        self.partition.topic().inner.context.is_read_only()
+        self.partition.topic().inner.env.is_read_only()
     }
 
     /// Removes the records with the keys of forgotten subjects from the files.

@@ -20,15 +20,15 @@ use super::heads::{Head, Heads, LogEnd, RecentEvent};
 use super::{Event, Events, RecordedEvent};
 use crate::cipher::Prepared;
 use crate::sync::{Arc, MutexGuard, callback};
-use crate::time::Still;
+use crate::time::ClockFreeze;
 use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, header};
 
 /// The locked heads. No code of the user runs until they are unlocked.
 struct HeadsGuard<'e> {
     /// This field is dropped first. The notifications that follow may run code that appends events.
     heads: MutexGuard<'e, Heads>,
-    _still: Still,
-    _hold: callback::Hold,
+    _frozen: ClockFreeze,
+    _hold: callback::DelayedNotifications,
 }
 
 /// The data that a call has read from the log, because it was not in memory.

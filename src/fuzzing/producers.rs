@@ -6,7 +6,7 @@ use std::path::Path;
 use super::Bytes;
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::producers::snapshot;
-use crate::log::producers::state::{Checked, ProducerState};
+use crate::log::producers::state::{ProducerState, SequenceCheck};
 use crate::record::{BatchHeader, EndMarker, crc32c};
 use crate::segment::txn_index;
 use crate::storage::SimDisk;
@@ -93,16 +93,16 @@ fn batches(content: &[u8]) {
         };
         let checked = state.check(&header, Some(&marker));
         // Batches that a client may not send can still be in a log.
-        if checked == Ok(Checked::Append) || flags & 0x80 != 0 {
+        if checked == Ok(SequenceCheck::Append) || flags & 0x80 != 0 {
             let aborted = state.apply(&header, Some(&marker), flags >> 6 & 1 == 0);
             assert!(aborted.is_none_or(|txn| txn.first_offset < txn.last_offset));
             next = header.next_offset();
             if header.producer_id >= 0 && !header.is_control() {
                 let again = state.check(&BatchHeader { base_offset: next, ..header }, None);
-                assert!(matches!(again, Ok(Checked::Duplicate(_))), "{again:?}");
+                assert!(matches!(again, Ok(SequenceCheck::Duplicate(_))), "{again:?}");
             }
         }
-        if let Ok(Checked::Duplicate(known)) = checked {
+        if let Ok(SequenceCheck::Duplicate(known)) = checked {
             assert!(known.last_offset < next);
         }
         assert!(state.first_unstable(0, |_, _, _| false).is_none_or(|first| first < next));

@@ -12,7 +12,7 @@
 //! - The epoch increases with every change of members, of their subscriptions, and of the topics. A target
 //!   belongs to the epoch for which it was computed, and is discarded if the epoch has changed since.
 //! - Code that frees a partition or sets a target also wakes the members that wait for it. No code of the
-//!   user's runs or is dropped here. Instead, [`Wakes`] collects the members to wake and the assignors of
+//!   user's runs or is dropped here. Instead, [`Wakeups`] collects the members to wake and the assignors of
 //!   removed members for the caller, who has released the lock by then.
 //!
 //! The design follows KIP-848 with two differences. A member learns what to do from its own next poll, not
@@ -22,13 +22,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::assignor::Assignor;
-use super::slots::{Look, MemberNo, Place, Slots};
-use crate::sync::{Arc, AtomicBool, AtomicI64, Bell, Mutex, Ordering, callback};
+use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
+use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
 
 /// Wakes a sleeping member, and tells it that the group needs it to poll.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
-    pub(crate) bell: Arc<Bell>,
+    pub(crate) notify: Arc<Notify>,
     pub(crate) news: AtomicBool,
     /// The member's positions in partitions in which the group had not committed an offset when the member
     /// started to read them, by topic index and partition. -1 if the position is not known yet.
@@ -38,34 +38,37 @@ pub(crate) struct Signal {
 /// Members to wake and values to drop once the group's lock is released.
 #[derive(Default)]
 #[must_use]
-pub(crate) struct Wakes {
+pub(crate) struct Wakeups {
     signals: Vec<Arc<Signal>>,
-    dropped: Vec<Arc<[Named]>>,
+    dropped: Vec<Arc<[NamedAssignor]>>,
 }
 
-impl Wakes {
+impl Wakeups {
     /// Must be called with no lock held: a waker is code of an async runtime, and dropping an assignor runs
     /// the user's code.
-    pub(crate) fn ring(self) {
-        self.signals.iter().for_each(|signal| signal.bell.ring());
-        callback::let_go(self.dropped);
+    pub(crate) fn notify(self) {
+        self.signals.iter().for_each(|signal| signal.notify.notify());
+        callback::drop_user_value(self.dropped);
     }
 }
 
 /// An assignor and its name. The name is read once, with no lock held, because that calls the user's code.
-pub(crate) struct Named {
+pub(crate) struct NamedAssignor {
     pub(crate) name: Arc<str>,
     pub(crate) assignor: Arc<dyn Assignor>,
 }
 
-impl Named {
+impl NamedAssignor {
     pub(crate) fn new(assignor: Arc<dyn Assignor>) -> Self {
-        Named { name: assignor.name().into(), assignor }
+        NamedAssignor { name: assignor.name().into(), assignor }
     }
 }
 
 /// Returns the assignors of `one` that all `others` have too.
-pub(super) fn common<'n, 'm>(one: &'n [Named], others: impl Iterator<Item = &'m [Named]>) -> Vec<&'n str> {
+pub(super) fn common<'n, 'm>(
+    one: &'n [NamedAssignor],
+    others: impl Iterator<Item = &'m [NamedAssignor]>,
+) -> Vec<&'n str> {
     let mut common: Vec<&str> = one.iter().map(|assignor| &*assignor.name).collect();
     for other in others {
         common.retain(|name| other.iter().any(|assignor| &*assignor.name == *name));
@@ -74,13 +77,13 @@ pub(super) fn common<'n, 'm>(one: &'n [Named], others: impl Iterator<Item = &'m 
 }
 
 /// The settings with which a member joins.
-pub(crate) struct Joining {
+pub(crate) struct JoinSettings {
     pub(crate) instance_id: Option<Arc<str>>,
     pub(crate) client_id: Arc<str>,
     /// The subscribed topics, sorted and without duplicates.
     pub(crate) wanted: Arc<[Arc<str>]>,
     /// In order of preference.
-    pub(crate) assignors: Arc<[Named]>,
+    pub(crate) assignors: Arc<[NamedAssignor]>,
     pub(crate) max_poll_interval: Duration,
     pub(crate) session_timeout: Duration,
     pub(crate) signal: Arc<Signal>,
@@ -92,15 +95,15 @@ pub(crate) enum Step {
     Nothing,
     /// Compute a target: see [`Coordinator::plan`].
     Plan,
-    /// Stop reading these partitions, then call [`Coordinator::gave_back`].
-    GiveBack(Vec<Place>),
+    /// Stop reading these partitions, then call [`Coordinator::confirm_revoked`].
+    GiveBack(Vec<PartitionRef>),
     /// Read these partitions from now on.
-    Take(Vec<Place>),
+    Take(Vec<PartitionRef>),
 }
 
 /// Why a consumer is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Gone {
+pub(crate) enum RemovalReason {
     /// It did not poll in time, or it left.
     Removed,
     /// Another consumer joined with the same `group.instance.id`.
@@ -109,7 +112,7 @@ pub(crate) enum Gone {
 
 /// What a member is doing, which decides when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Life {
+enum MemberActivity {
     /// It is in a poll and cannot expire.
     InPoll,
     /// Its async task sleeps in a poll. It cannot expire until the group needs it to poll.
@@ -122,25 +125,25 @@ enum Life {
 
 pub(super) struct Member {
     pub(super) id: Arc<str>,
-    pub(super) joining: Joining,
+    pub(super) joining: JoinSettings,
     /// The newest epoch whose target it has taken completely.
     pub(super) epoch: i32,
-    pub(super) owned: BTreeSet<Place>,
+    pub(super) owned: BTreeSet<PartitionRef>,
     /// Partitions kept for the next consumer of a static member.
-    reserved: BTreeSet<Place>,
-    pub(super) target: BTreeSet<Place>,
+    reserved: BTreeSet<PartitionRef>,
+    pub(super) target: BTreeSet<PartitionRef>,
     /// The epoch of its target, or -1 before the first.
     pub(super) targeted: i32,
-    life: Life,
+    life: MemberActivity,
 }
 
 impl Member {
     /// When the member expires, unless it polls before.
     fn deadline(&self) -> Option<Duration> {
         match self.life {
-            Life::InPoll | Life::Parked => None,
-            Life::AtWork(since) => Some(since.saturating_add(self.joining.max_poll_interval)),
-            Life::Absent(since) => Some(since.saturating_add(self.joining.session_timeout)),
+            MemberActivity::InPoll | MemberActivity::Parked => None,
+            MemberActivity::AtWork(since) => Some(since.saturating_add(self.joining.max_poll_interval)),
+            MemberActivity::Absent(since) => Some(since.saturating_add(self.joining.session_timeout)),
         }
     }
 
@@ -149,12 +152,12 @@ impl Member {
     }
 
     /// The partitions that no other member may read: those it owns, and those kept for its next consumer.
-    pub(super) fn held(&self) -> impl Iterator<Item = &Place> {
+    pub(super) fn held(&self) -> impl Iterator<Item = &PartitionRef> {
         self.owned.iter().chain(&self.reserved)
     }
 
     pub(super) fn is_absent(&self) -> bool {
-        matches!(self.life, Life::Absent(_))
+        matches!(self.life, MemberActivity::Absent(_))
     }
 }
 
@@ -201,15 +204,15 @@ impl Coordinator {
         self.members.is_empty()
     }
 
-    /// Adds a member. The next call of [`Coordinator::beat`] tells what it has to do. A consumer whose
+    /// Adds a member. The next call of [`Coordinator::heartbeat`] tells what it has to do. A consumer whose
     /// `group.instance.id` is known replaces the earlier consumer, which is fenced. Returns `None` if the
     /// members have no assignor in common.
     pub(crate) fn join(
         &mut self,
-        joining: Joining,
+        joining: JoinSettings,
         now: Duration,
-        look: Look<'_>,
-        wakes: &mut Wakes,
+        look: TopicLookup<'_>,
+        wakeups: &mut Wakeups,
     ) -> Option<MemberNo> {
         let before = joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
         let others = self.members.iter().filter(|(no, _)| Some(**no) != before).map(|(_, member)| member);
@@ -223,7 +226,7 @@ impl Coordinator {
             self.instances.insert(Arc::clone(instance), no);
         }
         let member = match before.and_then(|before| self.members.remove(&before)) {
-            Some(old) => self.succeed(old, no, id, joining, wakes),
+            Some(old) => self.succeed(old, no, id, joining, wakeups),
             None => {
                 self.change();
                 Member {
@@ -234,14 +237,14 @@ impl Coordinator {
                     reserved: BTreeSet::new(),
                     target: BTreeSet::new(),
                     targeted: -1,
-                    life: Life::InPoll,
+                    life: MemberActivity::InPoll,
                 }
             }
         };
         self.members.insert(no, member);
         self.unwritten = true;
         // Frees partitions that the previous consumer still had to give back.
-        self.free_unwanted(no, now, wakes);
+        self.free_unwanted(no, now, wakeups);
         self.look_at_topics(look);
         Some(no)
     }
@@ -252,11 +255,11 @@ impl Coordinator {
         mut old: Member,
         no: MemberNo,
         id: Arc<str>,
-        joining: Joining,
-        wakes: &mut Wakes,
+        joining: JoinSettings,
+        wakeups: &mut Wakeups,
     ) -> Member {
         // If the old consumer sleeps in a poll, it has to learn that it is fenced.
-        wake(&old.joining.signal, wakes);
+        wake(&old.joining.signal, wakeups);
         old.reserved.append(&mut old.owned);
         for place in &old.reserved {
             *self.slots.owner(*place) = Some(no);
@@ -265,7 +268,7 @@ impl Coordinator {
             *self.slots.heir(*place) = Some(no);
         }
         let same_assignors = {
-            let names = |joining: &Joining| -> Vec<Arc<str>> {
+            let names = |joining: &JoinSettings| -> Vec<Arc<str>> {
                 joining.assignors.iter().map(|assignor| Arc::clone(&assignor.name)).collect()
             };
             names(&old.joining) == names(&joining)
@@ -273,23 +276,23 @@ impl Coordinator {
         if old.joining.wanted != joining.wanted || !same_assignors {
             self.change();
         }
-        wakes.dropped.push(Arc::clone(&old.joining.assignors));
-        Member { id, joining, life: Life::InPoll, epoch: -1, ..old }
+        wakeups.dropped.push(Arc::clone(&old.joining.assignors));
+        Member { id, joining, life: MemberActivity::InPoll, epoch: -1, ..old }
     }
 
     /// Called when a member polls. Returns what it has to do next. `wanted` is its new subscription, if that
     /// changed.
-    pub(crate) fn beat(
+    pub(crate) fn heartbeat(
         &mut self,
         no: MemberNo,
         instance: Option<&str>,
         now: Duration,
         wanted: Option<Arc<[Arc<str>]>>,
-        look: Look<'_>,
-    ) -> Result<Step, Gone> {
+        look: TopicLookup<'_>,
+    ) -> Result<Step, RemovalReason> {
         let gone = self.gone(no, instance);
         let Some(member) = self.members.get_mut(&no) else { return Err(gone) };
-        member.life = Life::InPoll;
+        member.life = MemberActivity::InPoll;
         member.joining.signal.news.store(false, Ordering::SeqCst);
         if let Some(wanted) = wanted
             && member.joining.wanted != wanted
@@ -305,10 +308,10 @@ impl Coordinator {
         let Some(member) = self.members.get_mut(&no).filter(|member| member.epoch != self.epoch) else {
             return Ok(Step::Nothing);
         };
-        let back: Vec<Place> = member.owned.difference(&member.target).copied().collect();
+        let back: Vec<PartitionRef> = member.owned.difference(&member.target).copied().collect();
         if !back.is_empty() {
             // The member's rebalance listener runs next, and may take any time.
-            member.life = Life::AtWork(now);
+            member.life = MemberActivity::AtWork(now);
             self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
             return Ok(Step::GiveBack(back));
         }
@@ -330,16 +333,23 @@ impl Coordinator {
         if take.is_empty() {
             return Ok(Step::Nothing);
         }
-        member.life = Life::AtWork(now);
+        member.life = MemberActivity::AtWork(now);
         self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
         Ok(Step::Take(take))
     }
 
     /// Called when a member has stopped reading these partitions.
-    pub(crate) fn gave_back(&mut self, no: MemberNo, places: &[Place], now: Duration, wakes: &mut Wakes) {
+    pub(crate) fn confirm_revoked(
+        &mut self,
+        no: MemberNo,
+        places: &[PartitionRef],
+        now: Duration,
+        wakeups: &mut Wakeups,
+    ) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        let places: Vec<Place> = places.iter().copied().filter(|place| member.owned.remove(place)).collect();
-        self.free(&places, now, wakes);
+        let places: Vec<PartitionRef> =
+            places.iter().copied().filter(|place| member.owned.remove(place)).collect();
+        self.free(&places, now, wakeups);
     }
 
     /// Called at the end of a poll: the user's code now works on the records, or an async task sleeps
@@ -347,38 +357,38 @@ impl Coordinator {
     pub(crate) fn end_poll(&mut self, no: MemberNo, now: Duration, parked: bool) {
         let Some(member) = self.members.get_mut(&no) else { return };
         let news = member.joining.signal.news.load(Ordering::SeqCst);
-        member.life = if parked && !news { Life::Parked } else { Life::AtWork(now) };
+        member.life = if parked && !news { MemberActivity::Parked } else { MemberActivity::AtWork(now) };
         if let Some(deadline) = member.deadline() {
             self.quiet_until = self.quiet_until.min(deadline);
         }
     }
 
     /// Called when a consumer is gone. A static member stays in the group for its next consumer.
-    pub(crate) fn leave(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakes: &mut Wakes) {
+    pub(crate) fn leave(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
         if member.joining.instance_id.is_none() {
-            return self.remove(no, now, now_ms, wakes);
+            return self.remove(no, now, now_ms, wakeups);
         }
-        member.life = Life::Absent(now);
+        member.life = MemberActivity::Absent(now);
         self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.session_timeout));
         member.reserved.append(&mut member.owned);
         member.epoch = -1;
-        self.free_unwanted(no, now, wakes);
+        self.free_unwanted(no, now, wakeups);
     }
 
     /// Frees the partitions that are kept for a member's next consumer but are no longer in its target. No
     /// consumer is reading them.
-    fn free_unwanted(&mut self, no: MemberNo, now: Duration, wakes: &mut Wakes) {
+    fn free_unwanted(&mut self, no: MemberNo, now: Duration, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        let unwanted: Vec<Place> = member.reserved.difference(&member.target).copied().collect();
+        let unwanted: Vec<PartitionRef> = member.reserved.difference(&member.target).copied().collect();
         unwanted.iter().for_each(|place| {
             member.reserved.remove(place);
         });
-        self.free(&unwanted, now, wakes);
+        self.free(&unwanted, now, wakeups);
     }
 
     /// Removes members whose deadline has passed.
-    pub(crate) fn expire(&mut self, now: Duration, now_ms: i64, wakes: &mut Wakes) {
+    pub(crate) fn expire(&mut self, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         if now < self.quiet_until {
             return;
         }
@@ -389,21 +399,21 @@ impl Coordinator {
             match (member.life, &member.joining.instance_id) {
                 // The session timeout starts when a dynamic member would have been removed. Until it ends,
                 // the consumer may still poll.
-                (Life::AtWork(_), Some(_)) => {
-                    member.life = Life::Absent(member.deadline().unwrap_or(now));
+                (MemberActivity::AtWork(_), Some(_)) => {
+                    member.life = MemberActivity::Absent(member.deadline().unwrap_or(now));
                     if due(member) {
-                        self.remove(no, now, now_ms, wakes);
+                        self.remove(no, now, now_ms, wakeups);
                     }
                 }
-                _ => self.remove(no, now, now_ms, wakes),
+                _ => self.remove(no, now, now_ms, wakeups),
             }
         }
         self.quiet_until = self.members.values().filter_map(Member::deadline).min().unwrap_or(Duration::MAX);
     }
 
-    pub(crate) fn remove(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakes: &mut Wakes) {
+    pub(crate) fn remove(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         let Some(member) = self.members.remove(&no) else { return };
-        wakes.dropped.push(Arc::clone(&member.joining.assignors));
+        wakeups.dropped.push(Arc::clone(&member.joining.assignors));
         if let Some(instance) = &member.joining.instance_id
             && self.instances.get(instance) == Some(&no)
         {
@@ -412,12 +422,12 @@ impl Coordinator {
         for place in &member.target {
             *self.slots.heir(*place) = None;
         }
-        let held: Vec<Place> = member.held().copied().collect();
-        self.free(&held, now, wakes);
+        let held: Vec<PartitionRef> = member.held().copied().collect();
+        self.free(&held, now, wakeups);
         self.change();
         // The removed member has to learn of it if it sleeps, and another member has to compute a new target.
-        wake(&member.joining.signal, wakes);
-        self.wake_all(now, wakes);
+        wake(&member.joining.signal, wakeups);
+        self.wake_all(now, wakeups);
         self.unwritten = true;
         if self.members.is_empty() {
             (self.target_epoch, self.assignor, self.state_ms) = (self.epoch, None, now_ms);
@@ -427,10 +437,10 @@ impl Coordinator {
     }
 
     /// Why the consumer with this number is not a member.
-    fn gone(&self, no: MemberNo, instance: Option<&str>) -> Gone {
+    fn gone(&self, no: MemberNo, instance: Option<&str>) -> RemovalReason {
         match instance.and_then(|instance| self.instances.get(instance)) {
-            Some(other) if *other != no => Gone::Fenced,
-            _ => Gone::Removed,
+            Some(other) if *other != no => RemovalReason::Fenced,
+            _ => RemovalReason::Removed,
         }
     }
 
@@ -441,11 +451,11 @@ impl Coordinator {
         no: MemberNo,
         instance: Option<&str>,
         partitions: impl Iterator<Item = (&'p str, i32)>,
-    ) -> Result<Option<(&'p str, i32)>, Gone> {
+    ) -> Result<Option<(&'p str, i32)>, RemovalReason> {
         let Some(member) = self.members.get(&no) else { return Err(self.gone(no, instance)) };
         let owns = |(topic, partition): &(&str, i32)| {
             let topic = self.slots.find(topic);
-            topic.is_some_and(|topic| member.owned.contains(&Place { topic, partition: *partition }))
+            topic.is_some_and(|topic| member.owned.contains(&PartitionRef { topic, partition: *partition }))
         };
         let mut partitions = partitions;
         Ok(partitions.find(|partition| !owns(partition)))
@@ -453,14 +463,14 @@ impl Coordinator {
 
     /// Takes over changes of topics (created, extended or deleted) if the registry changed since the last
     /// call.
-    pub(crate) fn refresh(&mut self, version: u64, look: Look<'_>) {
+    pub(crate) fn refresh(&mut self, version: u64, look: TopicLookup<'_>) {
         if self.topics_seen != Some(version) && !self.members.is_empty() {
             self.topics_seen = Some(version);
             self.look_at_topics(look);
         }
     }
 
-    fn look_at_topics(&mut self, look: Look<'_>) {
+    fn look_at_topics(&mut self, look: TopicLookup<'_>) {
         let wanted = self.wanted().into_iter().map(Arc::clone).collect::<Vec<_>>();
         if self.slots.look_at(wanted.into_iter(), look) {
             self.change();
@@ -486,29 +496,29 @@ impl Coordinator {
     }
 
     /// Frees partitions and wakes the members whose targets name them.
-    fn free(&mut self, places: &[Place], now: Duration, wakes: &mut Wakes) {
+    fn free(&mut self, places: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
         let mut heirs = BTreeSet::new();
         for place in places {
             *self.slots.owner(*place) = None;
             heirs.extend(*self.slots.heir(*place));
         }
         for no in heirs {
-            self.wake(no, now, wakes);
+            self.wake(no, now, wakeups);
         }
     }
 
-    pub(super) fn wake(&mut self, no: MemberNo, now: Duration, wakes: &mut Wakes) {
+    pub(super) fn wake(&mut self, no: MemberNo, now: Duration, wakeups: &mut Wakeups) {
         let Some(member) = self.members.get_mut(&no) else { return };
-        wake(&member.joining.signal, wakes);
-        if member.life == Life::Parked {
-            member.life = Life::AtWork(now);
+        wake(&member.joining.signal, wakeups);
+        if member.life == MemberActivity::Parked {
+            member.life = MemberActivity::AtWork(now);
             self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.max_poll_interval));
         }
     }
 
-    fn wake_all(&mut self, now: Duration, wakes: &mut Wakes) {
+    fn wake_all(&mut self, now: Duration, wakeups: &mut Wakeups) {
         let all: Vec<MemberNo> = self.members.keys().copied().collect();
-        all.into_iter().for_each(|no| self.wake(no, now, wakes));
+        all.into_iter().for_each(|no| self.wake(no, now, wakeups));
     }
 
     /// Returns `true` if no target has to be computed: the target is current, or a thread is computing one.
@@ -518,19 +528,19 @@ impl Coordinator {
 
     /// Marks that a thread computes a target, or that it has ended. If it ended without a current target, all
     /// members are woken so that one of them computes it.
-    pub(super) fn set_planning(&mut self, planning: bool, now: Duration, wakes: &mut Wakes) {
+    pub(super) fn set_planning(&mut self, planning: bool, now: Duration, wakeups: &mut Wakeups) {
         self.planning = planning;
         if !planning && self.target_epoch != self.epoch {
-            self.wake_all(now, wakes);
+            self.wake_all(now, wakeups);
         }
     }
 
     /// Sets a target that was computed for the current epoch.
     pub(super) fn follow(
         &mut self,
-        targets: Vec<(MemberNo, BTreeSet<Place>)>,
+        targets: Vec<(MemberNo, BTreeSet<PartitionRef>)>,
         now: Duration,
-        wakes: &mut Wakes,
+        wakeups: &mut Wakeups,
     ) {
         self.target_epoch = self.epoch;
         self.slots.forget_heirs();
@@ -554,8 +564,8 @@ impl Coordinator {
                 concerned.push(no);
             }
         }
-        concerned.into_iter().for_each(|no| self.wake(no, now, wakes));
-        keeping.into_iter().for_each(|no| self.free_unwanted(no, now, wakes));
+        concerned.into_iter().for_each(|no| self.wake(no, now, wakeups));
+        keeping.into_iter().for_each(|no| self.free_unwanted(no, now, wakeups));
         self.unwritten = true;
     }
 
@@ -577,7 +587,7 @@ impl Coordinator {
     }
 }
 
-fn wake(signal: &Arc<Signal>, wakes: &mut Wakes) {
+fn wake(signal: &Arc<Signal>, wakeups: &mut Wakeups) {
     signal.news.store(true, Ordering::SeqCst);
-    wakes.signals.push(Arc::clone(signal));
+    wakeups.signals.push(Arc::clone(signal));
 }

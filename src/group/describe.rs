@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::codec::{GroupValue, MemberValue, assignment, subscription};
 use super::coordinator::{Coordinator, Member};
-use super::slots::Place;
+use super::slots::PartitionRef;
 use super::{GroupCell, Groups};
 use crate::config::IsolationLevel;
 use crate::error::Result;
@@ -118,7 +118,7 @@ impl Coordinator {
         }
     }
 
-    fn names<'p>(&self, places: impl IntoIterator<Item = &'p Place>) -> Vec<TopicPartition> {
+    fn names<'p>(&self, places: impl IntoIterator<Item = &'p PartitionRef>) -> Vec<TopicPartition> {
         let named = places.into_iter().filter_map(|place| self.slots.name_of(*place));
         let mut named: Vec<TopicPartition> =
             named.map(|(topic, _, partition)| TopicPartition { topic, partition }).collect();

@@ -44,14 +44,14 @@ impl Moved {
 
 /// The opened logs whose ends were not compared with all committed offsets yet.
 #[derive(Debug, Default)]
-pub(super) struct Uncompared {
+pub(super) struct UncomparedLogs {
     /// How many logs were ever added.
     added: usize,
     /// For each partition of the offsets topic, the logs with their numbers in the order of opening.
     logs: BTreeMap<i32, Vec<(usize, OpenedLog)>>,
 }
 
-impl Uncompared {
+impl UncomparedLogs {
     fn is_empty(&self) -> bool {
         self.logs.values().all(Vec::is_empty)
     }
@@ -82,7 +82,7 @@ impl Groups {
     /// moved back.
     pub(crate) fn begin(&self) -> Vec<PartitionReport> {
         let mut reports = Vec::new();
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return reports;
         }
         let Ok(Some(topic)) = self.offsets_topic() else { return reports };
@@ -94,33 +94,33 @@ impl Groups {
             let events: Vec<RecoveryEvent> = replay.lock().damages().collect();
             reports.extend(topic.report(partition, events));
         }
-        self.settle_opened();
-        reports.append(&mut self.upkeep.lock().unreported);
+        self.check_opened_logs();
+        reports.append(&mut self.maintenance.lock().unreported);
         reports
     }
 
     /// Compares committed offsets with the ends of the logs that were opened since the last call.
-    pub(crate) fn settle_opened(&self) {
+    pub(crate) fn check_opened_logs(&self) {
         // A hook must not wait. The next call does the same work.
-        if self.context.is_read_only() || callback::is_inside() {
+        if self.env.is_read_only() || callback::is_inside() {
             return;
         }
-        let (opened, up_to) = self.context.opened.fresh();
-        if opened.is_empty() && self.upkeep.lock().uncompared.is_empty() {
+        let (opened, up_to) = self.env.opened.fresh();
+        if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
         }
         self.compare(&opened, up_to);
         // If this fails, for example on a full disk, it is retried. Until then no offset of the group is
         // returned.
         let _ = self.write_moved(None);
-        self.context.opened.settled(up_to);
+        self.env.opened.settled(up_to);
     }
 
     /// Reports which offsets of a partition were moved back since the last report, also by other threads.
     pub(crate) fn moved_back(&self, topic: &str, partition: i32) -> Vec<PartitionReport> {
-        self.settle_opened();
+        self.check_opened_logs();
         let is_it = |report: &mut PartitionReport| (&*report.topic, report.partition) == (topic, partition);
-        self.upkeep.lock().unreported.extract_if(.., is_it).collect()
+        self.maintenance.lock().unreported.extract_if(.., is_it).collect()
     }
 
     /// Notes the offsets that are beyond the ends of the first `up_to` logs that were opened. `opened` has the last
@@ -129,7 +129,7 @@ impl Groups {
         let topic = self.offsets_topic().ok().flatten();
         let partitions =
             topic.as_ref().map_or(0, |topic| i32::try_from(topic.partitions()).unwrap_or(i32::MAX));
-        self.upkeep.lock().uncompared.add(opened, up_to, partitions);
+        self.maintenance.lock().uncompared.add(opened, up_to, partitions);
         let Some(topic) = topic else { return };
         let again = opened.iter().any(|log| log.again);
         if again {
@@ -147,19 +147,19 @@ impl Groups {
             match replay {
                 Ok(replay) => {
                     // Both locks stay held, so that another thread finds either the ends or the moved offsets.
-                    let (replay, mut upkeep) = (replay.lock(), self.upkeep.lock());
-                    for log in upkeep.uncompared.take(partition, up_to) {
+                    let (replay, mut maintenance) = (replay.lock(), self.maintenance.lock());
+                    for log in maintenance.uncompared.take(partition, up_to) {
                         for (group, from) in replay.behind(&log.topic, log.partition, log.end) {
                             let (group, topic) = (Arc::clone(group), Arc::clone(&log.topic));
                             let moved = Moved { group, topic, partition: log.partition, from, to: log.end };
-                            upkeep.unreported.push(moved.report());
-                            upkeep.moved.push(Arc::new(moved));
+                            maintenance.unreported.push(moved.report());
+                            maintenance.moved.push(Arc::new(moved));
                         }
                     }
                 }
                 // A broker's directory may contain only some of the partitions.
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
-                    self.upkeep.lock().uncompared.take(partition, up_to);
+                    self.maintenance.lock().uncompared.take(partition, up_to);
                 }
                 // The next call tries again.
                 Err(_) => {}
@@ -169,7 +169,7 @@ impl Groups {
 
     /// Writes the new values of offsets that were moved back, for one group or for all.
     pub(super) fn write_moved(&self, only: Option<&str>) -> Result<()> {
-        let mut moved = self.upkeep.lock().moved.clone();
+        let mut moved = self.maintenance.lock().moved.clone();
         moved.retain(|moved| only.is_none_or(|only| *moved.group == *only));
         each(moved.chunk_by(|a, b| a.group == b.group).map(|of_group| self.write_moved_of(of_group)))
     }
@@ -179,7 +179,7 @@ impl Groups {
     fn write_moved_of(&self, moved: &[Arc<Moved>]) -> Result<()> {
         let Some(first) = moved.first() else { return Ok(()) };
         let decide = |group: &GroupOffsets, _: &Written| {
-            let pending = self.upkeep.lock().moved.clone();
+            let pending = self.maintenance.lock().moved.clone();
             let is_pending = |entry: &&Arc<Moved>| pending.iter().any(|other| Arc::ptr_eq(other, entry));
             let now = |moved: &Moved| {
                 let value = group.offset(&moved.topic, moved.partition)?;
@@ -194,23 +194,23 @@ impl Groups {
         };
         self.rewrite_as_written(&*self.cell(&first.group)?, decide)?;
         let is_done = |entry: &Arc<Moved>| moved.iter().any(|done| Arc::ptr_eq(done, entry));
-        self.upkeep.lock().moved.retain(|entry| !is_done(entry));
+        self.maintenance.lock().moved.retain(|entry| !is_done(entry));
         Ok(())
     }
 
     /// Returns the new value of an offset that was moved back, if it is not written yet.
     pub(super) fn moved_to(&self, group: &str, topic: &str, partition: i32) -> Option<Offset> {
-        let upkeep = self.upkeep.lock();
+        let maintenance = self.maintenance.lock();
         let is_it = |moved: &&Arc<Moved>| {
             (&*moved.group, &*moved.topic, moved.partition) == (group, topic, partition)
         };
-        upkeep.moved.iter().filter(is_it).map(|moved| moved.to).min()
+        maintenance.moved.iter().filter(is_it).map(|moved| moved.to).min()
     }
 
     /// Opens partitions, which compares their ends with the committed offsets. An error is ignored here,
     /// since whoever reads the partition gets it too.
     pub(super) fn compare_with(&self, partitions: &[(&str, i32)]) {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return;
         }
         for (topic, partition) in partitions.iter().filter(|(topic, _)| *topic != OFFSETS_TOPIC) {
@@ -220,7 +220,7 @@ impl Groups {
 
     /// Limits an offset to the end of its partition in a read-only store, which cannot write the change.
     pub(super) fn at_most_end(&self, topic: &str, partition: i32, offset: Offset) -> Offset {
-        if !self.context.is_read_only() {
+        if !self.env.is_read_only() {
             return offset;
         }
         let end = self.topics.known(topic).and_then(|topic| topic.log(partition)).map(|log| log.log_end());

@@ -1,14 +1,14 @@
 //! Decides which committed offsets have expired (`offsets.retention.minutes`), by Kafka's rules. Pure
 //! functions.
 //!
-//! [`Trusted::age_ms`] determines the age. An offset with a wrong timestamp is written again with a corrected
+//! [`CheckedTime::age_ms`] determines the age. An offset with a wrong timestamp is written again with a corrected
 //! one.
 //!
 //! In Kafka, see `OffsetExpirationConditionImpl` and `ClassicGroup.offsetExpirationCondition`.
 
 use super::replay::GroupOffsets;
 use crate::sync::Arc;
-use crate::time::Trusted;
+use crate::time::CheckedTime;
 
 /// The changes to make to one group.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) fn expired(
     group: &GroupOffsets,
     wants: Option<&dyn Fn(&str) -> bool>,
     keeps: &dyn Fn(&str) -> bool,
-    now: Trusted,
+    now: CheckedTime,
     retention_ms: i64,
 ) -> Expired {
     let listed = group.listed.as_ref().filter(|listed| listed.has_type);
@@ -66,8 +66,8 @@ pub(super) fn expired(
         if goes {
             expired.offsets.push((Arc::clone(topic), partition));
             kept -= 1;
-        } else if let Some(mended) = now.mended(value.commit_ms) {
-            expired.misdated.push((Arc::clone(topic), partition, mended));
+        } else if let Some(corrected) = now.corrected(value.commit_ms) {
+            expired.misdated.push((Arc::clone(topic), partition, corrected));
         }
     }
     // A group that never committed an offset is removed when it has been empty for the retention time.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::offsets::Change;
 use super::replay::GroupOffsets;
-use super::{Assignor, By, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
+use super::{Assignor, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
 use crate::sync::Arc;
 use crate::types::TopicPartition;
@@ -194,7 +194,7 @@ impl Group {
     ) -> Result<()> {
         let offsets: Vec<_> =
             offsets.into_iter().map(|(topic, p, offset)| (topic, p, offset.into())).collect();
-        self.groups.commit(&*self.cell()?, By::Outside, &offsets, true)
+        self.groups.commit(&*self.cell()?, Committer::Outside, &offsets, true)
     }
 
     /// Deletes the group and all its committed offsets.

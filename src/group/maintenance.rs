@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::codec::OffsetValue;
-use super::ends::{Moved, Uncompared};
+use super::ends::{Moved, UncomparedLogs};
 use super::expiry::{Expired, expired};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, Replay};
@@ -23,7 +23,7 @@ const RETRY: Duration = Duration::from_secs(1);
 
 /// Pending work and the times of the last runs.
 #[derive(Debug)]
-pub(super) struct Upkeep {
+pub(super) struct MaintenanceState {
     ticked_at: Duration,
     checked_at: Duration,
     /// Higher than the number of every member of the groups that were removed from memory, so that no member
@@ -31,19 +31,19 @@ pub(super) struct Upkeep {
     pub(super) next_no: MemberNo,
     /// Offsets that were beyond the end of their partition. Each stays here until its new value is durable.
     pub(super) moved: Vec<Arc<Moved>>,
-    pub(super) uncompared: Uncompared,
+    pub(super) uncompared: UncomparedLogs,
     /// Offsets that were moved back, for the report of `Store::open` or `Store::recover`.
     pub(super) unreported: Vec<PartitionReport>,
 }
 
-impl Upkeep {
+impl MaintenanceState {
     pub(super) fn new(now: Duration) -> Self {
-        Upkeep {
+        MaintenanceState {
             ticked_at: now,
             checked_at: now,
             next_no: 0,
             moved: Vec::new(),
-            uncompared: Uncompared::default(),
+            uncompared: UncomparedLogs::default(),
             unreported: Vec::new(),
         }
     }
@@ -61,7 +61,7 @@ impl Groups {
     /// Returns whether [`Groups::tick`] has something to do now, and how long until it has. Does not access
     /// files.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return (false, None);
         }
         let has_offsets = self.has_offsets();
@@ -74,32 +74,32 @@ impl Groups {
             without_members |= state.is_empty();
             state.next_look(now).into_iter().for_each(&mut sooner);
         }
-        let upkeep = self.upkeep.lock();
+        let maintenance = self.maintenance.lock();
         if has_offsets && without_members {
             // The next call of `tick` removes them from memory.
-            sooner(upkeep.ticked_at + CHECK_INTERVAL);
+            sooner(maintenance.ticked_at + CHECK_INTERVAL);
         }
-        if has_offsets && (unwritten || !upkeep.moved.is_empty()) {
-            sooner(upkeep.ticked_at + RETRY);
+        if has_offsets && (unwritten || !maintenance.moved.is_empty()) {
+            sooner(maintenance.ticked_at + RETRY);
         }
         if has_offsets && self.retention.ms.is_some() {
-            sooner(upkeep.checked_at + CHECK_INTERVAL);
+            sooner(maintenance.checked_at + CHECK_INTERVAL);
         }
         (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
     }
 
     /// Removes expired members and expired offsets, and writes what could not be written before.
     pub(crate) fn tick(&self) -> Result<()> {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return Ok(());
         }
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let check = {
-            let mut upkeep = self.upkeep.lock();
-            upkeep.ticked_at = now;
-            let check = now >= upkeep.checked_at + CHECK_INTERVAL;
+            let mut maintenance = self.maintenance.lock();
+            maintenance.ticked_at = now;
+            let check = now >= maintenance.checked_at + CHECK_INTERVAL;
             if check {
-                upkeep.checked_at = now;
+                maintenance.checked_at = now;
             }
             check
         };
@@ -108,7 +108,7 @@ impl Groups {
         if !self.has_offsets() {
             return Ok(());
         }
-        self.settle_opened();
+        self.check_opened_logs();
         let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
         let kept = if check { written.and(self.expire_offsets()) } else { written };
         drop(cells);
@@ -121,8 +121,8 @@ impl Groups {
             }
             !goes
         });
-        let mut upkeep = self.upkeep.lock();
-        upkeep.next_no = upkeep.next_no.max(forgotten);
+        let mut maintenance = self.maintenance.lock();
+        maintenance.next_no = maintenance.next_no.max(forgotten);
         kept
     }
 
@@ -133,7 +133,7 @@ impl Groups {
     }
 
     fn expire_group(&self, id: &Arc<str>, group: &GroupOffsets, retention_ms: i64) -> Result<()> {
-        let now = self.context.trusted_now();
+        let now = self.env.checked_now();
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
         let keeps = |topic: &str| {
             let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
@@ -204,9 +204,9 @@ impl Groups {
 
     /// Deletes the committed offsets of a topic that was deleted or is about to be created.
     pub(crate) fn forget_topic(&self, topic: &str) -> Result<()> {
-        self.context.opened.forget(topic);
-        self.upkeep.lock().uncompared.forget(topic);
-        self.upkeep.lock().unreported.retain(|report| report.topic != topic);
+        self.env.opened.forget(topic);
+        self.maintenance.lock().uncompared.forget(topic);
+        self.maintenance.lock().unreported.retain(|report| report.topic != topic);
         if topic == OFFSETS_TOPIC || !self.has_offsets() {
             return Ok(());
         }
@@ -252,7 +252,7 @@ mod tests {
             Arc::new(Moved { group, topic, partition: 0, from: 9, to: 5 })
         };
         let [a, b] = groups;
-        a.groups.upkeep.lock().moved.extend([moved("b"), moved("a")]);
+        a.groups.maintenance.lock().moved.extend([moved("b"), moved("a")]);
 
         let told = |group: &crate::Group| group.committed().unwrap().first().map(|(_, told)| told.offset);
         let (of_b, seen) = (b.clone(), Arc::new(crate::sync::Mutex::new(None)));
@@ -264,6 +264,6 @@ mod tests {
         assert_eq!(told(&a), Some(5));
         assert_eq!(*seen.lock(), Some(5));
         assert_eq!(told(&b), Some(5));
-        assert!(a.groups.upkeep.lock().moved.is_empty());
+        assert!(a.groups.maintenance.lock().moved.is_empty());
     }
 }

@@ -1,6 +1,6 @@
 //! Consumer groups: which member reads which partitions, and how far each group has read.
 //!
-//! Each poll of a consumer calls [`Groups::beat`] to learn which partitions it owns. [`coordinator`] keeps
+//! Each poll of a consumer calls [`Groups::heartbeat`] to learn which partitions it owns. [`coordinator`] keeps
 //! members, owners and epochs, and an [`assignor`] decides which member reads which partitions.
 //! [`Groups::commit`] encodes offsets with [`codec`] and appends them to `__consumer_offsets`, an ordinary
 //! topic. [`replay`] reads them back.
@@ -36,39 +36,39 @@ use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::GROUP_TEXT_BYTES_MAX;
-use crate::log::Context;
+use crate::log::LogEnv;
 use crate::record::fields::TEXT_BYTES_MAX;
 use crate::sync::{Arc, AtomicBool, Condvar, Mutex, Ordering, Rank};
 use crate::topic::Topics;
-use coordinator::{Coordinator, Gone, Step, Wakes};
-use slots::{MemberNo, Place};
+use coordinator::{Coordinator, RemovalReason, Step, Wakeups};
+use slots::{MemberNo, PartitionRef};
 use target::Installed;
 
 pub use assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 #[cfg(feature = "testing")]
 pub(crate) use codec::{GroupValue, Key, OffsetValue};
-pub(crate) use coordinator::{Joining, Named, Signal};
+pub(crate) use coordinator::{JoinSettings, NamedAssignor, Signal};
 pub use describe::{GroupDescription, GroupLag, GroupState, MemberDescription, PartitionLag};
 pub(crate) use expiry::OffsetsRetention;
 pub use handle::Group;
 pub use offsets::OffsetAndMetadata;
-pub(crate) use offsets::{By, Positions};
+pub(crate) use offsets::{Committer, Positions};
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
 pub use transaction::GroupMetadata;
-pub(crate) use transaction::{Done, InTransaction};
+pub(crate) use transaction::{InTransaction, TxnOffsets};
 
 pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
 
 /// All groups of a store.
 pub(crate) struct Groups {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     cells: Mutex<BTreeMap<Arc<str>, Arc<GroupCell>>>,
     /// By partition of the offsets topic.
     replays: Mutex<BTreeMap<i32, Arc<Mutex<replay::Replay>>>>,
 
     retention: OffsetsRetention,
-    upkeep: Mutex<maintenance::Upkeep>,
+    maintenance: Mutex<maintenance::MaintenanceState>,
 }
 
 /// The state of one group. It is created on first use and removed when it is no longer needed.
@@ -85,7 +85,7 @@ pub(crate) struct GroupCell {
 
 /// The membership of one consumer in a group. It must be ended with [`Groups::leave`].
 #[derive(Clone)]
-pub(crate) struct Seat {
+pub(crate) struct MemberHandle {
     pub(crate) cell: Arc<GroupCell>,
     no: MemberNo,
     instance: Option<Arc<str>>,
@@ -94,34 +94,37 @@ pub(crate) struct Seat {
 
 /// A partition that a member takes or gives back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Handed {
+pub(crate) struct AssignedPartition {
     pub(crate) topic: Arc<str>,
     /// Distinguishes the topic from earlier ones with the same name.
     pub(crate) instance: usize,
     pub(crate) partition: i32,
-    place: Place,
+    place: PartitionRef,
 }
 
 /// What a member has to do next.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Handover {
+pub(crate) enum AssignmentChange {
     Nothing,
-    /// Stop reading these, then call [`Groups::gave_back`].
-    GiveBack(Vec<Handed>),
+    /// Stop reading these, then call [`Groups::confirm_revoked`].
+    GiveBack(Vec<AssignedPartition>),
     /// Read these from now on.
-    Take(Vec<Handed>),
+    Take(Vec<AssignedPartition>),
 }
 
 impl Groups {
-    pub(crate) fn new(context: &Arc<Context>, topics: &Arc<Topics>, retention: OffsetsRetention) -> Self {
+    pub(crate) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>, retention: OffsetsRetention) -> Self {
         Groups {
-            context: Arc::clone(context),
+            env: Arc::clone(env),
             topics: Arc::clone(topics),
             cells: Mutex::ranked(Rank::Groups, BTreeMap::new()),
             replays: Mutex::default(),
 
             retention,
-            upkeep: Mutex::ranked(Rank::GroupUpkeep, maintenance::Upkeep::new(context.clock.monotonic())),
+            maintenance: Mutex::ranked(
+                Rank::GroupUpkeep,
+                maintenance::MaintenanceState::new(env.clock.monotonic()),
+            ),
         }
     }
 
@@ -131,21 +134,21 @@ impl Groups {
 
     /// The monotonic time, by which members expire.
     pub(crate) fn now(&self) -> Duration {
-        self.context.clock.monotonic()
+        self.env.clock.monotonic()
     }
 
     /// The monotonic time and the wall-clock time. The clock may be the user's code, so no lock may be held
     /// here.
     fn time(&self) -> (Duration, i64) {
-        (self.context.clock.monotonic(), self.context.clock.now_ms())
+        (self.env.clock.monotonic(), self.env.clock.now_ms())
     }
 
     fn check_writable(&self) -> Result<()> {
         if self.topics.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
-        if self.context.is_read_only() {
-            return Err(ErrorKind::ReadOnly { path: self.context.root.clone() }.into());
+        if self.env.is_read_only() {
+            return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
         }
         Ok(())
     }
@@ -182,9 +185,9 @@ impl Groups {
             let epoch = epoch.clamp(0, i32::MAX / 2);
             *cell.state.lock() = Coordinator::new(epoch);
             // The members that the log lists ended with their process.
-            cell.state.lock().unwritten = has_members && !self.context.is_read_only();
+            cell.state.lock().unwritten = has_members && !self.env.is_read_only();
         }
-        cell.state.lock().next_no = self.upkeep.lock().next_no;
+        cell.state.lock().next_no = self.maintenance.lock().next_no;
         let mut cells = self.cells.lock();
         Ok(Arc::clone(cells.entry(Arc::clone(&cell.id)).or_insert_with(|| Arc::new(cell))))
     }
@@ -194,16 +197,16 @@ impl Groups {
     fn with_state<T>(
         &self,
         cell: &GroupCell,
-        work: impl FnOnce(&mut Coordinator, Duration, &mut Wakes) -> T,
+        work: impl FnOnce(&mut Coordinator, Duration, &mut Wakeups) -> T,
     ) -> T {
-        let mut wakes = Wakes::default();
+        let mut wakeups = Wakeups::default();
         let (now, now_ms) = self.time();
         let done = {
             let mut state = cell.state.lock();
-            state.expire(now, now_ms, &mut wakes);
-            work(&mut state, now, &mut wakes)
+            state.expire(now, now_ms, &mut wakeups);
+            work(&mut state, now, &mut wakeups)
         };
-        wakes.ring();
+        wakeups.notify();
         done
     }
 
@@ -213,14 +216,14 @@ impl Groups {
     }
 
     /// Adds a member.
-    pub(crate) fn join(&self, cell: &Arc<GroupCell>, joining: Joining) -> Result<Seat> {
+    pub(crate) fn join(&self, cell: &Arc<GroupCell>, joining: JoinSettings) -> Result<MemberHandle> {
         self.check_writable()?;
         let instance = joining.instance_id.clone();
         let names: Vec<Arc<str>> = joining.assignors.iter().map(|a| Arc::clone(&a.name)).collect();
         let check = |name: &Arc<str>| check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX);
         names.iter().try_for_each(check)?;
-        let no = self.with_state(cell, |state, now, wakes| {
-            let no = state.join(joining, now, &|name| self.look(name), wakes)?;
+        let no = self.with_state(cell, |state, now, wakeups| {
+            let no = state.join(joining, now, &|name| self.look(name), wakeups)?;
             state.member(no).map(|(id, _)| (no, Arc::clone(id)))
         });
         let Some((no, member_id)) = no else {
@@ -228,8 +231,8 @@ impl Groups {
             return Err(ErrorKind::InconsistentStrategies { group, strategies: names.join(", ") }.into());
         };
         // The timer may be asleep for long and does not know the deadline of the new member.
-        self.context.flush.timer.wake();
-        Ok(Seat { cell: Arc::clone(cell), no, instance, member_id })
+        self.env.flush.timer.wake();
+        Ok(MemberHandle { cell: Arc::clone(cell), no, instance, member_id })
     }
 
     /// Called by each poll of a member. `wanted` is the sorted list of topics that it subscribes to, if that
@@ -238,37 +241,44 @@ impl Groups {
     /// # Errors
     /// Returns an error if the consumer is no longer a member, or if an assignor returned an invalid
     /// assignment.
-    pub(crate) fn beat(&self, seat: &Seat, mut wanted: Option<Arc<[Arc<str>]>>) -> Result<Handover> {
+    pub(crate) fn heartbeat(
+        &self,
+        handle: &MemberHandle,
+        mut wanted: Option<Arc<[Arc<str>]>>,
+    ) -> Result<AssignmentChange> {
         self.check_writable()?;
         loop {
             let version = self.topics.version();
-            let step: std::result::Result<_, Gone> = self.with_state(&seat.cell, |state, now, _| {
-                let look = |name: &str| self.look(name);
-                state.refresh(version, &look);
-                let step = state.beat(seat.no, seat.instance.as_deref(), now, wanted.take(), &look)?;
-                Ok(match step {
-                    Step::Nothing => Some(Handover::Nothing),
-                    Step::Plan => None,
-                    Step::GiveBack(places) => Some(Handover::GiveBack(handed(state, places))),
-                    Step::Take(places) => Some(Handover::Take(handed(state, places))),
-                })
-            });
+            let step: std::result::Result<_, RemovalReason> =
+                self.with_state(&handle.cell, |state, now, _| {
+                    let look = |name: &str| self.look(name);
+                    state.refresh(version, &look);
+                    let step =
+                        state.heartbeat(handle.no, handle.instance.as_deref(), now, wanted.take(), &look)?;
+                    Ok(match step {
+                        Step::Nothing => Some(AssignmentChange::Nothing),
+                        Step::Plan => None,
+                        Step::GiveBack(places) => Some(AssignmentChange::GiveBack(assigned(state, places))),
+                        Step::Take(places) => Some(AssignmentChange::Take(assigned(state, places))),
+                    })
+                });
             match step {
                 Ok(Some(handover)) => return Ok(handover),
-                Ok(None) => self.plan(&seat.cell)?,
-                Err(gone) => return Err(seat.error(gone)),
+                Ok(None) => self.plan(&handle.cell)?,
+                Err(gone) => return Err(handle.error(gone)),
             }
         }
     }
 
     /// Lets an assignor compute a new assignment, with no lock held.
     fn plan(&self, cell: &GroupCell) -> Result<()> {
-        let Some(plan) = self.with_state(cell, |state, now, wakes| state.plan(now, wakes)) else {
+        let Some(plan) = self.with_state(cell, |state, now, wakeups| state.plan(now, wakeups)) else {
             return Ok(());
         };
         let planning = Planning { groups: self, cell };
         let answer = plan.assignor.assign(&plan.spec);
-        let installed = self.with_state(cell, |state, now, wakes| state.install(&plan, &answer, now, wakes));
+        let installed =
+            self.with_state(cell, |state, now, wakeups| state.install(&plan, &answer, now, wakeups));
         drop(planning);
         match installed {
             Installed::Late => Ok(()),
@@ -285,48 +295,50 @@ impl Groups {
     }
 
     /// Called when a member has stopped reading the partitions that it had to give back.
-    pub(crate) fn gave_back(&self, seat: &Seat, handed: &[Handed]) {
-        let places: Vec<Place> = handed.iter().map(|handed| handed.place).collect();
-        self.with_state(&seat.cell, |state, now, wakes| state.gave_back(seat.no, &places, now, wakes));
+    pub(crate) fn confirm_revoked(&self, handle: &MemberHandle, assigned: &[AssignedPartition]) {
+        let places: Vec<PartitionRef> = assigned.iter().map(|assigned| assigned.place).collect();
+        self.with_state(&handle.cell, |state, now, wakeups| {
+            state.confirm_revoked(handle.no, &places, now, wakeups)
+        });
     }
 
     /// Called at the end of a poll. `parked` is `true` if an async task now sleeps until it is woken.
-    pub(crate) fn end_poll(&self, seat: &Seat, parked: bool) {
-        self.with_state(&seat.cell, |state, now, _| state.end_poll(seat.no, now, parked));
+    pub(crate) fn end_poll(&self, handle: &MemberHandle, parked: bool) {
+        self.with_state(&handle.cell, |state, now, _| state.end_poll(handle.no, now, parked));
     }
 
     /// Changes the `max.poll.interval.ms` of a member to a value that is not lower.
-    pub(crate) fn allow_poll_interval(&self, seat: &Seat, interval: Duration) {
-        if let Some(member) = seat.cell.state.lock().members.get_mut(&seat.no) {
+    pub(crate) fn allow_poll_interval(&self, handle: &MemberHandle, interval: Duration) {
+        if let Some(member) = handle.cell.state.lock().members.get_mut(&handle.no) {
             member.joining.max_poll_interval = interval;
         }
     }
 
     /// Called when a consumer is closed or dropped.
-    pub(crate) fn leave(&self, seat: &Seat) {
-        let now_ms = self.context.clock.now_ms();
-        let empty = self.with_state(&seat.cell, |state, now, wakes| {
-            state.leave(seat.no, now, now_ms, wakes);
+    pub(crate) fn leave(&self, handle: &MemberHandle) {
+        let now_ms = self.env.clock.now_ms();
+        let empty = self.with_state(&handle.cell, |state, now, wakeups| {
+            state.leave(handle.no, now, now_ms, wakeups);
             state.is_empty()
         });
         // The session timeout of a static member starts now.
-        self.context.flush.timer.wake();
+        self.env.flush.timer.wake();
         if empty && !self.topics.is_closed() {
             // A failed write is retried later.
-            let _ = self.write_members(&seat.cell);
+            let _ = self.write_members(&handle.cell);
         }
     }
 
     /// The newest epoch whose assignment the member has taken completely.
-    pub(crate) fn epoch_of(&self, seat: &Seat) -> Option<i32> {
-        let state = seat.cell.state.lock();
-        state.member(seat.no).map(|(_, epoch)| epoch).filter(|epoch| *epoch >= 0)
+    pub(crate) fn epoch_of(&self, handle: &MemberHandle) -> Option<i32> {
+        let state = handle.cell.state.lock();
+        state.member(handle.no).map(|(_, epoch)| epoch).filter(|epoch| *epoch >= 0)
     }
 
     /// How long until a member may expire.
-    pub(crate) fn next_look(&self, seat: &Seat) -> Option<Duration> {
-        let now = self.context.clock.monotonic();
-        seat.cell.state.lock().next_look(now).map(|at| at.saturating_sub(now))
+    pub(crate) fn next_look(&self, handle: &MemberHandle) -> Option<Duration> {
+        let now = self.env.clock.monotonic();
+        handle.cell.state.lock().next_look(now).map(|at| at.saturating_sub(now))
     }
 }
 
@@ -339,10 +351,10 @@ fn check_text(name: &'static str, text: &str, bytes_max: usize) -> Result<()> {
     Err(ErrorKind::InvalidConfig { name, value, why }.into())
 }
 
-fn handed(state: &Coordinator, places: Vec<Place>) -> Vec<Handed> {
+fn assigned(state: &Coordinator, places: Vec<PartitionRef>) -> Vec<AssignedPartition> {
     let name = |place| {
         let (topic, instance, partition) = state.slots.name_of(place)?;
-        Some(Handed { topic, instance, partition, place })
+        Some(AssignedPartition { topic, instance, partition, place })
     };
     places.into_iter().filter_map(name).collect()
 }
@@ -356,15 +368,15 @@ struct Planning<'g> {
 
 impl Drop for Planning<'_> {
     fn drop(&mut self) {
-        self.groups.with_state(self.cell, |state, now, wakes| state.set_planning(false, now, wakes));
+        self.groups.with_state(self.cell, |state, now, wakeups| state.set_planning(false, now, wakeups));
     }
 }
 
-impl Seat {
-    fn error(&self, gone: Gone) -> Error {
+impl MemberHandle {
+    fn error(&self, gone: RemovalReason) -> Error {
         let group = self.cell.id.to_string();
         match (gone, &self.instance) {
-            (Gone::Fenced, Some(instance)) => {
+            (RemovalReason::Fenced, Some(instance)) => {
                 ErrorKind::FencedInstance { group, instance_id: instance.to_string() }
             }
             _ => ErrorKind::RemovedFromGroup { group, member: self.member_id.to_string() },
@@ -405,7 +417,7 @@ impl fmt::Debug for Groups {
     }
 }
 
-impl fmt::Debug for Seat {
+impl fmt::Debug for MemberHandle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {}", self.member_id, self.cell.id)
     }

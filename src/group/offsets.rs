@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::codec::{GroupValue, Key, OffsetValue};
-use super::coordinator::Wakes;
+use super::coordinator::Wakeups;
 use super::replay::{GroupOffsets, Replay};
-use super::{GroupCell, Groups, OFFSETS_TOPIC, Seat};
+use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_BATCH_BYTES};
 use crate::log::{GroupPositions, Identity, Log};
@@ -69,21 +69,21 @@ impl From<Offset> for OffsetAndMetadata {
 
 /// Who commits offsets.
 #[derive(Clone, Copy)]
-pub(crate) enum By<'s> {
+pub(crate) enum Committer<'s> {
     /// A member, for partitions that it owns.
-    Member(&'s Seat),
+    Member(&'s MemberHandle),
     /// Code outside the group, while the group has no members.
     Outside,
 }
 
 /// A partition with a committed offset, and its log when the offset was checked.
-pub(super) type Place = (Arc<TopicInner>, i32, Arc<Log>);
+pub(super) type CommittedPartition = (Arc<TopicInner>, i32, Arc<Log>);
 
 /// Offsets that were checked for a commit.
-pub(super) struct Checked<'o> {
+pub(super) struct CheckedOffsets<'o> {
     pub(super) accepted: Vec<(&'o str, i32)>,
     pub(super) changes: Vec<Change>,
-    pub(super) places: Vec<Place>,
+    pub(super) places: Vec<CommittedPartition>,
     /// The first error of the others.
     pub(super) refused: Result<()>,
 }
@@ -144,7 +144,7 @@ impl Groups {
         if let Some(log) = self.log_of(&cell.id)? {
             return Ok(log);
         }
-        self.context.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(OFFSETS_TOPIC)?;
+        self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(OFFSETS_TOPIC)?;
         // There was no log for the members until now.
         self.write_members(cell)?;
         let unknown = || ErrorKind::UnknownTopic { topic: OFFSETS_TOPIC.to_owned() }.into();
@@ -156,14 +156,14 @@ impl Groups {
     pub(crate) fn commit(
         &self,
         cell: &GroupCell,
-        by: By<'_>,
+        by: Committer<'_>,
         offsets: &[(&str, i32, OffsetAndMetadata)],
         sync: bool,
     ) -> Result<()> {
         let mut asked = false;
         loop {
             match self.try_commit(cell, by, offsets, sync) {
-                Err(full) if full.is_full() && self.context.make_room(&full, &mut asked) => {}
+                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
                 committed => return committed,
             }
         }
@@ -172,7 +172,7 @@ impl Groups {
     fn try_commit(
         &self,
         cell: &GroupCell,
-        by: By<'_>,
+        by: Committer<'_>,
         offsets: &[(&str, i32, OffsetAndMetadata)],
         sync: bool,
     ) -> Result<()> {
@@ -180,14 +180,14 @@ impl Groups {
             callback::check_outside("committing offsets")?;
         }
         self.check_writable()?;
-        let commit_ms = self.context.clock.now_ms();
-        let Checked { accepted, changes, places: checked, refused } =
+        let commit_ms = self.env.clock.now_ms();
+        let CheckedOffsets { accepted, changes, places: checked, refused } =
             self.check_offsets(cell, offsets, commit_ms);
-        let mut wakes = Wakes::default();
+        let mut wakeups = Wakeups::default();
         if changes.is_empty() {
             // The caller must also learn here that it is no longer a member.
-            let checked = self.check_committer(cell, by, &[], self.time(), &mut wakes);
-            wakes.ring();
+            let checked = self.check_committer(cell, by, &[], self.time(), &mut wakeups);
+            wakeups.notify();
             return checked.and(refused);
         }
         let log = self.log_to_write(cell)?;
@@ -200,10 +200,10 @@ impl Groups {
             if let Some(gone) = checked.iter().position(|checked| !self.is_there(checked)) {
                 return Ok(Err(gone));
             }
-            self.check_committer(cell, by, &accepted, time, &mut wakes)?;
+            self.check_committer(cell, by, &accepted, time, &mut wakeups)?;
             append(&log, &mut batches, written).map(Ok)
         });
-        wakes.ring();
+        wakeups.notify();
         let end = match end? {
             Ok(end) => end,
             Err(gone)
@@ -237,9 +237,9 @@ impl Groups {
         cell: &GroupCell,
         offsets: &[(&'o str, i32, OffsetAndMetadata)],
         commit_ms: i64,
-    ) -> Checked<'o> {
+    ) -> CheckedOffsets<'o> {
         let count = offsets.len();
-        let mut all = Checked {
+        let mut all = CheckedOffsets {
             accepted: Vec::with_capacity(count),
             changes: Vec::with_capacity(count),
             places: Vec::with_capacity(count),
@@ -272,7 +272,7 @@ impl Groups {
 
     /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
     /// block.
-    pub(super) fn is_there(&self, (topic, partition, log): &Place) -> bool {
+    pub(super) fn is_there(&self, (topic, partition, log): &CommittedPartition) -> bool {
         // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
         let is_same =
             || log.is_in_use() || topic.opened_log(*partition).is_some_and(|now| Arc::ptr_eq(&now, log));
@@ -301,23 +301,23 @@ impl Groups {
         Ok((inner, log))
     }
 
-    /// Checks whether `by` may commit these partitions now. The caller handles `wakes` when no lock is held.
+    /// Checks whether `by` may commit these partitions now. The caller handles `wakeups` when no lock is held.
     pub(super) fn check_committer(
         &self,
         cell: &GroupCell,
-        by: By<'_>,
+        by: Committer<'_>,
         partitions: &[(&str, i32)],
         (now, now_ms): (Duration, i64),
-        wakes: &mut Wakes,
+        wakeups: &mut Wakeups,
     ) -> Result<()> {
         let version = self.topics.version();
         let mut state = cell.state.lock();
-        state.expire(now, now_ms, wakes);
+        state.expire(now, now_ms, wakeups);
         // If a topic was deleted and created again, members lose the partitions of the old one.
         state.refresh(version, &|name| self.look(name));
-        let By::Member(seat) = by else { return cell.check_empty(&state) };
-        match state.check_owner(seat.no, seat.instance.as_deref(), partitions.iter().copied()) {
-            Err(gone) => Err(seat.error(gone)),
+        let Committer::Member(handle) = by else { return cell.check_empty(&state) };
+        match state.check_owner(handle.no, handle.instance.as_deref(), partitions.iter().copied()) {
+            Err(gone) => Err(handle.error(gone)),
             Ok(Some((topic, partition))) => {
                 let (group, topic) = (cell.id.to_string(), topic.to_owned());
                 Err(ErrorKind::NotOwner { group, topic, partition }.into())
@@ -348,7 +348,7 @@ impl Groups {
         self.check_writable()?;
         let log = self.log_to_write(cell)?;
         loop {
-            let now_ms = self.context.clock.now_ms();
+            let now_ms = self.env.clock.now_ms();
             let replay = self.as_written(cell, &log)?;
             let outcome = writing(cell, &log, |written| {
                 let replay = replay.lock();
@@ -372,7 +372,7 @@ impl Groups {
     /// group's epoch and the time it became empty survive a restart. Nothing waits for this write.
     pub(super) fn write_members(&self, cell: &GroupCell) -> Result<()> {
         let Some(log) = self.log_of(&cell.id)? else { return Ok(()) };
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         let written = writing(cell, &log, |written| {
             let value = {
                 let mut state = cell.state.lock();
@@ -394,10 +394,10 @@ impl Groups {
     pub(super) fn replay(&self, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::default()));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
-        let still = self.context.hold_clock();
+        let still = self.env.freeze_clock();
         // In a read-only store, markers may be missing behind the last records.
-        let looked = self.context.decisions_around(|| {
-            log.look()?;
+        let looked = self.env.decisions_around(|| {
+            log.refresh()?;
             replay.lock().catch_up(log)
         })?;
         let is_damaged = {
@@ -406,9 +406,7 @@ impl Groups {
                 Some(looked) => replay.end_transactions(|id, epoch| looked.is_committed(log, id, epoch)),
                 None => {
                     replay.catch_up(log)?;
-                    replay.end_transactions(|id, epoch| {
-                        self.context.producers.outcomes.is_committed(id, epoch)
-                    });
+                    replay.end_transactions(|id, epoch| self.env.producers.outcomes.is_committed(id, epoch));
                     // A commit is forgotten when its marker is synced, which may have happened in between.
                     replay.catch_up(log)?;
                 }
@@ -417,7 +415,7 @@ impl Groups {
         };
         drop(still);
         if is_damaged && let Some(retention_ms) = self.retention.ms {
-            let now = self.context.trusted_now();
+            let now = self.env.checked_now();
             let is_over = |before_ms| now.age_ms(before_ms).is_some_and(|age| age >= retention_ms);
             replay.lock().let_damage_pass(is_over);
         }
@@ -429,7 +427,7 @@ impl Groups {
     fn settled(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         self.write_moved(Some(&cell.id))?;
         cell.wait_for_transactions()?;
-        let readable = self.context.producers.outcomes.check_readable();
+        let readable = self.env.producers.outcomes.check_readable();
         let replay = self.as_written(cell, log)?;
         if readable.is_err() && replay.lock().has_open_transactions() {
             // These transactions may be committed. With its older offsets, the group would process records twice.
@@ -589,8 +587,8 @@ pub(super) fn writing<T>(
     // An append reads the clock, and may let a sync go first that notifies other threads. Both can run the
     // user's code. So the clock is read before the lock is taken, and the notifications wait until it is
     // released.
-    let hold = callback::Hold::begin();
-    let still = log.hold_clock();
+    let hold = callback::DelayedNotifications::begin();
+    let still = log.freeze_clock();
     let (result, appended) = {
         let mut written = cell.commits.lock();
         let before = written.end_in(log);
@@ -599,7 +597,7 @@ pub(super) fn writing<T>(
     };
     drop(still);
     drop(hold);
-    log.tell_append(appended);
+    log.notify_appended(appended);
     result
 }
 
@@ -607,7 +605,7 @@ pub(super) fn writing<T>(
 pub(super) fn append(log: &Arc<Log>, batches: &mut [Sealed], written: &mut Written) -> Result<Offset> {
     let before = written.end_in(log);
     let mut end = before;
-    let appended = log.append_all_quietly(batches, &mut end);
+    let appended = log.append_all_without_notifying(batches, &mut end);
     if end != before {
         written.note(log, end);
     }

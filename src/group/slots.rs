@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A topic keeps its index as long as the group has members. If it is deleted and created again, it gets a
 //!   new index.
-//! - Partitions are added and never removed, so a [`Place`] stays valid.
+//! - Partitions are added and never removed, so a [`PartitionRef`] stays valid.
 
 use std::collections::HashMap;
 
@@ -14,14 +14,14 @@ pub(crate) type MemberNo = u64;
 
 /// A partition, identified by its topic's index in the group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Place {
+pub(crate) struct PartitionRef {
     pub(super) topic: usize,
     pub(super) partition: i32,
 }
 
 /// Looks up a topic name. Returns the identity of the topic that has this name now, and its number of
 /// partitions.
-pub(crate) type Look<'l> = &'l dyn Fn(&str) -> Option<(usize, u32)>;
+pub(crate) type TopicLookup<'l> = &'l dyn Fn(&str) -> Option<(usize, u32)>;
 
 /// A topic that a member subscribes or subscribed to.
 pub(super) struct TopicSlot {
@@ -50,7 +50,7 @@ pub(super) struct Slots {
 
 impl Slots {
     /// Looks up these topics. Returns `true` if any of them changed.
-    pub(super) fn look_at(&mut self, names: impl Iterator<Item = Arc<str>>, look: Look<'_>) -> bool {
+    pub(super) fn look_at(&mut self, names: impl Iterator<Item = Arc<str>>, look: TopicLookup<'_>) -> bool {
         let mut changed = false;
         for name in names {
             let now = look(&name);
@@ -80,7 +80,7 @@ impl Slots {
         changed
     }
 
-    /// Removes all topics. The group has no members, so no [`Place`] is in use.
+    /// Removes all topics. The group has no members, so no [`PartitionRef`] is in use.
     pub(super) fn clear(&mut self) {
         *self = Slots::default();
     }
@@ -99,18 +99,18 @@ impl Slots {
     }
 
     /// Returns the topic's name, its identity among topics of that name, and the partition.
-    pub(super) fn name_of(&self, place: Place) -> Option<(Arc<str>, usize, i32)> {
+    pub(super) fn name_of(&self, place: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
         let slot = self.topics.get(place.topic)?;
         Some((Arc::clone(&slot.name), slot.instance, place.partition))
     }
 
     /// The member that may read the partition. The place must come from this value.
-    pub(super) fn owner(&mut self, place: Place) -> &mut Option<MemberNo> {
+    pub(super) fn owner(&mut self, place: PartitionRef) -> &mut Option<MemberNo> {
         &mut self.topics[place.topic].owners[place.partition as usize]
     }
 
     /// The member whose target contains the partition.
-    pub(super) fn heir(&mut self, place: Place) -> &mut Option<MemberNo> {
+    pub(super) fn heir(&mut self, place: PartitionRef) -> &mut Option<MemberNo> {
         &mut self.topics[place.topic].heirs[place.partition as usize]
     }
 

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
-use super::coordinator::{Coordinator, Member, Named, Wakes, common};
-use super::slots::{MemberNo, Place};
+use super::coordinator::{Coordinator, Member, NamedAssignor, Wakeups, common};
+use super::slots::{MemberNo, PartitionRef};
 use crate::sync::Arc;
 
 /// The input of an assignor, and the data to interpret its result.
@@ -31,10 +31,10 @@ pub(crate) enum Installed {
 
 /// Chooses the assignor by vote, as Kafka does. Each member votes for its most preferred assignor that all
 /// members have. If two have the same number of votes, the one that got its first vote earlier wins.
-fn choose<'m>(members: &[&'m Member]) -> Option<&'m Named> {
+fn choose<'m>(members: &[&'m Member]) -> Option<&'m NamedAssignor> {
     let (first, others) = members.split_first()?;
     let common = common(&first.joining.assignors, others.iter().map(|other| &*other.joining.assignors));
-    let mut votes: Vec<(&Named, usize)> = Vec::new();
+    let mut votes: Vec<(&NamedAssignor, usize)> = Vec::new();
     for member in members {
         let vote = member.joining.assignors.iter().find(|assignor| common.contains(&&*assignor.name))?;
         match votes.iter_mut().find(|(voted, _)| voted.name == vote.name) {
@@ -50,7 +50,7 @@ impl Coordinator {
     /// Returns the input for the assignor in the current epoch. The caller then computes the target and must
     /// call [`Coordinator::set_planning`] at the end. Returns `None` if the target is current or another
     /// thread is computing it.
-    pub(crate) fn plan(&mut self, now: Duration, wakes: &mut Wakes) -> Option<Plan> {
+    pub(crate) fn plan(&mut self, now: Duration, wakeups: &mut Wakeups) -> Option<Plan> {
         if self.is_planned() {
             return None;
         }
@@ -100,7 +100,7 @@ impl Coordinator {
             topic_specs.map(|slot| TopicSpec { name: Arc::clone(&slot.name), partitions: slot.partitions });
         let spec = GroupSpec { topics: topic_specs.collect(), members: specs };
         let plan = Plan { assignor, name, spec, epoch: self.epoch, topics, members: nos };
-        self.set_planning(true, now, wakes);
+        self.set_planning(true, now, wakeups);
         Some(plan)
     }
 
@@ -110,7 +110,7 @@ impl Coordinator {
         plan: &Plan,
         answer: &[Vec<PartitionIndex>],
         now: Duration,
-        wakes: &mut Wakes,
+        wakeups: &mut Wakeups,
     ) -> Installed {
         if plan.epoch != self.epoch {
             return Installed::Late;
@@ -119,12 +119,12 @@ impl Coordinator {
             return Installed::Wrong(why);
         }
         let place = |index: &PartitionIndex| {
-            Some(Place { topic: *plan.topics.get(index.topic)?, partition: index.partition })
+            Some(PartitionRef { topic: *plan.topics.get(index.topic)?, partition: index.partition })
         };
         let targets = plan.members.iter().zip(answer);
         let targets = targets.map(|(no, share)| (*no, share.iter().filter_map(place).collect())).collect();
         self.assignor = Some(Arc::clone(&plan.name));
-        self.follow(targets, now, wakes);
+        self.follow(targets, now, wakeups);
         Installed::Followed
     }
 }

@@ -2,8 +2,8 @@ mod copies;
 
 use std::collections::HashMap;
 
-use super::coordinator::Joining;
-use super::slots::Place;
+use super::coordinator::JoinSettings;
+use super::slots::PartitionRef;
 use super::target::Plan;
 use super::*;
 use crate::config::AssignmentStrategy;
@@ -79,23 +79,23 @@ impl Bench {
         }
     }
 
-    fn joining(&self, topics: &[&'static str], instance: Option<&str>) -> Joining {
-        Joining {
+    fn joining(&self, topics: &[&'static str], instance: Option<&str>) -> JoinSettings {
+        JoinSettings {
             instance_id: instance.map(Arc::from),
             client_id: "c".into(),
             wanted: topics.iter().map(|topic| Arc::from(*topic)).collect(),
-            assignors: Arc::new([Named::new(Arc::new(AssignmentStrategy::CooperativeSticky))]),
+            assignors: Arc::new([NamedAssignor::new(Arc::new(AssignmentStrategy::CooperativeSticky))]),
             max_poll_interval: POLL,
             session_timeout: SESSION,
             signal: Arc::default(),
         }
     }
 
-    fn join_as(&mut self, joining: Joining) -> Option<MemberNo> {
+    fn join_as(&mut self, joining: JoinSettings) -> Option<MemberNo> {
         let signal = Arc::clone(&joining.signal);
-        let mut wakes = Wakes::default();
+        let mut wakeups = Wakeups::default();
         let topics = self.topics.clone();
-        let no = self.group.join(joining, self.now, &|name| topics.get(name).copied(), &mut wakes)?;
+        let no = self.group.join(joining, self.now, &|name| topics.get(name).copied(), &mut wakeups)?;
         self.signals.insert(no, signal);
         Some(no)
     }
@@ -108,30 +108,30 @@ impl Bench {
         self.join_as(self.joining(&["t"], Some(instance))).unwrap()
     }
 
-    fn beat(&mut self, no: MemberNo) -> Result<Step, Gone> {
+    fn heartbeat(&mut self, no: MemberNo) -> Result<Step, RemovalReason> {
         self.beat_as(no, None)
     }
 
-    fn beat_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<Step, Gone> {
-        let mut wakes = Wakes::default();
-        self.group.expire(self.now, 0, &mut wakes);
+    fn beat_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<Step, RemovalReason> {
+        let mut wakeups = Wakeups::default();
+        self.group.expire(self.now, 0, &mut wakeups);
         let topics = self.topics.clone();
-        self.group.beat(no, instance, self.now, None, &|name| topics.get(name).copied())
+        self.group.heartbeat(no, instance, self.now, None, &|name| topics.get(name).copied())
     }
 
     fn plan(&mut self) -> Option<Plan> {
-        self.group.plan(self.now, &mut Wakes::default())
+        self.group.plan(self.now, &mut Wakeups::default())
     }
 
     fn install(&mut self, plan: &Plan, answer: &[Vec<PartitionIndex>]) -> Installed {
-        let mut wakes = Wakes::default();
-        let installed = self.group.install(plan, answer, self.now, &mut wakes);
-        self.group.set_planning(false, self.now, &mut wakes);
+        let mut wakeups = Wakeups::default();
+        let installed = self.group.install(plan, answer, self.now, &mut wakeups);
+        self.group.set_planning(false, self.now, &mut wakeups);
         installed
     }
 
-    fn names(&self, places: &[Place]) -> Vec<(&'static str, i32)> {
-        let name = |place: &Place| {
+    fn names(&self, places: &[PartitionRef]) -> Vec<(&'static str, i32)> {
+        let name = |place: &PartitionRef| {
             let (name, _, partition) = self.group.slots.name_of(*place).unwrap();
             let known = ["t", "u"].into_iter().find(|known| **known == *name);
             (known.unwrap(), partition)
@@ -140,11 +140,11 @@ impl Bench {
     }
 
     /// Runs a complete poll of a member that immediately does what it is asked to do.
-    fn poll(&mut self, no: MemberNo) -> Result<Told, Gone> {
+    fn poll(&mut self, no: MemberNo) -> Result<Told, RemovalReason> {
         self.poll_as(no, None)
     }
 
-    fn poll_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<Told, Gone> {
+    fn poll_as(&mut self, no: MemberNo, instance: Option<&str>) -> Result<Told, RemovalReason> {
         let mut told = Told::default();
         loop {
             match self.beat_as(no, instance)? {
@@ -156,7 +156,7 @@ impl Bench {
                 }
                 Step::GiveBack(places) => {
                     told.back.extend(self.names(&places));
-                    self.group.gave_back(no, &places, self.now, &mut Wakes::default());
+                    self.group.confirm_revoked(no, &places, self.now, &mut Wakeups::default());
                 }
                 Step::Take(places) => told.taken.extend(self.names(&places)),
             }
@@ -166,12 +166,12 @@ impl Bench {
     }
 
     fn owned(&self, no: MemberNo) -> Vec<(&'static str, i32)> {
-        let owned: Vec<Place> = self.group.members[&no].owned.iter().copied().collect();
+        let owned: Vec<PartitionRef> = self.group.members[&no].owned.iter().copied().collect();
         self.names(&owned)
     }
 
     fn leave(&mut self, no: MemberNo) {
-        self.group.leave(no, self.now, 7, &mut Wakes::default());
+        self.group.leave(no, self.now, 7, &mut Wakeups::default());
     }
 
     fn has_news(&self, no: MemberNo) -> bool {
@@ -218,12 +218,12 @@ fn every_join_and_every_leave_raises_the_epoch() {
 #[test]
 fn a_member_that_is_unknown_or_removed_gets_an_error() {
     let mut bench = Bench::new();
-    assert_eq!(bench.beat(99), Err(Gone::Removed));
+    assert_eq!(bench.heartbeat(99), Err(RemovalReason::Removed));
     let a = bench.join(&["t"]);
     bench.poll(a).unwrap();
     bench.leave(a);
-    assert_eq!(bench.beat(a), Err(Gone::Removed));
-    assert_eq!(bench.group.check_owner(a, None, [("t", 0)].into_iter()), Err(Gone::Removed));
+    assert_eq!(bench.heartbeat(a), Err(RemovalReason::Removed));
+    assert_eq!(bench.group.check_owner(a, None, [("t", 0)].into_iter()), Err(RemovalReason::Removed));
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn a_member_that_does_not_poll_is_removed_and_others_get_its_partitions() {
     bench.now += Duration::from_millis(1);
     assert_eq!(bench.poll(b).unwrap().taken.len(), 2);
     assert_eq!(bench.owned(b), ALL);
-    assert_eq!(bench.poll(a), Err(Gone::Removed));
+    assert_eq!(bench.poll(a), Err(RemovalReason::Removed));
 }
 
 #[test]
@@ -248,8 +248,8 @@ fn a_member_in_a_poll_cannot_expire_until_its_listener_runs() {
     let a = bench.join(&["t"]);
     let b = bench.join(&["t"]);
     bench.poll(b).unwrap();
-    assert!(matches!(bench.beat(a), Ok(Step::Take(_))));
-    assert_eq!(bench.beat(a), Ok(Step::Nothing));
+    assert!(matches!(bench.heartbeat(a), Ok(Step::Take(_))));
+    assert_eq!(bench.heartbeat(a), Ok(Step::Nothing));
     bench.now += 10 * POLL;
     bench.leave(b);
     bench.poll(a).unwrap();
@@ -257,20 +257,20 @@ fn a_member_in_a_poll_cannot_expire_until_its_listener_runs() {
 
     let c = bench.join(&["t"]);
     bench.poll(c).unwrap();
-    assert!(matches!(bench.beat(a), Ok(Step::GiveBack(_))));
+    assert!(matches!(bench.heartbeat(a), Ok(Step::GiveBack(_))));
     for _ in 0..2 {
         bench.now += POLL / 2;
         bench.poll(c).unwrap();
     }
     assert_eq!(bench.owned(c), ALL, "a listener that hangs does not hold the others up");
-    assert_eq!(bench.beat(a), Err(Gone::Removed));
+    assert_eq!(bench.heartbeat(a), Err(RemovalReason::Removed));
 }
 
 #[test]
 fn a_sleeping_task_cannot_expire_until_the_group_needs_it() {
     let mut bench = Bench::new();
     let a = bench.join(&["t"]);
-    while bench.beat(a) != Ok(Step::Nothing) {
+    while bench.heartbeat(a) != Ok(Step::Nothing) {
         if let Some(plan) = bench.plan() {
             let answer = plan.assignor.assign(&plan.spec);
             bench.install(&plan, &answer);
@@ -304,8 +304,12 @@ fn a_static_member_keeps_its_partitions_while_its_consumer_is_away() {
     assert_eq!(bench.group.epoch, epoch, "nothing moves");
     assert_eq!(bench.poll_as(again, Some("i")).unwrap().taken, owned);
     assert_eq!(bench.owned(b), others);
-    assert_eq!(bench.beat_as(a, Some("i")), Err(Gone::Fenced), "the old one is not the member any more");
-    assert_eq!(bench.group.check_owner(a, Some("i"), [("t", 0)].into_iter()), Err(Gone::Fenced));
+    assert_eq!(
+        bench.beat_as(a, Some("i")),
+        Err(RemovalReason::Fenced),
+        "the old one is not the member any more"
+    );
+    assert_eq!(bench.group.check_owner(a, Some("i"), [("t", 0)].into_iter()), Err(RemovalReason::Fenced));
 
     bench.leave(again);
     bench.now += SESSION;
@@ -320,11 +324,12 @@ fn a_second_consumer_with_the_same_instance_id_fences_the_first() {
     bench.poll_as(a, Some("i")).unwrap();
     let b = bench.join_static("i");
     assert!(bench.has_news(a), "it may sleep in a poll");
-    assert_eq!(bench.beat_as(a, Some("i")), Err(Gone::Fenced));
-    bench.group.leave(a, bench.now, 0, &mut Wakes::default());
+    assert_eq!(bench.beat_as(a, Some("i")), Err(RemovalReason::Fenced));
+    bench.group.leave(a, bench.now, 0, &mut Wakeups::default());
     assert_eq!(bench.poll_as(b, Some("i")).unwrap().taken, ALL);
     bench.leave(b);
-    let changed = bench.join_as(Joining { wanted: Arc::default(), ..bench.joining(&[], Some("i")) }).unwrap();
+    let changed =
+        bench.join_as(JoinSettings { wanted: Arc::default(), ..bench.joining(&[], Some("i")) }).unwrap();
     assert_eq!(bench.poll_as(changed, Some("i")).unwrap(), Told::default(), "it wants other topics");
     let c = bench.join(&["t"]);
     assert_eq!(bench.poll(c).unwrap().taken, ALL, "what it does not want is free at once");
@@ -351,24 +356,24 @@ fn a_static_member_that_stops_polling_expires_after_both_timeouts() {
     bench.poll(b).unwrap();
     bench.now += SESSION + Duration::from_millis(1);
     assert_eq!(bench.poll(b).unwrap().taken.len(), 2);
-    assert_eq!(bench.poll_as(a, Some("i")), Err(Gone::Removed));
+    assert_eq!(bench.poll_as(a, Some("i")), Err(RemovalReason::Removed));
 }
 
 #[test]
 fn members_vote_for_an_assignor_that_all_of_them_have() {
-    let strategies = |names: &[AssignmentStrategy]| -> Arc<[Named]> {
-        names.iter().map(|strategy| Named::new(Arc::new(*strategy))).collect()
+    let strategies = |names: &[AssignmentStrategy]| -> Arc<[NamedAssignor]> {
+        names.iter().map(|strategy| NamedAssignor::new(Arc::new(*strategy))).collect()
     };
     use AssignmentStrategy::{Range, RoundRobin, Sticky};
     let mut bench = Bench::new();
-    let with = |bench: &Bench, names: &[AssignmentStrategy]| Joining {
+    let with = |bench: &Bench, names: &[AssignmentStrategy]| JoinSettings {
         assignors: strategies(names),
         ..bench.joining(&["t"], None)
     };
     bench.join_as(with(&bench, &[Range, RoundRobin])).unwrap();
     let second = bench.join_as(with(&bench, &[RoundRobin])).unwrap();
     assert_eq!(bench.plan().unwrap().assignor.name(), "roundrobin");
-    bench.group.set_planning(false, bench.now, &mut Wakes::default());
+    bench.group.set_planning(false, bench.now, &mut Wakeups::default());
     assert_eq!(bench.join_as(with(&bench, &[Sticky])), None);
     assert_eq!(bench.join_as(with(&bench, &[Range])), None, "the second does not know it");
     bench.leave(second);
@@ -442,7 +447,7 @@ fn an_assignment_for_an_old_epoch_is_computed_again() {
     let plan = bench.plan().unwrap();
     let answer = plan.assignor.assign(&plan.spec);
     let b = bench.join(&["t"]);
-    assert_eq!(bench.beat(b), Ok(Step::Nothing), "somebody is at it");
+    assert_eq!(bench.heartbeat(b), Ok(Step::Nothing), "somebody is at it");
     assert!(bench.plan().is_none());
     assert_eq!(bench.install(&plan, &answer), Installed::Late);
     assert!(bench.has_news(b), "one of them has to plan anew");

@@ -8,8 +8,8 @@
 
 use std::fmt;
 
-use super::offsets::{By, append, encode, writing};
-use super::{GroupCell, Groups, OffsetAndMetadata, Seat};
+use super::offsets::{Committer, append, encode, writing};
+use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
 use crate::error::{ErrorKind, Result};
 use crate::log::{Identity, Log};
 use crate::sync::{Arc, callback};
@@ -25,7 +25,7 @@ pub struct GroupMetadata {
     pub(crate) groups: Arc<Groups>,
     pub(crate) cell: Arc<GroupCell>,
     /// `None` if the partitions were assigned by the program.
-    pub(crate) seat: Option<Seat>,
+    pub(crate) handle: Option<MemberHandle>,
 }
 
 impl GroupMetadata {
@@ -34,19 +34,19 @@ impl GroupMetadata {
         &self.cell.id
     }
 
-    fn by(&self) -> By<'_> {
-        self.seat.as_ref().map_or(By::Outside, By::Member)
+    fn by(&self) -> Committer<'_> {
+        self.handle.as_ref().map_or(Committer::Outside, Committer::Member)
     }
 }
 
 impl fmt::Debug for GroupMetadata {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupMetadata").field("group", &self.cell.id).field("seat", &self.seat).finish()
+        f.debug_struct("GroupMetadata").field("group", &self.cell.id).field("handle", &self.handle).finish()
     }
 }
 
 /// Offsets that are to be committed with a transaction.
-pub(crate) struct Done {
+pub(crate) struct TxnOffsets {
     member: GroupMetadata,
     offsets: Vec<(Arc<str>, i32, OffsetAndMetadata)>,
 }
@@ -58,9 +58,9 @@ pub(crate) struct InTransaction<'t> {
     pub(crate) enlist: &'t dyn Fn(&Arc<Log>) -> Result<()>,
 }
 
-impl Done {
+impl TxnOffsets {
     pub(crate) fn new(member: GroupMetadata, offsets: Vec<(Arc<str>, i32, OffsetAndMetadata)>) -> Self {
-        Done { member, offsets }
+        TxnOffsets { member, offsets }
     }
 
     pub(crate) fn cell(&self) -> &GroupCell {
@@ -68,7 +68,7 @@ impl Done {
     }
 
     /// Takes over later offsets of the same group. Returns them if they belong to another group.
-    pub(crate) fn merge(&mut self, later: Done) -> Option<Done> {
+    pub(crate) fn merge(&mut self, later: TxnOffsets) -> Option<TxnOffsets> {
         if !Arc::ptr_eq(&self.member.cell, &later.member.cell) {
             return Some(later);
         }
@@ -108,25 +108,25 @@ impl Done {
             .map(|(topic, partition, offset)| (&**topic, *partition, offset.clone()))
             .collect();
         loop {
-            let now_ms = groups.context.clock.now_ms();
+            let now_ms = groups.env.clock.now_ms();
             let checked = groups.check_offsets(cell, &offsets, now_ms);
             checked.refused?;
             let log = groups.log_to_write(cell)?;
             (txn.enlist)(&log)?;
             let next = log.producers.next_sequence(txn.identity.id, txn.identity.epoch)?;
             let mut batches = encode(&cell.id, &checked.changes, now_ms, Some((txn.identity, next)))?;
-            let (time, mut wakes) = (groups.time(), super::Wakes::default());
+            let (time, mut wakeups) = (groups.time(), super::Wakeups::default());
             let written = writing(cell, &log, |written| {
                 if !checked.places.iter().all(|place| groups.is_there(place)) {
                     // A partition was opened again, or its topic was deleted.
                     return Ok(false);
                 }
-                groups.check_committer(cell, self.member.by(), &checked.accepted, time, &mut wakes)?;
+                groups.check_committer(cell, self.member.by(), &checked.accepted, time, &mut wakeups)?;
                 append(&log, &mut batches, written)?;
                 written.undecided += 1;
                 Ok(true)
             });
-            wakes.ring();
+            wakeups.notify();
             if written? {
                 return Ok(());
             }
@@ -135,11 +135,11 @@ impl Done {
 }
 
 impl Groups {
-    fn check_now(&self, cell: &GroupCell, by: By<'_>, partitions: &[(&str, i32)]) -> Result<()> {
+    fn check_now(&self, cell: &GroupCell, by: Committer<'_>, partitions: &[(&str, i32)]) -> Result<()> {
         self.check_writable()?;
-        let mut wakes = super::Wakes::default();
-        let checked = self.check_committer(cell, by, partitions, self.time(), &mut wakes);
-        wakes.ring();
+        let mut wakeups = super::Wakeups::default();
+        let checked = self.check_committer(cell, by, partitions, self.time(), &mut wakeups);
+        wakeups.notify();
         checked
     }
 }

@@ -16,7 +16,7 @@ use crate::types::Durability;
 impl Log {
     /// Uses `config` from the next append on.
     pub(crate) fn set_config(self: &Arc<Self>, config: &Arc<TopicConfig>) {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             self.settings.replace(config);
             return;
         }
@@ -24,7 +24,7 @@ impl Log {
         let becomes = Some(config.durability).filter(|new| *new != self.config().durability);
         if becomes == Some(Durability::Disk) {
             self.flush.committed_file.open(self);
-            self.begin_to_tell();
+            self.start_committed_file();
         }
         self.writer.set_config(config, |next_offset| {
             self.settings.replace(config);
@@ -37,11 +37,11 @@ impl Log {
             }
         });
         if becomes == Some(Durability::PageCache) {
-            self.cease_to_tell();
+            self.clear_committed_file();
         }
         self.key_index().settings_changed(was_indexed);
         self.flush.wake_all();
-        self.bells.ring();
+        self.waiters.notify();
         self.run_completions();
     }
 

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::producers::state::goes_on;
-use super::producers::{First, refusal};
+use super::producers::{FirstBatch, refusal};
 use super::roll::{RollCheck, should_roll};
 use super::sizes::RollLimits;
 use super::{Log, LogCore};
@@ -94,7 +94,7 @@ impl Log {
     /// Appends the first of `batches`, and as many more as fit into the same segment, with one write. Returns
     /// their number, and sets the offsets in their headers. After an error nothing was appended.
     ///
-    /// Returns 0 if too many bytes are unsynced. Then call [`Log::let_sync_go_first`] and try again.
+    /// Returns 0 if too many bytes are unsynced. Then call [`Log::wait_for_sync_window`] and try again.
     ///
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
@@ -103,8 +103,8 @@ impl Log {
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
     ) -> Result<usize> {
-        let count = self.append_quietly(batches, expected_end);
-        self.tell_append(count.as_ref().is_ok_and(|count| *count > 0));
+        let count = self.append_without_notifying(batches, expected_end);
+        self.notify_appended(count.as_ref().is_ok_and(|count| *count > 0));
         count
     }
 
@@ -118,16 +118,16 @@ impl Log {
         let mut asked = false;
         loop {
             match self.append(batches, expected_end) {
-                Ok(0) => drop(self.let_sync_go_first(None)?),
-                Err(full) if full.is_full() && self.context.make_room(&full, &mut asked) => {}
+                Ok(0) => drop(self.wait_for_sync_window(None)?),
+                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
                 appended => return appended,
             }
         }
     }
 
     /// Like [`Log::append`], but wakes no threads and calls no completions. For callers that hold a lock:
-    /// they call [`Log::tell_append`] when they have given it back.
-    pub(crate) fn append_quietly(
+    /// they call [`Log::notify_appended`] when they have given it back.
+    pub(crate) fn append_without_notifying(
         &self,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
@@ -135,7 +135,7 @@ impl Log {
         self.producers.prepare_to_write()?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         if self.settings.gives_timestamps() {
             batches.iter_mut().for_each(|batch| batch.stamp_append_time(now_ms));
         }
@@ -156,27 +156,26 @@ impl Log {
     ) -> Result<usize> {
         let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
         // Readers of a full store must not wait for transactions that cannot be ended.
-        let admitted =
-            if is_marker(batches) { Ok(()) } else { self.context.quota.admit_to(self.topic(), bytes) };
+        let admitted = if is_marker(batches) { Ok(()) } else { self.env.quota.admit_to(self.topic(), bytes) };
         let appended = admitted.and_then(|()| self.append_to_tail(batches, expected_end, now_ms));
         if appended.as_ref().is_err_and(Error::is_full) {
-            self.context.cleaner.request(CleanerWork::FreeSpace);
+            self.env.cleaner.request(CleanerWork::FreeSpace);
         }
         appended
     }
 
-    /// Appends all batches like [`Log::append_quietly`], and waits for a sync where one has to come first. `end`
+    /// Appends all batches like [`Log::append_without_notifying`], and waits for a sync where one has to come first. `end`
     /// becomes the end of the last appended batch, also if a later one fails.
-    pub(crate) fn append_all_quietly(
+    pub(crate) fn append_all_without_notifying(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         end: &mut Offset,
     ) -> Result<()> {
         let mut rest = batches;
         while !rest.is_empty() {
-            let count = self.append_quietly(rest, None)?;
+            let count = self.append_without_notifying(rest, None)?;
             if count == 0 {
-                self.let_sync_go_first(None)?;
+                self.wait_for_sync_window(None)?;
             }
             let (done, left) = rest.split_at_mut(count);
             *end = done.last().map_or(*end, |last| last.header().next_offset());
@@ -187,15 +186,15 @@ impl Log {
 
     /// Wakes readers and the threads that sync, if something was appended. If the log has failed, wakes all
     /// waiting threads.
-    pub(crate) fn tell_append(self: &Arc<Self>, appended: bool) {
+    pub(crate) fn notify_appended(self: &Arc<Self>, appended: bool) {
         if self.failure().is_some() {
-            self.tell_failure();
+            self.notify_failure();
             self.run_completions();
         }
         if appended {
-            self.note_unsynced();
+            self.schedule_sync();
             // In a `Disk` topic too, because a waiting reader commits the records that it waits for.
-            self.bells.ring();
+            self.waiters.notify();
         }
     }
 
@@ -227,16 +226,16 @@ impl Log {
             let limits = self.roll_limits(&tail.config);
             let mut producers = self.producers.begin_append();
             match producers.check(batch).map_err(|why| refusal(why, self.topic(), self.partition))? {
-                First::Duplicate { base_offset, timestamp } => {
+                FirstBatch::Duplicate { base_offset, timestamp } => {
                     batch.place_duplicate(base_offset, self.leader_epoch, timestamp);
                     return Ok(1);
                 }
-                First::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
+                FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
                     let count = self.place(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
-                    return self.write(&mut tail, group, |active| producers.take_in(active, group));
+                    return self.write(&mut tail, group, |active| producers.apply(active, group));
                 }
-                First::Append => drop(producers),
+                FirstBatch::Append => drop(producers),
             }
             tail = self.roll_with(tail, now_ms)?;
         }
@@ -272,8 +271,8 @@ impl Log {
         count
     }
 
-    /// Writes batches that have their offsets, calls `take_in`, and publishes the batches.
-    fn write(&self, tail: &mut Tail, group: &[Sealed], take_in: impl FnOnce(&Segment)) -> Result<usize> {
+    /// Writes batches that have their offsets, calls `apply`, and publishes the batches.
+    fn write(&self, tail: &mut Tail, group: &[Sealed], apply: impl FnOnce(&Segment)) -> Result<usize> {
         let Some(last) = group.last() else { return Ok(0) };
         let written = match group {
             [one] => tail.active.write(&[one.bytes()]),
@@ -281,13 +280,13 @@ impl Log {
         };
         let position = written
             .map_err(|failed| if failed.cut_back { failed.error } else { self.fail(&failed.error) })?;
-        take_in(&tail.active);
+        apply(&tail.active);
         tail.fill = tail.active.publish(position, group.iter().map(Sealed::header));
         tail.next_offset = last.header().next_offset();
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
-        self.context.quota.took(bytes);
+        self.env.quota.add(bytes);
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
         if self.settings.on_disk() {
             self.flush.unsynced.add(bytes);
@@ -309,7 +308,7 @@ impl Log {
                 self.fail(&ErrorKind::Panicked { work: "created a segment" }.into());
                 self.writer.tail.lock().rolling = false;
                 self.writer.rolled.notify_all();
-                self.tell_failure();
+                self.notify_failure();
                 resume_unwind(panic)
             });
         tail = self.writer.tail.lock();
@@ -336,15 +335,15 @@ impl Log {
         // Loads the state of the producers: its snapshot is written with the next segment, and the segments
         // that it is read from may be removed soon.
         self.producers.prepare_to_write()?;
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         let tail = self.writer.after_roll(self.writer.tail.lock());
         self.check_writable()?;
         if tail.active.written() == 0 || !wanted(tail.next_offset) {
             return Ok(tail.active.written() == 0);
         }
-        drop(self.roll_with(tail, now_ms).inspect_err(|_| self.tell_failure())?);
+        drop(self.roll_with(tail, now_ms).inspect_err(|_| self.notify_failure())?);
         // The sealed segment must be synced even if no append follows.
-        self.note_unsynced();
+        self.schedule_sync();
         Ok(true)
     }
 
@@ -377,7 +376,7 @@ impl Log {
             }
         }
         let new = Segment::create(
-            &self.context.storage,
+            &self.env.storage,
             &self.dir,
             base,
             LogCore::segment_config(config, self.contiguous),
@@ -391,7 +390,7 @@ impl Log {
             self.flush.unsynced.add_sealed(old);
         }
         self.segments.roll(&new);
-        self.tell_closed(config);
+        self.request_cleaning(config);
         Ok(new)
     }
 }

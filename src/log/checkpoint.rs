@@ -2,11 +2,11 @@
 //! a copy.
 //!
 //! Invariants:
-//! - A [`Moment`] is committed, and durable in its log too. So neither a crash nor a recovery removes anything that a
+//! - A [`LogSnapshot`] is committed, and durable in its log too. So neither a crash nor a recovery removes anything that a
 //!   copy has.
 //! - It does not change: all segments but the last are closed, and the last one only grows after `position`. Segments
 //!   that retention or compaction remove later stay readable.
-//! - In a read-only store, only a log that [`open_still`](super::open_still) has opened is copied, because its files do not
+//! - In a read-only store, only a log that [`open_snapshot`](super::open_snapshot) has opened is copied, because its files do not
 //!   change.
 
 use std::path::Path;
@@ -16,7 +16,7 @@ use super::flush::committed_file::Committed;
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::producers::state::ProducerState;
 use super::recovery::start::{below, epochs_from};
-use super::{Context, Log};
+use super::{Log, LogEnv};
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::{AbortedTxn, Fault, Segment};
 use crate::storage::{Storage, check_sum, read_small};
@@ -46,8 +46,8 @@ pub(super) fn is_finished(storage: &dyn Storage, root: &Path) -> Result<Option<b
 
 /// Returns true if the store is a checkpoint that cannot be used until a refresh, which may have been
 /// interrupted, is completed.
-pub(crate) fn is_unfinished(context: &Context) -> bool {
-    matches!(is_finished(context.storage.as_ref(), &context.root), Ok(Some(false)))
+pub(crate) fn is_unfinished(env: &LogEnv) -> bool {
+    matches!(is_finished(env.storage.as_ref(), &env.root), Ok(Some(false)))
 }
 
 /// The error for using an incomplete checkpoint.
@@ -61,7 +61,7 @@ pub(super) fn unfinished(root: &Path) -> Error {
 
 /// A log as it was at one moment.
 #[derive(Debug)]
-pub(crate) struct Moment {
+pub(crate) struct LogSnapshot {
     log: Arc<Log>,
     /// The closed segments, which belong to it completely.
     pub(crate) sealed: Vec<Arc<Segment>>,
@@ -76,12 +76,12 @@ pub(crate) struct Moment {
     /// The leader epochs from the start on. There are none if a broker's file is missing or damaged.
     pub(crate) epochs: Vec<(i32, Offset)>,
     /// A snapshot of the producers at the end.
-    pub(crate) snapshot: Vec<u8>,
+    pub(crate) producer_snapshot: Vec<u8>,
 }
 
-/// What was noted of a log. It becomes a [`Moment`] when it is synced.
+/// What was noted of a log. It becomes a [`LogSnapshot`] when it is synced.
 #[derive(Debug)]
-pub(crate) struct Noted {
+pub(crate) struct PendingSnapshot {
     log: Arc<Log>,
     segments: Vec<Arc<Segment>>,
     position: u64,
@@ -94,15 +94,15 @@ pub(crate) struct Noted {
     producers: Result<ProducerState>,
 }
 
-impl Noted {
-    /// Notes what takes time, so that [`Noted::at_one_instant`] has only the changes to add.
-    pub(crate) fn begin(log: &Arc<Log>) -> Result<Noted> {
-        let epochs = match read_epochs(log.context.storage.as_ref(), &log.dir.join(LEADER_EPOCHS)) {
+impl PendingSnapshot {
+    /// Notes what takes time, so that [`PendingSnapshot::at_one_instant`] has only the changes to add.
+    pub(crate) fn begin(log: &Arc<Log>) -> Result<PendingSnapshot> {
+        let epochs = match read_epochs(log.env.storage.as_ref(), &log.dir.join(LEADER_EPOCHS)) {
             Err(error) if error.is_corrupt() => Vec::new(),
             epochs => epochs?,
         };
         let segments = log.segments.all();
-        Ok(Noted {
+        Ok(PendingSnapshot {
             log: Arc::clone(log),
             position: segments.last().map_or(0, |last| last.written()),
             segments,
@@ -116,26 +116,26 @@ impl Noted {
 
     /// Notes the state that a kill of the process would leave of these logs, which belong to a writable store.
     /// Appends wait meanwhile. Only one thread of a store may call this with several logs at a time.
-    pub(crate) fn at_one_instant(mut all: Vec<&mut Noted>) {
-        let logs: Vec<Arc<Log>> = all.iter().map(|noted| Arc::clone(&noted.log)).collect();
+    pub(crate) fn at_one_instant(mut all: Vec<&mut PendingSnapshot>) {
+        let logs: Vec<Arc<Log>> = all.iter().map(|pending| Arc::clone(&pending.log)).collect();
         // No other thread waits for the end of one log while it holds that of another.
         let paused: Vec<_> = logs.iter().map(|log| log.writer.pause()).collect();
         // Freeing a segment can close a file, so that happens after the ends are unlocked.
         let mut outdated = Vec::new();
-        for (noted, log) in all.iter_mut().zip(&logs) {
+        for (pending, log) in all.iter_mut().zip(&logs) {
             let is_last =
-                |last: Arc<Segment>| noted.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
-            if !(log.segments.last().is_some_and(is_last) && log.segments.hold(&noted.segments)) {
-                outdated.push(std::mem::replace(&mut noted.segments, log.segments.all()));
+                |last: Arc<Segment>| pending.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
+            if !(log.segments.last().is_some_and(is_last) && log.segments.hold(&pending.segments)) {
+                outdated.push(std::mem::replace(&mut pending.segments, log.segments.all()));
             }
             // A roll changes the list before it changes the active segment of the tail.
-            noted.position = noted.segments.last().map_or(0, |last| last.written());
-            noted.end = log.log_end();
+            pending.position = pending.segments.last().map_or(0, |last| last.written());
+            pending.end = log.log_end();
             // Retention and compaction change these before they change the list.
-            (noted.log_start, noted.cleaned) = (log.log_start(), log.compaction.cleaned());
-            let whole_from = noted.log_start.max(noted.cleaned.sparse_below);
-            if noted.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
-                noted.producers = log.producers.state();
+            (pending.log_start, pending.cleaned) = (log.log_start(), log.compaction.cleaned());
+            let whole_from = pending.log_start.max(pending.cleaned.sparse_below);
+            if pending.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
+                pending.producers = log.producers.state();
             }
         }
         drop(paused);
@@ -143,13 +143,14 @@ impl Noted {
 
     /// Commits and syncs what was noted, whatever the durability. Otherwise a power cut could remove records that a
     /// copy has, and other records would get their offsets.
-    pub(crate) fn finish(self) -> Result<Moment> {
-        let Noted { log, mut segments, position, end, log_start, cleaned, epochs, producers } = self;
-        if !log.context.is_read_only() && (log.recovery_point() < end || log.high_watermark() < end) {
+    pub(crate) fn finish(self) -> Result<LogSnapshot> {
+        let PendingSnapshot { log, mut segments, position, end, log_start, cleaned, epochs, producers } =
+            self;
+        if !log.env.is_read_only() && (log.recovery_point() < end || log.high_watermark() < end) {
             log.sync_all()?;
         }
-        let snapshot = {
-            let _still = log.hold_clock();
+        let producer_snapshot = {
+            let _frozen = log.freeze_clock();
             let _names = log.keep_file_names()?;
             log.producers.snapshot_after(producers?, &segments, end)?
         };
@@ -166,18 +167,28 @@ impl Noted {
             }
         }
         let last = segments.pop().ok_or(ErrorKind::Closed)?;
-        Ok(Moment { log, sealed: segments, last, position, end, log_start, cleaned, epochs, snapshot })
+        Ok(LogSnapshot {
+            log,
+            sealed: segments,
+            last,
+            position,
+            end,
+            log_start,
+            cleaned,
+            epochs,
+            producer_snapshot,
+        })
     }
 }
 
-impl Moment {
+impl LogSnapshot {
     /// Returns the disk from which the files of the partition are read.
     pub(crate) fn storage(&self) -> &dyn Storage {
-        self.log.context.storage.as_ref()
+        self.log.env.storage.as_ref()
     }
 
     pub(crate) fn is_read_only(&self) -> bool {
-        self.log.context.is_read_only()
+        self.log.env.is_read_only()
     }
 
     /// Keeps the files of the log from being renamed, replaced or removed until the guard is dropped.
@@ -202,7 +213,7 @@ impl Moment {
         Ok(aborted)
     }
 
-    /// Makes [`Moment::aborted`] agree with the batches of a segment, if the log still has it.
+    /// Makes [`LogSnapshot::aborted`] agree with the batches of a segment, if the log still has it.
     pub(crate) fn correct_aborted(&self, segment: &Segment) -> Result<()> {
         let base = segment.base();
         match self.log.segments.of(base) {
@@ -228,29 +239,30 @@ impl Moment {
     }
 
     /// Commits and syncs everything that was written before the call, and returns it.
-    pub(crate) fn take(log: &Arc<Log>) -> Result<Moment> {
+    pub(crate) fn take(log: &Arc<Log>) -> Result<LogSnapshot> {
         callback::check_outside("copying a partition")?;
-        let mut noted = Noted::begin(log)?;
-        if !log.context.is_read_only() {
-            let _still = log.hold_clock();
-            Noted::at_one_instant(vec![&mut noted]);
+        let mut pending = PendingSnapshot::begin(log)?;
+        if !log.env.is_read_only() {
+            let _frozen = log.freeze_clock();
+            PendingSnapshot::at_one_instant(vec![&mut pending]);
         }
-        noted.finish()
+        pending.finish()
     }
 
     /// Returns what a log of a read-only store had when it ended at `end`. Returns `None` if records from there on
     /// were deleted or compacted since, because then the earlier ones are not what they were.
-    pub(crate) fn at(log: &Arc<Log>, end: Offset) -> Result<Option<Moment>> {
-        let mut noted = Noted::begin(log)?;
-        if end >= noted.end {
-            return noted.finish().map(Some);
+    pub(crate) fn at(log: &Arc<Log>, end: Offset) -> Result<Option<LogSnapshot>> {
+        let mut pending = PendingSnapshot::begin(log)?;
+        if end >= pending.end {
+            return pending.finish().map(Some);
         }
-        noted.segments.retain(|segment| segment.base() <= end);
-        let Cleaned { sparse_below, needed_to, .. } = noted.cleaned;
-        let is_as_then =
-            |last: &&Arc<Segment>| noted.log_start <= end && needed_to <= end && sparse_below <= last.base();
-        let Some(last) = noted.segments.last().filter(is_as_then) else { return Ok(None) };
-        noted.position = match last.find(end) {
+        pending.segments.retain(|segment| segment.base() <= end);
+        let Cleaned { sparse_below, needed_to, .. } = pending.cleaned;
+        let is_as_then = |last: &&Arc<Segment>| {
+            pending.log_start <= end && needed_to <= end && sparse_below <= last.base()
+        };
+        let Some(last) = pending.segments.last().filter(is_as_then) else { return Ok(None) };
+        pending.position = match last.find(end) {
             Ok(landing) => landing.map_or(last.written(), |landing| landing.position),
             Err(Fault::Disk(error)) => return Err(error),
             Err(Fault::Bytes { position, why }) => {
@@ -258,7 +270,7 @@ impl Moment {
                 return Err(log.damaged(why));
             }
         };
-        (noted.end, noted.producers) = (end, log.producers.state_at(end));
-        noted.finish().map(Some)
+        (pending.end, pending.producers) = (end, log.producers.state_at(end));
+        pending.finish().map(Some)
     }
 }

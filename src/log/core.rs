@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::ends::Ends;
-use super::env::Context;
+use super::env::LogEnv;
 use super::records::Source;
 use super::segments::Segments;
 use super::settings::Settings;
@@ -15,12 +15,12 @@ use crate::metrics::TrafficCounter;
 use crate::segment::SegmentConfig;
 use crate::segment::name::SegmentFile;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
-use crate::time::Still;
+use crate::time::ClockFreeze;
 use crate::types::{Durability, Offset, TopicName};
 
 #[derive(Debug)]
 pub(crate) struct LogCore {
-    pub(super) context: Arc<Context>,
+    pub(super) env: Arc<LogEnv>,
     pub(super) topic: TopicName,
     pub(super) partition: i32,
     pub(super) dir: Arc<Path>,
@@ -74,9 +74,9 @@ impl Health {
 }
 
 impl LogCore {
-    /// See [`Context::hold_clock`].
-    pub(crate) fn hold_clock(&self) -> Still {
-        self.context.hold_clock()
+    /// See [`LogEnv::freeze_clock`].
+    pub(crate) fn freeze_clock(&self) -> ClockFreeze {
+        self.env.freeze_clock()
     }
 
     pub(crate) fn topic(&self) -> &str {
@@ -128,7 +128,7 @@ impl LogCore {
 
     /// Returns whether the store is in memory and does not outlive the process.
     pub(crate) fn is_in_memory(&self) -> bool {
-        self.context.is_in_memory()
+        self.env.is_in_memory()
     }
 
     /// Identifies this log among all that the store has opened. It changes when the log is recovered.
@@ -187,7 +187,7 @@ impl LogCore {
         if let Some(failure) = self.health.failure.get() {
             return Err(failure.clone());
         }
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.dir.to_path_buf() }.into());
         }
         if self.health.closed.load(Ordering::Acquire) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
@@ -230,7 +230,7 @@ impl LogCore {
     /// Returns an error if the log has failed or was closed: another log may use its files then.
     pub(super) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
         let names = self.file_names.lock();
-        if !self.context.is_read_only() {
+        if !self.env.is_read_only() {
             self.check_writable()?;
         }
         Ok(names)
@@ -266,7 +266,7 @@ impl LogCore {
     }
 
     /// Counts offsets that a reader has skipped, because they were deleted.
-    pub(crate) fn note_missed(&self, offsets: u64) {
+    pub(crate) fn record_missed(&self, offsets: u64) {
         self.counters.missed.fetch_add(offsets, Ordering::Relaxed);
     }
 

@@ -24,7 +24,7 @@ pub(super) struct Encryption {
     /// Only one thread encrypts at a time, so that no other one takes its offsets.
     turn: Mutex<()>,
     #[cfg(feature = "encryption")]
-    checked: topic_keys::Checked,
+    checked: topic_keys::KeyringCheck,
 }
 
 impl Encryption {
@@ -34,7 +34,7 @@ impl Encryption {
             cipher,
             turn: Mutex::ranked(Rank::Encryption, ()),
             #[cfg(feature = "encryption")]
-            checked: topic_keys::Checked::default(),
+            checked: topic_keys::KeyringCheck::default(),
         }
     }
 
@@ -107,7 +107,7 @@ impl Log {
         encryption.check_keyring(self)?;
         let keys = encryption.cipher.choose_keys(batches)?;
         #[cfg(feature = "encryption")]
-        encryption.note_first_key(self, keys.first());
+        encryption.record_first_key(self, keys.first());
         let _turn = encryption.turn.lock();
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());

@@ -50,38 +50,38 @@ use std::ops::Deref;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::name;
-use crate::sync::{Arc, Bells};
+use crate::sync::{Arc, Waiters};
 use crate::types::Offset;
 use append::LogWriter;
 use compact::Compactor;
 use core::LogCore;
 use flush::LogFlush;
-use follower::{Follow, Follower};
+use follower::{Follower, FollowerState};
 use key_index::{KeyIndex, LazyKeyIndex};
 use producers::Producers;
 use retention::log_start::Retention;
 
-pub(crate) use checkpoint::{Moment, Noted};
+pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
 pub(crate) use env::opened::OpenedLog;
-pub(crate) use env::{Context, EnvOptions, Mode, OFFSET_FILES_INTERVAL};
+pub(crate) use env::{EnvOptions, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::Completion;
-pub(crate) use flush::multi_log::Goal;
-pub(crate) use follower::snapshot::{open_still, open_written};
-pub(crate) use follower::watcher::Lookout;
-pub(crate) use key_index::{IndexMemory, Wanted};
+pub(crate) use flush::multi_log::SyncRequest;
+pub(crate) use follower::snapshot::{open_snapshot, open_written};
+pub(crate) use follower::watcher::Watcher;
+pub(crate) use key_index::{IndexMemory, SearchTerm};
 pub(crate) use producers::markers::{Markers, show_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::stable_ends;
-pub(crate) use read::{Place, ReadOptions};
+pub(crate) use read::{ReadCursor, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
-pub(crate) use retention::log_start::{Gone, Move};
+pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{AgedBy, Fate, GroupPositions};
-pub(crate) use stats::LogFigures;
-pub(crate) use unopened::AtRest;
+pub(crate) use stats::LogStats;
+pub(crate) use unopened::UnopenedStats;
 pub(crate) use verify::findings::readable;
 pub use verify::findings::{Finding, VerifyReport};
 pub(crate) use verify::{Claims, verify};
@@ -99,11 +99,11 @@ pub(crate) struct Log {
     writer: LogWriter,
     flush: LogFlush,
     pub(crate) producers: Producers,
-    pub(crate) bells: Arc<Bells>,
-    pub(crate) compaction: compact::State,
+    pub(crate) waiters: Arc<Waiters>,
+    pub(crate) compaction: compact::CompactionState,
     key_index: LazyKeyIndex,
     /// Only in a read-only store. Others may have ten thousand logs, so it is boxed.
-    follow: Option<Box<Follow>>,
+    follow: Option<Box<FollowerState>>,
     /// Only in encrypted topics, and boxed for the same reason.
     encryption: Option<Box<encryption::Encryption>>,
 }
@@ -137,8 +137,8 @@ impl Log {
     }
 
     /// In a read-only store, takes over what the writer has done since the last call.
-    pub(crate) fn look(&self) -> Result<()> {
-        self.follower().map_or(Ok(()), |follower| follower.look())
+    pub(crate) fn refresh(&self) -> Result<()> {
+        self.follower().map_or(Ok(()), |follower| follower.refresh())
     }
 
     /// Returns the recovery point for the offset file. A broker repairs only the segment that contains it and
@@ -152,15 +152,15 @@ impl Log {
     #[cold]
     pub(crate) fn poison(&self, error: &Error) -> Error {
         let poisoned = self.fail(error);
-        self.tell_failure();
+        self.notify_failure();
         poisoned
     }
 
     /// Wakes everyone who is affected by a failure. This can run user code, so no lock may be held.
     #[cold]
-    fn tell_failure(&self) {
+    fn notify_failure(&self) {
         self.flush.wake_all();
-        self.bells.ring();
+        self.waiters.notify();
     }
 
     /// Commits as much as possible, and accepts no more appends.
@@ -172,7 +172,7 @@ impl Log {
     /// Commits everything, completes the indexes, and accepts no more appends. Reads still work.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
         self.key_index().save();
-        if self.context.is_read_only() || !self.health.close() {
+        if self.env.is_read_only() || !self.health.close() {
             return Ok(());
         }
         let active = self.writer.wait_for_roll();
@@ -208,8 +208,8 @@ impl Log {
         drop(self.lead_until(None));
         self.segments.all().iter().for_each(|segment| segment.unmap());
         // This list would keep the files open.
-        self.context.flush.unsynced.forget(self);
-        self.tell_failure();
+        self.env.flush.unsynced.forget(self);
+        self.notify_failure();
     }
 
     /// Waits for a running compaction, work on the index by key, or removal. None of them starts in a closed log.

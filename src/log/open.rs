@@ -11,38 +11,38 @@ use super::records::Source;
 use super::recovery::open::{OpenHints, Opening};
 use super::segments::Segments;
 use super::settings::Settings;
-use super::{Context, Log, LogCore, RecoveryEvent, compact};
+use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::TrafficCounter;
-use crate::sync::{Arc, Bells, Mutex, Rank};
+use crate::sync::{Arc, Mutex, Rank, Waiters};
 use crate::types::{Durability, Offset, TopicName};
 
 impl Log {
     /// Opens the partition in `dir`. Also returns what recovery has found and done.
     pub(crate) fn open(
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         topic: &TopicName,
         partition: i32,
         config: Arc<TopicConfig>,
         hints: OpenHints,
-        bells: Arc<Bells>,
+        waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
-        let open = || Log::open_once(context, topic, partition, &config, hints.clone(), Arc::clone(&bells));
-        while_moving(context, open)
+        let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
+        while_moving(env, open)
     }
 
     pub(super) fn open_once(
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         topic: &TopicName,
         partition: i32,
         config: &Arc<TopicConfig>,
         hints: OpenHints,
-        bells: Arc<Bells>,
+        waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
-        let (pins, instance) = context.pins.add();
-        let mut opening = Opening::new(context, topic, partition, config, hints, &pins)?;
+        let (pins, instance) = env.pins.add();
+        let mut opening = Opening::new(env, topic, partition, config, hints, &pins)?;
         let (segments, next_offset) = opening.segments()?;
         if let Some(name) = &opening.in_flux {
             return Err(opening.in_motion(name));
@@ -61,12 +61,12 @@ impl Log {
         };
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
-        let producers = Producers::new(context, &dir, hints.contiguous, &segments, &ends, producers);
+        let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
         let source =
             Source { topic: topic.shared(), partition, instance, pins, read: TrafficCounter::default() };
         let log = Arc::new(Log {
             core: LogCore {
-                context: Arc::clone(context),
+                env: Arc::clone(env),
                 topic: topic.clone(),
                 partition,
                 dir,
@@ -83,33 +83,31 @@ impl Log {
             writer: LogWriter::new(Arc::clone(&active), next_offset, config),
             flush: LogFlush::default(),
             producers,
-            bells,
-            compaction: compact::State::new(cleaned, hints.cleaned_to),
+            waiters,
+            compaction: compact::CompactionState::new(cleaned, hints.cleaned_to),
             // A reader cannot know whether its writer has crashed.
-            key_index: LazyKeyIndex::new(if context.is_read_only() { Offset::MAX } else { proven }),
-            follow: context.is_read_only().then(Box::default),
-            encryption: config
-                .encrypted
-                .then(|| Box::new(Encryption::new(&context.keyring, topic, partition))),
+            key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven }),
+            follow: env.is_read_only().then(Box::default),
+            encryption: config.encrypted.then(|| Box::new(Encryption::new(&env.keyring, topic, partition))),
         });
-        if has_markers && !hints.clean && !context.is_read_only() {
+        if has_markers && !hints.clean && !env.is_read_only() {
             log.producers.recover_aborted()?;
         }
-        if config.durability == Durability::Disk && !context.is_read_only() {
+        if config.durability == Durability::Disk && !env.is_read_only() {
             log.flush.committed_file.open(&log);
             // Written at once, for readers in other processes.
             log.flush.committed_file.write(&active, active.written(), next_offset);
-        } else if slot.is_some() && !context.is_read_only() {
+        } else if slot.is_some() && !env.is_read_only() {
             // The topic was a `Disk` one before, and a crash came before this file was cleared.
             log.flush.committed_file.open(&log);
-            log.cease_to_tell();
+            log.clear_committed_file();
         }
         log.follower().map_or(Ok(()), |follower| follower.begin())?;
-        if !context.is_read_only() && config.index.is_on() {
-            context.cleaner.request(CleanerWork::Index);
+        if !env.is_read_only() && config.index.is_on() {
+            env.cleaner.request(CleanerWork::Index);
         }
         let mut events = events;
-        if !log.contiguous && !context.is_read_only() {
+        if !log.contiguous && !env.is_read_only() {
             // These transactions belong to producers of a broker, which cannot continue here.
             let open = log.producers.open_transactions()?.into_iter();
             events.extend(open.map(|(producer_id, first_offset)| RecoveryEvent::OpenTransaction {

@@ -12,7 +12,7 @@ use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
-use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, Landing, RecordStart, Segment};
+use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, FoundBatch, RecordStart, Segment};
 use crate::storage::{Region, prefetch};
 use crate::sync::{Arc, Weak};
 use crate::types::Offset;
@@ -52,13 +52,13 @@ impl ReadOptions {
 
 /// Where in a segment's file the next batch after a read starts.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct ReadCursor {
     segment: Weak<Segment>,
     position: u64,
     offset: Offset,
 }
 
-impl Place {
+impl ReadCursor {
     fn is_of(&self, segment: &Arc<Segment>) -> bool {
         std::ptr::eq(self.segment.as_ptr(), Arc::as_ptr(segment))
     }
@@ -78,18 +78,23 @@ impl Log {
         self.read_on(&mut None, from, options)
     }
 
-    /// Like [`Log::read`], for a reader that continues: with `place` the batch is found without a search.
-    /// Moves `place` to the end of what was read.
+    /// Like [`Log::read`], for a reader that continues: with `cursor` the batch is found without a search.
+    /// Moves `cursor` to the end of what was read.
     pub(crate) fn read_on(
         &self,
-        place: &mut Option<Place>,
+        cursor: &mut Option<ReadCursor>,
         from: Offset,
         options: ReadOptions,
     ) -> Result<Records> {
-        self.retried(|| self.read_once(place, from, options))
+        self.retried(|| self.read_once(cursor, from, options))
     }
 
-    fn read_once(&self, place: &mut Option<Place>, from: Offset, options: ReadOptions) -> Result<Records> {
+    fn read_once(
+        &self,
+        cursor: &mut Option<ReadCursor>,
+        from: Offset,
+        options: ReadOptions,
+    ) -> Result<Records> {
         let committed = self.high_watermark();
         let start = self.log_start();
         if !(start..=committed).contains(&from) {
@@ -115,7 +120,7 @@ impl Log {
                 chosen.segment.notice_cut();
             }
             let options_here = ReadOptions { max_bytes, ..options };
-            match self.read_segment(place, &chosen, at, end, options_here, &mut records) {
+            match self.read_segment(cursor, &chosen, at, end, options_here, &mut records) {
                 Ok(()) => {}
                 // Returns what comes before the damage. The next read starts at the damage.
                 Err(_) if records.next_offset().is_some() => break,
@@ -251,7 +256,7 @@ impl Log {
             }
             if segment.is_sealed() && chosen.next_base <= end {
                 // The next search skips this segment, so its index need not stay in memory.
-                segment.note_complete();
+                segment.set_complete();
                 if !had_index {
                     segment.forget_index();
                 }
@@ -286,8 +291,9 @@ impl Log {
 
     fn segment_of(&self, offset: Offset) -> Option<Chosen> {
         let chosen = self.segments.of(offset);
-        chosen
-            .inspect(|chosen| self.follower().iter().for_each(|follower| follower.note_read(&chosen.segment)))
+        chosen.inspect(|chosen| {
+            self.follower().iter().for_each(|follower| follower.record_read(&chosen.segment))
+        })
     }
 
     /// Repeats a read that failed only because files have changed meanwhile, by retention or by another process.
@@ -309,16 +315,16 @@ impl Log {
 
     fn read_segment(
         &self,
-        place: &mut Option<Place>,
+        cursor: &mut Option<ReadCursor>,
         chosen: &Chosen,
         from: Offset,
         end: Offset,
         options: ReadOptions,
         records: &mut Records,
     ) -> Result<(), Fault> {
-        let known = place.as_ref().filter(|place| place.offset == from && place.is_of(&chosen.segment));
+        let known = cursor.as_ref().filter(|cursor| cursor.offset == from && cursor.is_of(&chosen.segment));
         let known = match known {
-            Some(place) => chosen.segment.find_at(place.position, from)?,
+            Some(cursor) => chosen.segment.find_at(cursor.position, from)?,
             None => None,
         };
         let landing = match known {
@@ -329,20 +335,20 @@ impl Log {
             },
         };
         let next = self.read_from(chosen, landing, from, end, options, records)?;
-        match (place, next) {
-            (Some(place), Some((position, offset))) if place.is_of(&chosen.segment) => {
-                (place.position, place.offset) = (position, offset);
+        match (cursor, next) {
+            (Some(cursor), Some((position, offset))) if cursor.is_of(&chosen.segment) => {
+                (cursor.position, cursor.offset) = (position, offset);
             }
-            (place, next) => {
+            (cursor, next) => {
                 let segment = Arc::downgrade(&chosen.segment);
-                *place = next.map(|(position, offset)| Place { segment, position, offset });
+                *cursor = next.map(|(position, offset)| ReadCursor { segment, position, offset });
             }
         }
         Ok(())
     }
 
     /// Returns the batch where a read of `from` begins. If offsets have no gaps, it must contain `from`.
-    fn land(&self, chosen: &Chosen, from: Offset) -> Result<Option<Landing>, Fault> {
+    fn land(&self, chosen: &Chosen, from: Offset) -> Result<Option<FoundBatch>, Fault> {
         let landing = chosen.segment.find(from)?;
         let is_contiguous = chosen.segment.is_contiguous();
         let why = Invalid::Field { name: "base offset", why: "the records before it are missing" };
@@ -362,7 +368,7 @@ impl Log {
     fn read_from(
         &self,
         chosen: &Chosen,
-        landing: Landing,
+        landing: FoundBatch,
         from: Offset,
         end: Offset,
         options: ReadOptions,
@@ -426,15 +432,15 @@ impl Log {
     fn walk<'l>(
         &'l self,
         chosen: &'l Chosen,
-        landing: Landing,
+        landing: FoundBatch,
         from: Offset,
         end: Offset,
         options: ReadOptions,
-    ) -> Result<Walk<'l>, Fault> {
+    ) -> Result<BatchWalk<'l>, Fault> {
         let want = options.max_bytes.max(landing.header.size()) as u64;
         let region = chosen.segment.read(landing.position, want)?;
         let expected = landing.expected_base;
-        Ok(Walk {
+        Ok(BatchWalk {
             log: self,
             chosen,
             from,
@@ -540,7 +546,7 @@ enum Step {
 }
 
 /// Goes through the batches that were read, and checks each before it is returned.
-struct Walk<'l> {
+struct BatchWalk<'l> {
     log: &'l Log,
     chosen: &'l Chosen,
     from: Offset,
@@ -552,14 +558,14 @@ struct Walk<'l> {
     txn_ends: OnceCell<TxnEnds>,
     region: Region,
     at: usize,
-    landing: Landing,
+    landing: FoundBatch,
     /// The offset after the previous batch.
     expected: Option<Offset>,
     /// Batches whose largest timestamp is smaller are checked but not returned.
     not_older_than: i64,
 }
 
-impl Walk<'_> {
+impl BatchWalk<'_> {
     /// Returns the next batch, and notes in `records` which ones are left out.
     fn next(&mut self, records: &mut Records) -> Result<Option<Part>, Fault> {
         loop {
@@ -623,7 +629,7 @@ impl Walk<'_> {
                 check_records(&header, section.bytes()).map_err(fault)?;
             }
             if self.check_crcs && self.region.is_mapped() {
-                segment.note_checked(position, size);
+                segment.set_checked(position, size);
             }
         }
         // Markers are not encrypted, so this bit would hide records without an error.

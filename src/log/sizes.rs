@@ -89,28 +89,25 @@ impl LogCore {
             return RollLimits { bytes: config.segment_bytes, ms: None };
         }
         let closed_bytes = if config.cleanup.compact { self.segments.closed_bytes() } else { 0 };
-        RollLimits {
-            bytes: roll_bytes(config, self.context.quota.limit(), closed_bytes),
-            ms: roll_ms(config),
-        }
+        RollLimits { bytes: roll_bytes(config, self.env.quota.limit(), closed_bytes), ms: roll_ms(config) }
     }
 
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
         match self.has_automatic_sizes(config) {
-            true => within_limits(config, self.context.quota.limit()),
+            true => within_limits(config, self.env.quota.limit()),
             false => config.segment_bytes,
         }
     }
 
     /// Has the segment that was just closed deleted or compacted soon, if it can be.
-    pub(super) fn tell_closed(&self, config: &TopicConfig) {
+    pub(super) fn request_cleaning(&self, config: &TopicConfig) {
         let has_limit = config.retention.bytes.or(config.retention.hold.max_bytes).is_some();
         if config.cleanup.delete && has_limit {
-            self.context.cleaner.add_grown(self.key());
+            self.env.cleaner.add_grown(self.key());
         }
         if config.cleanup.compact && self.has_automatic_sizes(config) {
-            self.context.cleaner.request(CleanerWork::Compact);
+            self.env.cleaner.request(CleanerWork::Compact);
         }
     }
 }

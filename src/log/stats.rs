@@ -1,7 +1,7 @@
 //! The metrics of a log, read without waiting for other threads.
 
 use super::Log;
-use super::key_index::KeyFigures;
+use super::key_index::KeyIndexStats;
 use crate::error::Error;
 use crate::metrics::{SyncTimes, Traffic};
 use crate::sync::Ordering;
@@ -9,7 +9,7 @@ use crate::types::Offset;
 
 /// The metrics of one log. Each is correct, but they are not all from exactly the same moment.
 #[derive(Debug)]
-pub(crate) struct LogFigures {
+pub(crate) struct LogStats {
     /// Identifies the log among all that the store has opened. Counters of different instances are unrelated.
     pub(crate) instance: u64,
     pub(crate) log_start: Offset,
@@ -19,7 +19,7 @@ pub(crate) struct LogFigures {
     pub(crate) segments: u64,
     pub(crate) bytes: u64,
     pub(crate) pinned_bytes: u64,
-    pub(crate) index: KeyFigures,
+    pub(crate) index: KeyIndexStats,
     pub(crate) written: Traffic,
     pub(crate) read: Traffic,
     pub(crate) deleted: Traffic,
@@ -28,13 +28,13 @@ pub(crate) struct LogFigures {
     pub(crate) failure: Option<Error>,
 }
 
-impl LogFigures {
-    pub(crate) fn of(log: &Log) -> LogFigures {
+impl LogStats {
+    pub(crate) fn of(log: &Log) -> LogStats {
         let unstable = log.producers.first_unstable_now();
         // Read in this order, so that each end is at or after the one before it.
         let (log_start, high_watermark, log_end) = (log.log_start(), log.high_watermark(), log.log_end());
         let (segments, bytes) = log.segments.size();
-        LogFigures {
+        LogStats {
             instance: log.source.instance,
             log_start,
             last_stable_offset: unstable.map_or(high_watermark, |first| first.min(high_watermark)),

@@ -38,8 +38,8 @@ impl Bench {
         Bench { storage, root, clock: ManualClock::new(NOW_MS), _home: home }
     }
 
-    fn context(&self, mode: Mode) -> Arc<Context> {
-        Arc::new(Context::new(EnvOptions {
+    fn env(&self, mode: Mode) -> Arc<LogEnv> {
+        Arc::new(LogEnv::new(EnvOptions {
             storage: Arc::clone(&self.storage),
             clock: Arc::new(self.clock.clone()),
             root: self.root.clone(),
@@ -58,8 +58,8 @@ impl Bench {
     }
 
     fn try_open(&self, config: &TopicConfig, hints: OpenHints) -> Result<Opened> {
-        let context = self.context(Mode::Writer { in_memory: false });
-        Log::open(&context, &TopicName::new("t").unwrap(), 0, Arc::new(config.clone()), hints, Arc::default())
+        let env = self.env(Mode::Writer { in_memory: false });
+        Log::open(&env, &TopicName::new("t").unwrap(), 0, Arc::new(config.clone()), hints, Arc::default())
     }
 
     /// Opens a contiguous log as after a crash, with nothing proven.
@@ -1019,18 +1019,18 @@ fn a_reader_beside_a_broker_sees_a_transaction_once_it_has_ended() {
             of_producer(5, 7, Some(Commit)),
         ];
         bench.plant(0, &batches[..1]);
-        let context = bench.context(Mode::Reader {
+        let env = bench.env(Mode::Reader {
             shows: ReadOnly::Committed,
-            lookout: Some(Lookout::new(&bench.storage, false)),
+            watcher: Some(Watcher::new(&bench.storage, false)),
         });
         let (name, config) = (TopicName::new("t").unwrap(), Arc::new(page_cache()));
-        let (log, _) = Log::open(&context, &name, 0, config, OpenHints::default(), Arc::default()).unwrap();
+        let (log, _) = Log::open(&env, &name, 0, config, OpenHints::default(), Arc::default()).unwrap();
         // The last stable offset, and the offsets that readers see below it.
         let expected: [(Offset, &[Offset]); 6] =
             [(0, &[]), (0, &[]), (1, &[]), (1, &[]), (3, &[1]), (6, &[1, 3])];
         for (i, (end, shown)) in expected.into_iter().enumerate() {
             bench.plant(0, &batches[..=i]);
-            log.look().unwrap();
+            log.refresh().unwrap();
             assert_eq!(log.high_watermark(), i as Offset + 1);
             assert_eq!(log.read_end(ReadCommitted).unwrap(), end, "after batch {i}");
             let options = ReadOptions { isolation_level: ReadCommitted, ..ReadOptions::max_bytes(1 << 20) };
@@ -1044,34 +1044,34 @@ fn a_reader_beside_a_broker_sees_a_transaction_once_it_has_ended() {
 fn one_thread_syncs_for_all_who_wait_for_several_logs() {
     let bench = Bench::new(Arc::new(SimDisk::in_memory()), None);
     let (log, _) = bench.open(&TopicConfig::default());
-    let context = Arc::clone(&log.context);
+    let env = Arc::clone(&log.env);
     let write = || {
         log.append(&mut [sealed(&[(0, 1)], Compression::None)], None).unwrap();
-        Goal::durable([Arc::clone(&log)])
+        SyncRequest::durable([Arc::clone(&log)])
     };
-    let wait = |goal: Arc<Goal>| {
-        assert!(context.sync_together(&goal, None));
-        assert!(goal.is_over() && goal.failure_of(&log).is_none());
+    let wait = |request: Arc<SyncRequest>| {
+        assert!(env.sync_together(&request, None));
+        assert!(request.is_over() && request.failure_of(&log).is_none());
     };
     // The first thread has to wait for this one. Meanwhile others come.
     let lead = log.try_lead().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| wait(write()));
-        while !context.flush.rounds.is_syncing() {
+        while !env.flush.rounds.is_syncing() {
             std::thread::yield_now();
         }
         for count in 1..=5 {
             scope.spawn(|| wait(write()));
-            while context.flush.rounds.waiting() < count {
+            while env.flush.rounds.waiting() < count {
                 std::thread::yield_now();
             }
         }
-        let goal = write();
-        assert!(!context.sync_together(&goal, Some(std::time::Instant::now())), "the time was up");
-        assert_eq!(context.flush.rounds.waiting(), 5);
+        let request = write();
+        assert!(!env.sync_together(&request, Some(std::time::Instant::now())), "the time was up");
+        assert_eq!(env.flush.rounds.waiting(), 5);
         drop(lead);
     });
-    assert_eq!((log.high_watermark(), LogFigures::of(&log).syncs.count()), (7, 1));
+    assert_eq!((log.high_watermark(), LogStats::of(&log).syncs.count()), (7, 1));
 }
 
 #[test]
@@ -1123,10 +1123,10 @@ fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
     let bench = Bench::new(Arc::new(SimDisk::in_memory()), None);
     let (log, _) = bench.open(&TopicConfig::default());
     append(&log, 1);
-    log.note_unsynced();
+    log.schedule_sync();
     assert!(Arc::strong_count(&log) > 1);
     log.abandon(ErrorKind::Closed);
     log.flush.unsynced.forget_listed();
-    log.note_unsynced();
+    log.schedule_sync();
     assert_eq!(Arc::strong_count(&log), 1);
 }

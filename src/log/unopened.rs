@@ -5,14 +5,14 @@ use std::path::Path;
 
 use super::flush::committed_file::{self, Committed};
 use super::recovery::start;
-use super::{Context, OpenHints};
+use super::{LogEnv, OpenHints};
 use crate::error::Result;
 use crate::segment::name::SegmentFile;
 use crate::types::Offset;
 
 /// The figures of a partition that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AtRest {
+pub(crate) struct UnopenedStats {
     pub(crate) log_start: Offset,
     /// After a clean stop this is the end of the log. If another process is writing, it is the last end that the
     /// writer saved, and the log may continue after it.
@@ -21,9 +21,9 @@ pub(crate) struct AtRest {
     pub(crate) bytes: u64,
 }
 
-impl AtRest {
-    pub(crate) fn read(context: &Context, dir: &Path, hints: &OpenHints) -> Result<AtRest> {
-        let (storage, entries) = (context.storage.as_ref(), context.storage.list(dir)?);
+impl UnopenedStats {
+    pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
+        let (storage, entries) = (env.storage.as_ref(), env.storage.list(dir)?);
         let has = |name: &str| entries.iter().any(|entry| entry.name == name);
         let logs = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name) {
             Some(SegmentFile::Log(base)) => Some((base, entry.len)),
@@ -45,7 +45,7 @@ impl AtRest {
             Some(committed) if committed.segment_base == *base => (*len).min(committed.position.into()),
             _ => *len,
         };
-        Ok(AtRest {
+        Ok(UnopenedStats {
             log_start,
             log_end: known_end.max(bases().max()).unwrap_or(0).max(log_start),
             segments: logs.len() as u64,

@@ -7,10 +7,10 @@
 
 use std::collections::HashMap;
 
-use super::Shared;
+use super::ProducerShared;
 use super::delivery::Delivery;
-use super::queue::{Incoming, Lane};
-use super::resume::Spread;
+use super::queue::{Incoming, PartitionQueue};
+use super::resume::PartitionCounts;
 use crate::error::{ErrorKind, Result};
 use crate::sync::{Arc, Rank, RwLock};
 use crate::topic::TopicInner;
@@ -19,33 +19,39 @@ use crate::topic::table::Table;
 
 /// The lanes to the partitions of one topic. Each is created when it is first used.
 #[derive(Debug)]
-pub(super) struct TopicLanes {
-    shared: Arc<Shared>,
+pub(super) struct TopicQueues {
+    shared: Arc<ProducerShared>,
     topic: Arc<TopicInner>,
-    lanes: Table<Arc<Lane>>,
+    queues: Table<Arc<PartitionQueue>>,
     sticky: Sticky,
-    pub(super) spread: Spread,
+    pub(super) partition_counts: PartitionCounts,
 }
 
-impl TopicLanes {
+impl TopicQueues {
     #[cold]
-    fn new(shared: &Arc<Shared>, topic: &Arc<TopicInner>, now_ms: i64) -> Self {
+    fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, now_ms: i64) -> Self {
         let seed = u64::try_from(now_ms).unwrap_or(1) ^ (topic.index as u64) << 32;
         let sticky = Sticky::new(seed, topic.partitions());
         let (shared, topic) = (Arc::clone(shared), Arc::clone(topic));
-        TopicLanes { shared, topic, lanes: Table::default(), sticky, spread: Spread::default() }
+        TopicQueues {
+            shared,
+            topic,
+            queues: Table::default(),
+            sticky,
+            partition_counts: PartitionCounts::default(),
+        }
     }
 
     /// Returns the lane of a partition, or `None` if there is no such partition.
     #[inline]
-    pub(super) fn lane(&self, partition: u32) -> Option<&Arc<Lane>> {
+    pub(super) fn queue(&self, partition: u32) -> Option<&Arc<PartitionQueue>> {
         if partition >= self.topic.partitions() {
             return None;
         }
-        self.lanes.get_or_init(partition as usize, || {
-            let lane = Arc::new(Lane::new(&self.shared, &self.topic, partition as i32));
-            self.shared.lanes.lock().push(Arc::downgrade(&lane));
-            lane
+        self.queues.get_or_init(partition as usize, || {
+            let queue = Arc::new(PartitionQueue::new(&self.shared, &self.topic, partition as i32));
+            self.shared.queues.lock().push(Arc::downgrade(&queue));
+            queue
         })
     }
 
@@ -54,8 +60,8 @@ impl TopicLanes {
     pub(super) fn send_anywhere(&self, record: Incoming<'_>) -> Result<Delivery> {
         // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
         for sticky in [Some(&self.sticky), None] {
-            if let Some(lane) = self.lane(self.sticky.current())
-                && let Some(delivery) = lane.send(record, sticky)?
+            if let Some(queue) = self.queue(self.sticky.current())
+                && let Some(delivery) = queue.send(record, sticky)?
             {
                 return Ok(delivery);
             }
@@ -69,7 +75,7 @@ impl TopicLanes {
 
     /// Returns `true` if the topic was deleted and `flush` has no more errors to return for it.
     fn is_done(&self) -> bool {
-        self.topic.is_deleted() && !self.lanes.iter().any(|lane| lane.needs_flush())
+        self.topic.is_deleted() && !self.queues.iter().any(|queue| queue.needs_flush())
     }
 }
 
@@ -77,9 +83,9 @@ impl TopicLanes {
 #[derive(Debug)]
 pub(super) struct ByTopic {
     /// By the place of the topic. Entries stay as long as the producer exists.
-    first: Table<Arc<TopicLanes>>,
+    first: Table<Arc<TopicQueues>>,
     /// The topics whose place was used by an earlier topic, by their index.
-    later: RwLock<HashMap<usize, Arc<TopicLanes>>>,
+    later: RwLock<HashMap<usize, Arc<TopicQueues>>>,
 }
 
 impl Default for ByTopic {
@@ -91,43 +97,43 @@ impl Default for ByTopic {
 impl ByTopic {
     /// Returns the lanes to a topic, if they exist and no earlier topic had the same place.
     #[inline]
-    pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicLanes> {
-        self.first.get(topic.place()).filter(|lanes| lanes.is_of(topic)).map(|lanes| &**lanes)
+    pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicQueues> {
+        self.first.get(topic.place()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
     }
 
     /// Returns the lanes to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
     pub(super) fn get_or_make(
         &self,
-        shared: &Arc<Shared>,
+        shared: &Arc<ProducerShared>,
         topic: &Arc<TopicInner>,
-    ) -> Result<Arc<TopicLanes>> {
-        if !Arc::ptr_eq(&topic.context, &shared.context) {
+    ) -> Result<Arc<TopicQueues>> {
+        if !Arc::ptr_eq(&topic.env, &shared.env) {
             let why = "its handle belongs to another store than the producer; get it from that store with Store::topic";
             return Err(ErrorKind::InvalidTopic { topic: topic.name.to_string(), why }.into());
         }
-        if let Some(lanes) = self.later.read().get(&topic.index) {
-            return Ok(Arc::clone(lanes));
+        if let Some(queues) = self.later.read().get(&topic.index) {
+            return Ok(Arc::clone(queues));
         }
         topic.check_user_topic()?;
         // The clock may be the user's code and may send to the same topic. So it is read before the table is
         // used.
         let now_ms = shared.clock.now_ms();
-        let new = || Arc::new(TopicLanes::new(shared, topic, now_ms));
+        let new = || Arc::new(TopicQueues::new(shared, topic, now_ms));
         let first = self.first.get_or_init(topic.place(), new).ok_or(ErrorKind::Closed)?;
         if first.is_of(topic) {
             return Ok(Arc::clone(first));
         }
         let mut later = self.later.write();
         if later.len() == later.capacity() {
-            later.retain(|_, lanes| !lanes.is_done());
+            later.retain(|_, queues| !queues.is_done());
             let more = later.len().max(4);
             later.reserve(more);
         }
         Ok(Arc::clone(later.entry(topic.index).or_insert_with(new)))
     }
 
-    pub(super) fn lanes(&self) -> Vec<Arc<Lane>> {
+    pub(super) fn queues(&self) -> Vec<Arc<PartitionQueue>> {
         let later: Vec<_> = self.later.read().values().cloned().collect();
-        self.first.iter().chain(&later).flat_map(|topic| topic.lanes.iter().cloned()).collect()
+        self.first.iter().chain(&later).flat_map(|topic| topic.queues.iter().cloned()).collect()
     }
 }

@@ -33,7 +33,7 @@ pub struct Receipt {
 /// Where a batch was appended. This includes the log, because after a recovery a new log gives the same
 /// offsets to other records.
 #[derive(Debug)]
-struct Placed {
+struct AppendedBatch {
     log: Arc<Log>,
     offsets: Range<Offset>,
     /// The timestamp of all records, if the log has set it.
@@ -59,7 +59,7 @@ impl Refused {
 }
 
 /// Connects a batch to the lane that appends it.
-pub(super) trait Route: fmt::Debug + Send + Sync {
+pub(super) trait BatchQueue: fmt::Debug + Send + Sync {
     fn partition(&self) -> i32;
     fn topic_name(&self) -> Arc<str>;
     fn acks(&self) -> Acks;
@@ -68,19 +68,19 @@ pub(super) trait Route: fmt::Debug + Send + Sync {
     /// opened. Returns `false` on timeout.
     fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool>;
     /// Has the store's threads append what is there, without waiting for it to linger.
-    fn hurry(&self);
+    fn append_soon(&self);
 }
 
 /// The result of a batch, shared by its deliveries.
 #[derive(Debug)]
 pub(super) struct BatchCell {
-    route: Arc<dyn Route>,
+    route: Arc<dyn BatchQueue>,
     log: Arc<Log>,
     /// Removed when it is called, so that a delivery that the user keeps does not keep the hook in memory.
     hook: Mutex<Hook>,
     has_hook: bool,
     /// Empty until the batch is appended or has failed.
-    fate: OnceLock<Result<Placed, Refused>>,
+    fate: OnceLock<Result<AppendedBatch, Refused>>,
     pub(super) tasks: Tasks,
     base_timestamp: i64,
     /// Timestamps that differ too much from the first one for the 32 bits in a delivery.
@@ -91,7 +91,7 @@ pub(super) struct BatchCell {
 const FAR: i32 = i32::MIN;
 
 impl BatchCell {
-    pub(super) fn new(route: Arc<dyn Route>, log: Arc<Log>, hook: Hook, base_timestamp: i64) -> Self {
+    pub(super) fn new(route: Arc<dyn BatchQueue>, log: Arc<Log>, hook: Hook, base_timestamp: i64) -> Self {
         let (fate, tasks, far_timestamps) = (OnceLock::new(), Tasks::default(), Mutex::default());
         let has_hook = hook.is_set();
         let hook = Mutex::new(hook);
@@ -116,7 +116,7 @@ impl BatchCell {
             TimestampType::LogAppendTime => Some(header.max_timestamp),
         };
         let offsets = header.base_offset..header.next_offset();
-        let _ = self.fate.set(Ok(Placed { log: Arc::clone(log), offsets, append_time }));
+        let _ = self.fate.set(Ok(AppendedBatch { log: Arc::clone(log), offsets, append_time }));
         if self.tasks.any() {
             self.advance();
         }
@@ -126,7 +126,7 @@ impl BatchCell {
     pub(super) fn fail(&self, error: Error) -> Refused {
         let refused = Refused::new(error);
         let _ = self.fate.set(Err(refused.clone()));
-        self.tell(&Err(refused.error.clone()));
+        self.call_hook(&Err(refused.error.clone()));
         if self.tasks.any() {
             self.tasks.wake_all();
         }
@@ -134,7 +134,7 @@ impl BatchCell {
     }
 
     /// Whether records that were appended there are delivered, as the producer's `acks` define it.
-    fn is_delivered(&self, placed: &Placed) -> bool {
+    fn is_delivered(&self, placed: &AppendedBatch) -> bool {
         self.route.acks() != Acks::All || placed.log.high_watermark() >= placed.offsets.end
     }
 
@@ -142,7 +142,7 @@ impl BatchCell {
         self.has_hook
     }
 
-    fn tell(&self, outcome: &Result<BatchReceipt>) {
+    fn call_hook(&self, outcome: &Result<BatchReceipt>) {
         let hook = std::mem::take(&mut *self.hook.lock());
         hook.call(outcome);
     }
@@ -156,7 +156,7 @@ impl BatchCell {
 
 impl Completion for BatchCell {
     fn complete(&self, outcome: Result<Durability>) {
-        self.tell(&outcome.map(|durability| self.receipt(durability)));
+        self.call_hook(&outcome.map(|durability| self.receipt(durability)));
     }
 }
 
@@ -174,7 +174,7 @@ impl BatchCell {
     /// Has the store's threads take the next step towards the delivery of a batch that tasks await.
     pub(super) fn advance(self: &Arc<Self>) {
         match self.fate.get() {
-            None => Arc::clone(&self.route).hurry(),
+            None => Arc::clone(&self.route).append_soon(),
             Some(Ok(placed)) if !self.is_delivered(placed) => {
                 if self.tasks.follow_log() {
                     placed.log.when_committed(placed.offsets.end, Arc::new(WakeTasks(Arc::clone(self))));
@@ -261,7 +261,7 @@ impl Delivery {
         }
     }
 
-    fn receipt(&self, placed: Option<&Placed>, durability: Option<Durability>) -> Receipt {
+    fn receipt(&self, placed: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
         let own_time = || match self.timestamp_delta {
             FAR => {
                 let far = self.cell.far_timestamps.lock();

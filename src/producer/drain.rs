@@ -7,7 +7,7 @@
 //! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk,
 //!   because the thread that leads a sync may be waiting for the lane. A batch that needs one of these stays
 //!   in the lane, sealed. A thread that may wait does so after it has drained, and then drains again
-//!   ([`Lane::append_left`]). Batches that a delivery hook or the leader of a sync left in the lane are
+//!   ([`PartitionQueue::append_left`]). Batches that a delivery hook or the leader of a sync left in the lane are
 //!   appended by the timer, or by the next thread that waits, flushes or fills a batch.
 //! - A producer with a name stores the records of a partition without gaps. After a batch has failed, all
 //!   later ones fail too.
@@ -17,8 +17,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Instant;
 
 use super::appended::Appended;
-use super::delivery::{BatchCell, Refused, Route};
-use super::queue::{Lane, Left, OpenBatch, Owner, State};
+use super::delivery::{BatchCell, BatchQueue, Refused};
+use super::queue::{BatchOwner, Blocked, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Completion, Log};
 use crate::record::Sealed;
@@ -27,8 +27,8 @@ use crate::topic::appender::{Appender, concerns_one};
 use crate::types::{Acks, Durability, Offset};
 
 /// The batches and results of the thread that drains.
-struct Work {
-    appender: Appender<Owner>,
+struct DrainState {
+    appender: Appender<BatchOwner>,
     stopped: Option<Error>,
     refused: Option<Error>,
     /// The end of the last batch that was appended before this round. Set only for a producer with a name.
@@ -38,10 +38,10 @@ struct Work {
     failed: Vec<Refused>,
 }
 
-impl Lane {
+impl PartitionQueue {
     /// Appends all that was sent before the call, or waits until the draining thread has done so. Returns
     /// `None` on timeout.
-    pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Left> {
+    pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Blocked> {
         let mut state = self.state.lock();
         while state.draining {
             state.open_wanted = true;
@@ -53,14 +53,14 @@ impl Lane {
         Some(self.drain_locked(state))
     }
 
-    /// Appends like [`Lane::drain_all`], for a thread that does not lead a sync. If necessary it first waits
+    /// Appends like [`PartitionQueue::drain_all`], for a thread that does not lead a sync. If necessary it first waits
     /// for a sync or frees space. It also limits the number of files with unsynced data. Returns `false` on
     /// timeout.
     pub(super) fn drain_in_bounds(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         let Some(left) = self.drain_all(deadline) else { return Ok(false) };
         let done = self.append_left(left, deadline, || self.drain_all(deadline))?;
         if done {
-            self.shared.context.bound_dirty();
+            self.shared.env.bound_dirty();
         }
         Ok(done)
     }
@@ -70,24 +70,24 @@ impl Lane {
     /// stay in the lane.
     pub(super) fn append_left(
         &self,
-        mut left: Left,
+        mut left: Blocked,
         deadline: Option<Instant>,
-        drain: impl Fn() -> Option<Left>,
+        drain: impl Fn() -> Option<Blocked>,
     ) -> Result<bool> {
         let mut asked = false;
         loop {
             match left {
-                Left::Nothing => return Ok(true),
-                Left::ForSync => {
+                Blocked::Nothing => return Ok(true),
+                Blocked::ForSync => {
                     // If the log cannot be opened, the next round fails the batches with the reason.
                     if let Ok(log) = self.log()
-                        && !log.let_sync_go_first(deadline)?
+                        && !log.wait_for_sync_window(deadline)?
                     {
                         return Ok(false);
                     }
                 }
-                Left::ForRoom(full) => {
-                    if !self.shared.context.make_room(&full, &mut asked) {
+                Blocked::ForRoom(full) => {
+                    if !self.shared.env.make_room(&full, &mut asked) {
                         self.state.lock().refused = Some(full);
                     }
                 }
@@ -108,12 +108,12 @@ impl Lane {
         // Of an aborted transaction nothing is missed.
         let is_missed = |_: &Error| self.shared.slot.is_none();
         if let Some(failure) = self.state.lock().failure.untold().filter(is_missed) {
-            self.shared.context.note_unheard(failure);
+            self.shared.env.record_unreported(failure);
         }
     }
 
     /// Appends batches, the oldest first, until no full or requested batch is left, or until one has to wait.
-    pub(super) fn drain_locked<'s>(self: &'s Arc<Self>, mut state: MutexGuard<'s, State>) -> Left {
+    pub(super) fn drain_locked<'s>(self: &'s Arc<Self>, mut state: MutexGuard<'s, QueueState>) -> Blocked {
         state.draining = true;
         let _busy = callback::Busy::begin();
         let mut panic = None;
@@ -127,10 +127,10 @@ impl Lane {
             }
             let refused = state.refused.take();
             if state.full.is_empty() && state.appender.is_empty() {
-                break Left::Nothing;
+                break Blocked::Nothing;
             }
             let mut batches = std::mem::take(&mut state.full);
-            let mut work = Work {
+            let mut work = DrainState {
                 appender: std::mem::take(&mut state.appender),
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
                 refused,
@@ -156,11 +156,11 @@ impl Lane {
                 state.leave_deleted();
             }
             work.failed.into_iter().for_each(|refused| state.failure.note(refused));
-            if !matches!(left, Left::Nothing) {
+            if !matches!(left, Blocked::Nothing) {
                 break left;
             }
             if state.full.is_empty() && !state.open_wanted {
-                break Left::Nothing;
+                break Blocked::Nothing;
             }
         };
         state.draining = false;
@@ -180,16 +180,21 @@ impl Lane {
     /// Fails these batches and all later ones. It is not known which sequence numbers the log has seen, so it could
     /// take a later batch for a duplicate.
     #[cold]
-    fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut Work) -> Left {
+    fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) -> Blocked {
         let error: Error = ErrorKind::Panicked { work: "appended records of this producer" }.into();
         work.stopped = Some(error.clone());
         self.give_up(&error, work);
         self.seal(batches, work);
-        Left::Nothing
+        Blocked::Nothing
     }
 
     /// Seals batches, appends all sealed ones in order, and completes their deliveries.
-    fn append(&self, batches: &mut VecDeque<OpenBatch>, work: &mut Work, last_log: Option<Arc<Log>>) -> Left {
+    fn append(
+        &self,
+        batches: &mut VecDeque<OpenBatch>,
+        work: &mut DrainState,
+        last_log: Option<Arc<Log>>,
+    ) -> Blocked {
         let log = self.log_to_append_to(work, last_log);
         if let Some(refused) = work.refused.take() {
             self.give_up(&refused, work);
@@ -197,7 +202,7 @@ impl Lane {
         self.seal(batches, work);
         while !work.appender.is_empty() {
             match log.as_ref().map_err(Error::clone).and_then(|log| Ok((log, work.appender.append(log)?))) {
-                Ok((_, 0)) => return Left::ForSync,
+                Ok((_, 0)) => return Blocked::ForSync,
                 Ok((log, count)) => {
                     for (batch, owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
@@ -207,17 +212,17 @@ impl Lane {
                         work.end = Some((Arc::clone(log), end));
                     }
                 }
-                Err(full) if full.is_full() => return Left::ForRoom(full),
+                Err(full) if full.is_full() => return Blocked::ForRoom(full),
                 Err(error) => self.give_up(&error, work),
             }
         }
-        Left::Nothing
+        Blocked::Nothing
     }
 
     /// Fails batches that cannot be appended. If the error concerns only the first batch, only that one
     /// fails. Otherwise all fail, because they must not be stored without the earlier ones. A producer with a
     /// name stores nothing after its first failure.
-    fn give_up(&self, error: &Error, work: &mut Work) {
+    fn give_up(&self, error: &Error, work: &mut DrainState) {
         let given_up: Vec<_> = match concerns_one(error) && !self.is_named() {
             true => work.appender.give_up_first().into_iter().collect(),
             false => work.appender.give_up_all().collect(),
@@ -229,7 +234,7 @@ impl Lane {
     }
 
     /// Completes the deliveries of a batch with the error.
-    fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut Work) {
+    fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut DrainState) {
         let error = work.stopped.as_ref().unwrap_or(error).clone();
         if self.is_named() && work.stopped.is_none() {
             work.stopped = Some(self.stopped(&error));
@@ -252,13 +257,13 @@ impl Lane {
     }
 
     /// Releases the memory of a batch that was appended or has failed.
-    fn release(&self, batch: Sealed, owner: &Owner) {
+    fn release(&self, batch: Sealed, owner: &BatchOwner) {
         self.shared.recycle(batch.into_buffer());
         self.shared.release(owner.reserved_bytes);
     }
 
     /// Returns the log, after adjusting the sequence numbers of the waiting batches to it.
-    fn log_to_append_to(&self, work: &mut Work, last_log: Option<Arc<Log>>) -> Result<Arc<Log>> {
+    fn log_to_append_to(&self, work: &mut DrainState, last_log: Option<Arc<Log>>) -> Result<Arc<Log>> {
         if let Some(stopped) = &work.stopped {
             return Err(stopped.clone());
         }
@@ -280,7 +285,7 @@ impl Lane {
     }
 
     /// Seals batches and queues them after the waiting ones. A batch that cannot be sealed fails.
-    fn seal(&self, batches: &mut VecDeque<OpenBatch>, work: &mut Work) {
+    fn seal(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) {
         for mut batch in batches.drain(..) {
             if batch.builder.is_empty() {
                 // The batch was opened for a record that was then rejected.

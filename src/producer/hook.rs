@@ -44,7 +44,7 @@ impl Drop for Hook {
     /// The hook may own the last handle of a store.
     fn drop(&mut self) {
         if let Some(function) = self.0.take() {
-            callback::let_go(function);
+            callback::drop_user_value(function);
         }
     }
 }

@@ -10,18 +10,18 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use super::Shared;
-use super::queue::Lane;
+use super::ProducerShared;
+use super::queue::PartitionQueue;
 use crate::sync::{Arc, Mutex, Ordering};
-use crate::topic::weak_list::Alive;
+use crate::topic::weak_list::WeakList;
 
 /// The producers of a store that have lanes with waiting batches.
 #[derive(Debug, Default)]
-pub(crate) struct Lingering(Mutex<Alive<Shared>>);
+pub(crate) struct Lingering(Mutex<WeakList<ProducerShared>>);
 
 impl Lingering {
     /// Returns the producers with waiting batches, and when the first one is due.
-    pub(crate) fn due(&self) -> Vec<(Arc<Shared>, Duration)> {
+    pub(crate) fn due(&self) -> Vec<(Arc<ProducerShared>, Duration)> {
         // Holding references to all producers keeps their addresses in `idle` from being reused.
         let producers = self.0.lock().all();
         let mut due = Vec::new();
@@ -41,7 +41,7 @@ impl Lingering {
         due
     }
 
-    fn push(&self, producer: &Arc<Shared>) {
+    fn push(&self, producer: &Arc<ProducerShared>) {
         self.0.lock().push(Arc::downgrade(producer));
     }
 
@@ -51,7 +51,7 @@ impl Lingering {
     }
 }
 
-impl Shared {
+impl ProducerShared {
     /// Marks the producer as removed from the store's list, if none of its batches waits. If this returns
     /// `true`, the caller has to remove it there.
     fn delist(&self) -> bool {
@@ -60,46 +60,46 @@ impl Shared {
     }
 
     /// Adds a lane whose batch is due at `due`. Called with the lane locked.
-    pub(super) fn list(&self, lane: &Arc<Lane>, now: Duration, due: Duration) {
+    pub(super) fn list(&self, queue: &Arc<PartitionQueue>, now: Duration, due: Duration) {
         {
             let mut lingering = self.lingering.lock();
-            lingering.push(Arc::clone(lane));
+            lingering.push(Arc::clone(queue));
             if !self.listed.swap(true, Ordering::Relaxed) {
-                self.among.push(&lane.shared);
+                self.among.push(&queue.shared);
             }
         }
-        self.context.flush.timer.wake_by(now, due);
+        self.env.flush.timer.wake_by(now, due);
     }
 
     /// Appends the batches that are due.
     pub(crate) fn drain_due(&self, now: Duration) {
         // The lanes stay in the list for now, so that `close` and senders that need memory can find them.
-        let lanes = self.lingering.lock().clone();
-        lanes.iter().for_each(|lane| lane.drain_due(now));
-        self.due_or_delist(&lanes);
+        let queues = self.lingering.lock().clone();
+        queues.iter().for_each(|queue| queue.drain_due(now));
+        self.due_or_delist(&queues);
     }
 
     /// Returns when the next batch is due, on the monotonic clock.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        let lanes = self.lingering.lock().clone();
-        self.due_or_delist(&lanes)
+        let queues = self.lingering.lock().clone();
+        self.due_or_delist(&queues)
     }
 
     /// Returns when the first batch of these lanes is due. Lanes without a batch are removed from the list.
     /// Their next batch adds them again and wakes the timer.
-    fn due_or_delist(&self, lanes: &[Arc<Lane>]) -> Option<Duration> {
+    fn due_or_delist(&self, queues: &[Arc<PartitionQueue>]) -> Option<Duration> {
         let mut first = None;
         let mut empty = HashSet::new();
-        for lane in lanes {
-            match lane.due_or_delist() {
+        for queue in queues {
+            match queue.due_or_delist() {
                 Ok(due) => first = Some(first.map_or(due, |first: Duration| first.min(due))),
-                Err(delisted) if delisted => drop(empty.insert(Arc::as_ptr(lane))),
+                Err(delisted) if delisted => drop(empty.insert(Arc::as_ptr(queue))),
                 Err(_) => {}
             }
         }
         if !empty.is_empty() {
             // Each lane is removed only once. One that was added again in the meantime is in the list twice.
-            self.lingering.lock().retain(|lane| !empty.remove(&Arc::as_ptr(lane)));
+            self.lingering.lock().retain(|queue| !empty.remove(&Arc::as_ptr(queue)));
         }
         first
     }

@@ -29,56 +29,56 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
-use crate::log::{Goal, Identity, Log};
+use crate::log::{Identity, Log, SyncRequest};
 use crate::record::BatchBuilder;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, callback};
 use crate::time::Clock;
 use crate::topic::partitioner::partition_of;
-use crate::topic::weak_list::Alive;
+use crate::topic::weak_list::WeakList;
 use crate::topic::{BatchReceipt, Record, To, TopicInner, Topics};
-use crate::txn::Slot;
+use crate::txn::TxnSlot;
 use crate::types::{Acks, Offset};
 use by_topic::ByTopic;
 use hook::HookSlot;
-use queue::{Incoming, Lane};
+use queue::{Incoming, PartitionQueue};
 
 pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
-pub(crate) use resume::{FILE_NAME as SPREAD, keep_spread, read_spread};
+pub(crate) use resume::{FILE_NAME as PARTITION_COUNTS, read_partition_counts, save_partition_counts};
 pub(crate) use session::Session;
 pub use writer::Writer;
 
 /// The state that a producer's lanes and handles share.
 #[derive(Debug)]
-pub(crate) struct Shared {
+pub(crate) struct ProducerShared {
     config: ProducerConfig,
     clock: Arc<dyn Clock>,
-    context: Arc<crate::log::Context>,
+    env: Arc<crate::log::LogEnv>,
     closed: AtomicBool,
     buffered_bytes: AtomicUsize,
     /// The lanes that have a batch waiting, approximately in the order in which the batches were opened.
-    lingering: Mutex<Vec<Arc<Lane>>>,
+    lingering: Mutex<Vec<Arc<PartitionQueue>>>,
     /// The store's list of producers that have such lanes.
     among: Arc<Lingering>,
     /// `true` while this producer is in that list. Changed only with `lingering` locked.
     listed: AtomicBool,
-    /// `looking` is the number of senders that wait for memory. `room` is a counter that increases when
+    /// `blocked_senders` is the number of senders that wait for memory. `room` is a counter that increases when
     /// memory is released or when a batch is opened that they could append. They wait for `moved`, and then
     /// check again.
-    looking: AtomicUsize,
+    blocked_senders: AtomicUsize,
     room: Mutex<u64>,
     moved: Condvar,
     hook: HookSlot,
     /// The producer id and epoch for the batches of an idempotent producer.
     identity: Option<Identity>,
     /// The transactional id whose transactions the records belong to.
-    slot: Option<Arc<Slot>>,
+    slot: Option<Arc<TxnSlot>>,
     /// Another producer has opened with the same name.
     fenced: AtomicBool,
     /// Full batches of a lane are collected up to this size and appended with one write.
     gather_bytes: usize,
     /// All lanes of the producer. Closing it uses this list.
-    lanes: Mutex<Alive<Lane>>,
+    queues: Mutex<WeakList<PartitionQueue>>,
     /// Empty buffers for the next batches, as many as one combined write releases. So idle lanes need no
     /// memory.
     spare: (Sender<Vec<u8>>, Receiver<Vec<u8>>),
@@ -90,12 +90,12 @@ const SERIAL_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of buffers that a producer keeps.
 const SPARE_MAX: usize = 16;
 
-struct Core {
-    shared: Arc<Shared>,
+struct ProducerInner {
+    shared: Arc<ProducerShared>,
     topics: Arc<Topics>,
     by_topic: ByTopic,
     /// For the next transactions.
-    idle: session::Idle,
+    idle: session::IdleSessions,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
@@ -121,30 +121,30 @@ struct Core {
 /// # Ok::<(), logstead::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Producer(Arc<Core>);
+pub struct Producer(Arc<ProducerInner>);
 
 impl Producer {
     pub(crate) fn new(
         config: ProducerConfig,
-        context: &Arc<crate::log::Context>,
+        env: &Arc<crate::log::LogEnv>,
         topics: &Arc<Topics>,
         store: Arc<dyn Any + Send + Sync>,
         identity: Option<Identity>,
-        slot: Option<Arc<Slot>>,
+        slot: Option<Arc<TxnSlot>>,
         among: &Arc<Lingering>,
-    ) -> (Self, Arc<Shared>) {
+    ) -> (Self, Arc<ProducerShared>) {
         // With `linger.ms` = 0 each full batch is written at once.
         let gather_bytes = if config.linger_ms == 0 { 0 } else { GATHER_BYTES };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ProducerShared {
             config,
-            clock: Arc::clone(&context.clock),
-            context: Arc::clone(context),
+            clock: Arc::clone(&env.clock),
+            env: Arc::clone(env),
             closed: AtomicBool::new(false),
             buffered_bytes: AtomicUsize::new(0),
             lingering: Mutex::ranked(Rank::Lingering, Vec::new()),
             among: Arc::clone(among),
             listed: AtomicBool::new(false),
-            looking: AtomicUsize::new(0),
+            blocked_senders: AtomicUsize::new(0),
             room: Mutex::new(0),
             moved: Condvar::new(),
             hook: HookSlot::default(),
@@ -152,14 +152,14 @@ impl Producer {
             slot,
             fenced: AtomicBool::new(false),
             gather_bytes,
-            lanes: Mutex::default(),
+            queues: Mutex::default(),
             spare: bounded(SPARE_MAX),
         });
-        let core = Core {
+        let core = ProducerInner {
             shared: Arc::clone(&shared),
             topics: Arc::clone(topics),
             by_topic: ByTopic::default(),
-            idle: session::Idle::default(),
+            idle: session::IdleSessions::default(),
             _store: store,
         };
         (Producer(Arc::new(core)), shared)
@@ -253,53 +253,52 @@ impl Producer {
     fn flush_until(&self, deadline: Option<Instant>) -> Result<()> {
         callback::check_outside("Producer::flush")?;
         let start = Instant::now();
-        let mut lanes = self.0.by_topic.lanes();
-        lanes.retain(|lane| lane.needs_flush());
-        let Committed { written, appended, goal } = self.commit(&lanes, deadline);
-        each(lanes.iter().zip(written).zip(appended).map(|((lane, written), appended)| {
+        let mut queues = self.0.by_topic.queues();
+        queues.retain(|queue| queue.needs_flush());
+        let FlushOutcome { written, appended, request } = self.commit(&queues, deadline);
+        each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
                 return Err(timed_out(start));
             }
             // The appended batches are committed even if another one failed.
-            lane.take_failure()?;
+            queue.take_failure()?;
             let Some((log, _)) = appended.filter(|(log, end)| log.high_watermark() < *end) else {
                 return Ok(());
             };
-            let failure = goal.failure_of(&log).or_else(|| log.failure()).cloned();
+            let failure = request.failure_of(&log).or_else(|| log.failure()).cloned();
             if failure.is_some() {
-                lane.leave_failed();
+                queue.leave_failed();
             }
             Err(failure.unwrap_or_else(|| timed_out(start)))
         }))
     }
 
     /// Appends everything that was sent to these partitions, and waits until it is committed, with one round of syncs.
-    fn commit(&self, lanes: &[Arc<Lane>], deadline: Option<Instant>) -> Committed {
-        let context = &self.0.shared.context;
-        if lanes.iter().map(|lane| lane.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
+    fn commit(&self, queues: &[Arc<PartitionQueue>], deadline: Option<Instant>) -> FlushOutcome {
+        let env = &self.0.shared.env;
+        if queues.iter().map(|queue| queue.unwritten_bytes()).sum::<usize>() > SERIAL_BYTES_MAX {
             // The call below returns errors and timeouts.
-            let _ = context
-                .helpers
-                .for_each(lanes.to_vec(), move |lane| lane.drain_in_bounds(deadline).map(drop));
+            let _ =
+                env.pool.for_each(queues.to_vec(), move |queue| queue.drain_in_bounds(deadline).map(drop));
         }
-        let written = lanes.iter().map(|lane| lane.drain_in_bounds(deadline)).collect();
-        let appended: Vec<_> = lanes.iter().map(|lane| lane.appended()).collect();
-        let goal = Goal::committed(appended.iter().flatten().cloned());
-        context.sync_together(&goal, deadline);
-        Committed { written, appended, goal }
+        let written = queues.iter().map(|queue| queue.drain_in_bounds(deadline)).collect();
+        let appended: Vec<_> = queues.iter().map(|queue| queue.appended()).collect();
+        let request = SyncRequest::committed(appended.iter().flatten().cloned());
+        env.sync_together(&request, deadline);
+        FlushOutcome { written, appended, request }
     }
 
     /// If records for several partitions wait for a commit, commits all of them with one round of syncs. Otherwise
     /// their deliveries would sync one partition after the other. Errors are left to the deliveries.
     fn commit_together(&self) {
         let shared = &self.0.shared;
-        let mut lanes = self.0.by_topic.lanes();
-        lanes.retain(|lane| lane.needs_flush());
-        if lanes.len() < 2 || shared.config.acks != Acks::All {
+        let mut queues = self.0.by_topic.queues();
+        queues.retain(|queue| queue.needs_flush());
+        if queues.len() < 2 || shared.config.acks != Acks::All {
             return;
         }
         let deadline = Instant::now().checked_add(Duration::from_millis(shared.config.delivery_timeout_ms));
-        self.commit(&lanes, deadline);
+        self.commit(&queues, deadline);
     }
 
     /// Flushes, and rejects further records from all clones.
@@ -336,7 +335,7 @@ impl fmt::Debug for Producer {
     }
 }
 
-impl Core {
+impl ProducerInner {
     #[inline]
     fn send(&self, topic: &Arc<TopicInner>, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.shared;
@@ -348,8 +347,8 @@ impl Core {
             return Err(too_large(bytes, shared.config.max_request_size));
         }
         let others;
-        let lanes = match self.by_topic.get(topic) {
-            Some(lanes) => lanes,
+        let queues = match self.by_topic.get(topic) {
+            Some(queues) => queues,
             None => {
                 others = self.by_topic.get_or_make(shared, topic)?;
                 &*others
@@ -362,18 +361,18 @@ impl Core {
         let partition = match (record.partition, record.key) {
             (Some(partition), _) => partition,
             _ if shared.config.partitioner.is_some() => {
-                lanes.spread.check(shared, topic)?;
+                queues.partition_counts.check(shared, topic)?;
                 self.ask_partitioner(topic, &record)
             }
             (None, Some(key)) if !shared.config.partitioner_ignore_keys => {
-                lanes.spread.check(shared, topic)?;
+                queues.partition_counts.check(shared, topic)?;
                 partition_of(key, topic.partitions()) as i32
             }
-            (None, _) => return lanes.send_anywhere(incoming),
+            (None, _) => return queues.send_anywhere(incoming),
         };
-        match u32::try_from(partition).ok().and_then(|p| lanes.lane(p)) {
+        match u32::try_from(partition).ok().and_then(|p| queues.queue(p)) {
             // `None` is returned only for records that may go to another partition.
-            Some(lane) => lane.send(incoming, None)?.ok_or_else(|| ErrorKind::Closed.into()),
+            Some(queue) => queue.send(incoming, None)?.ok_or_else(|| ErrorKind::Closed.into()),
             None => Err(topic.unknown(partition)),
         }
     }
@@ -385,15 +384,15 @@ impl Core {
     }
 }
 
-impl Drop for Core {
+impl Drop for ProducerInner {
     fn drop(&mut self) {
         // This thread may be the one that drains the lane. In that case it appends the rest later, or the
         // timer or the closing of the store does.
         if !callback::may_wait() {
             return;
         }
-        for lane in self.by_topic.lanes() {
-            lane.drain_for_good();
+        for queue in self.by_topic.queues() {
+            queue.drain_for_good();
         }
         // The lanes refer to the producer and would keep it in memory.
         self.shared.lingering.lock().clear();
@@ -401,12 +400,12 @@ impl Drop for Core {
 }
 
 /// The result of [`Producer::commit`], by partition.
-struct Committed {
+struct FlushOutcome {
     /// Whether everything was appended in time.
     written: Vec<Result<bool>>,
     /// The log that took the last batch, and the end of that batch.
     appended: Vec<Option<(Arc<Log>, Offset)>>,
-    goal: Arc<Goal>,
+    request: Arc<SyncRequest>,
 }
 
 #[cold]
@@ -419,7 +418,7 @@ fn too_large(bytes: usize, limit: usize) -> Error {
     ErrorKind::RecordTooLarge { bytes, limit, setting: "max.request.size" }.into()
 }
 
-impl Shared {
+impl ProducerShared {
     /// Reserves memory for a batch. Returns `false` if not enough is left.
     fn reserve(&self, bytes: usize) -> bool {
         let limit = self.config.buffer_memory;
@@ -433,12 +432,12 @@ impl Shared {
 
     fn release(&self, bytes: usize) {
         self.buffered_bytes.fetch_sub(bytes, Ordering::SeqCst);
-        self.tell_who_looks();
+        self.notify_blocked_senders();
     }
 
     /// Wakes the senders that wait for memory. It must be called after every change that may help them.
-    fn tell_who_looks(&self) {
-        if self.looking.load(Ordering::SeqCst) > 0 {
+    fn notify_blocked_senders(&self) {
+        if self.blocked_senders.load(Ordering::SeqCst) > 0 {
             *self.room.lock() += 1;
             self.moved.notify_all();
         }
@@ -450,13 +449,13 @@ impl Shared {
         if callback::check_outside("send").is_err() {
             return Err(ErrorKind::BufferFull { waited: Duration::ZERO }.into());
         }
-        self.looking.fetch_add(1, Ordering::SeqCst);
-        let found = self.look_for_room(bytes);
-        self.looking.fetch_sub(1, Ordering::SeqCst);
+        self.blocked_senders.fetch_add(1, Ordering::SeqCst);
+        let found = self.wait_for_room(bytes);
+        self.blocked_senders.fetch_sub(1, Ordering::SeqCst);
         found
     }
 
-    fn look_for_room(&self, bytes: usize) -> Result<()> {
+    fn wait_for_room(&self, bytes: usize) -> Result<()> {
         let start = Instant::now();
         let deadline = start + Duration::from_millis(self.config.max_block_ms);
         loop {
@@ -469,10 +468,10 @@ impl Shared {
             let lingering = self.lingering.lock().clone();
             let oldest = lingering
                 .into_iter()
-                .filter_map(|lane| Some((lane.due()?, lane)))
+                .filter_map(|queue| Some((queue.due()?, queue)))
                 .min_by_key(|(due, _)| *due);
             let in_time = match oldest {
-                Some((_, lane)) => lane.drain_in_bounds(Some(deadline))?,
+                Some((_, queue)) => queue.drain_in_bounds(Some(deadline))?,
                 None => {
                     let mut room = self.room.lock();
                     *room != seen || self.moved.wait_until(&mut room, deadline)
@@ -484,20 +483,20 @@ impl Shared {
         }
     }
 
-    fn all_lanes(&self) -> Vec<Arc<Lane>> {
-        self.lanes.lock().all()
+    fn all_queues(&self) -> Vec<Arc<PartitionQueue>> {
+        self.queues.lock().all()
     }
 
     /// Releases the files of a deleted topic. Otherwise they would stay open, because nobody sends to the
     /// topic or closes it any more.
     pub(crate) fn leave_deleted(&self, topic: &TopicInner) {
-        self.all_lanes().iter().for_each(|lane| lane.leave_deleted(topic));
+        self.all_queues().iter().for_each(|queue| queue.leave_deleted(topic));
     }
 
     /// Appends everything that was sent.
     fn drain_everything(&self) {
-        for lane in self.all_lanes() {
-            lane.drain_for_good();
+        for queue in self.all_queues() {
+            queue.drain_for_good();
         }
         self.lingering.lock().clear();
     }

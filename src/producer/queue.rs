@@ -9,14 +9,14 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::Shared;
+use super::ProducerShared;
 use super::appended::Appended;
-use super::delivery::{BatchCell, Delivery, Refused, Route};
+use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::Log;
 use crate::record::{BatchBuilder, HeadersIn};
-use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Help, Mutex, MutexGuard, Ordering, Rank, callback};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
 use crate::topic::TopicInner;
 use crate::topic::appender::{Appender, Codec, seal};
 use crate::topic::partitioner::Sticky;
@@ -24,11 +24,11 @@ use crate::types::{Acks, Offset};
 
 /// The batches of one producer for one partition.
 #[derive(Debug)]
-pub(super) struct Lane {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct PartitionQueue {
+    pub(super) shared: Arc<ProducerShared>,
     pub(super) topic: Arc<TopicInner>,
     partition: i32,
-    pub(super) state: Mutex<State>,
+    pub(super) state: Mutex<QueueState>,
     /// Whether there is an open batch. Senders read this before they lock the state.
     has_open: AtomicBool,
     /// The number of the sync during which a waiting thread last appended the batches of this lane.
@@ -37,18 +37,18 @@ pub(super) struct Lane {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct State {
+pub(super) struct QueueState {
     open: Option<OpenBatch>,
     pub(super) full: VecDeque<OpenBatch>,
     pub(super) full_bytes: usize,
     /// Sealed batches that wait for a sync or for free space. They come before those in `full`. The draining
     /// thread takes them out while it works.
-    pub(super) appender: Appender<Owner>,
+    pub(super) appender: Appender<BatchOwner>,
     /// Set if the batches in `appender` have to fail with this error.
     pub(super) refused: Option<Error>,
     pub(super) draining: bool,
     /// A helper was asked to append the full batches, and has not begun to do so.
-    helper_asked: bool,
+    is_drain_queued: bool,
     /// A sender has waited for the draining thread, which has not taken the full batches since. No other one does.
     pub(super) is_ahead: bool,
     /// Asks the draining thread to append the open batch too.
@@ -64,7 +64,7 @@ pub(super) struct State {
 
 /// What the batches that were not appended wait for.
 #[derive(Debug)]
-pub(super) enum Left {
+pub(super) enum Blocked {
     Nothing,
     /// There is so much unsynced data that a sync has to come first.
     ForSync,
@@ -75,7 +75,7 @@ pub(super) enum Left {
 
 /// What belongs to a batch: its deliveries, and the memory that was reserved for it.
 #[derive(Debug)]
-pub(super) struct Owner {
+pub(super) struct BatchOwner {
     pub(super) cell: Arc<BatchCell>,
     pub(super) reserved_bytes: usize,
 }
@@ -89,7 +89,7 @@ const AHEAD_TIME: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(super) struct OpenBatch {
     pub(super) builder: BatchBuilder,
-    pub(super) owner: Owner,
+    pub(super) owner: BatchOwner,
     pub(super) codec: Codec,
     /// `batch.size`, limited to what the topic accepts.
     batch_size: usize,
@@ -113,13 +113,13 @@ pub(super) struct Incoming<'a> {
     pub(super) bytes: usize,
 }
 
-impl Lane {
-    pub(super) fn new(shared: &Arc<Shared>, topic: &Arc<TopicInner>, partition: i32) -> Self {
-        Lane {
+impl PartitionQueue {
+    pub(super) fn new(shared: &Arc<ProducerShared>, topic: &Arc<TopicInner>, partition: i32) -> Self {
+        PartitionQueue {
             shared: Arc::clone(shared),
             topic: Arc::clone(topic),
             partition,
-            state: Mutex::ranked(Rank::Lane, State::default()),
+            state: Mutex::ranked(Rank::PartitionQueue, QueueState::default()),
             has_open: AtomicBool::new(false),
             appended_during: AtomicU64::new(0),
             drained: Condvar::new(),
@@ -178,7 +178,7 @@ impl Lane {
     /// Queues the open batch. If the queue is large enough for one write, it is appended, unless another thread
     /// does so already. If that thread is too slow, this waits for it, but not for long.
     #[cold]
-    fn close_batch(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
+    fn close_batch(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         self.queue_open(&mut state);
         if state.is_worth_a_write(self.shared.gather_bytes) {
             self.drain_full(state);
@@ -194,25 +194,25 @@ impl Lane {
     /// Asks a helper to append the queue, so that this thread can fill the next batches. This thread appends the
     /// queue itself if there are no helpers, or if a helper was asked before and has not begun.
     #[cold]
-    fn drain_full(self: &Arc<Self>, mut state: MutexGuard<'_, State>) {
-        let was_asked = std::mem::take(&mut state.helper_asked);
+    fn drain_full(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
+        let was_asked = std::mem::take(&mut state.is_drain_queued);
         if !was_asked
             && self.shared.gather_bytes > 0
-            && self.shared.context.helpers.start(Arc::clone(self) as Arc<dyn Help>)
+            && self.shared.env.pool.start(Arc::clone(self) as Arc<dyn Task>)
         {
-            state.helper_asked = true;
+            state.is_drain_queued = true;
         } else {
             self.drain_now(state);
         }
     }
 
     /// Appends the queue. If necessary, this waits for a sync or frees space.
-    fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, State>) {
+    fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, QueueState>) {
         let left = self.drain_locked(state);
         let again = || {
             let state = self.state.lock();
             // The thread that drains now handles the rest.
-            Some(if state.draining { Left::Nothing } else { self.drain_locked(state) })
+            Some(if state.draining { Blocked::Nothing } else { self.drain_locked(state) })
         };
         // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
         // or for the next batch.
@@ -225,7 +225,7 @@ impl Lane {
     /// Returns the locked state with an open batch that has room for the record. If necessary, this queues
     /// the current batch and reserves memory for a new one.
     #[cold]
-    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<MutexGuard<'_, State>> {
+    fn open_batch(self: &Arc<Self>, record: Incoming<'_>) -> Result<MutexGuard<'_, QueueState>> {
         if self.is_named()
             && let Some(stopped) = &self.state.lock().stopped
         {
@@ -245,7 +245,7 @@ impl Lane {
         if with_header > largest && (self.is_named() || self.shared.config.checks_sizes) {
             self.check_storable(&log, record, codec)?;
         }
-        self.shared.context.check_room()?;
+        self.shared.env.check_room()?;
         let (mut state, now) = loop {
             let reserved = self.shared.reserve(reserved_bytes);
             // The clock may be the user's code, so the lane must not be locked.
@@ -267,20 +267,21 @@ impl Lane {
             self.shared.make_room(reserved_bytes)?;
         };
         let builder = self.shared.builder(batch_size);
-        let cell = Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn Route>, log, hook, record.timestamp));
-        let owner = Owner { cell, reserved_bytes };
+        let cell =
+            Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
+        let owner = BatchOwner { cell, reserved_bytes };
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
         if !std::mem::replace(&mut state.listed, true) {
             self.shared.list(self, now, due);
         }
-        self.shared.tell_who_looks();
+        self.shared.notify_blocked_senders();
         Ok(state)
     }
 
     /// Moves the open batch to the end of the queue, where it is due at once.
-    pub(super) fn queue_open(&self, state: &mut State) {
+    pub(super) fn queue_open(&self, state: &mut QueueState) {
         if let Some(mut open) = state.open.take() {
             self.has_open.store(false, Ordering::Relaxed);
             open.due = Duration::ZERO;
@@ -319,7 +320,7 @@ impl Lane {
         if let Some(left) = drain() {
             // Batches that cannot be appended now stay due.
             let _ = self.append_left(left, None, drain);
-            self.shared.context.bound_dirty();
+            self.shared.env.bound_dirty();
         }
     }
 
@@ -366,17 +367,17 @@ impl Lane {
     }
 }
 
-impl Help for Lane {
-    fn help(self: Arc<Self>) {
+impl Task for PartitionQueue {
+    fn run(self: Arc<Self>) {
         let mut state = self.state.lock();
-        state.helper_asked = false;
+        state.is_drain_queued = false;
         if state.is_worth_a_write(0) {
             self.drain_now(state);
         }
     }
 }
 
-impl Route for Lane {
+impl BatchQueue for PartitionQueue {
     fn partition(&self) -> i32 {
         self.partition
     }
@@ -406,9 +407,9 @@ impl Route for Lane {
             let _ = lead.commit();
             return match left {
                 // The caller calls this again. After the sync there is room for more unsynced data.
-                Left::Nothing | Left::ForSync => Ok(true),
+                Blocked::Nothing | Blocked::ForSync => Ok(true),
                 // The thread that leads a sync cannot free space, because that may need a sync itself.
-                left @ Left::ForRoom(_) => self.append_left(left, deadline, || self.drain_all(deadline)),
+                left @ Blocked::ForRoom(_) => self.append_left(left, deadline, || self.drain_all(deadline)),
             };
         }
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread
@@ -421,12 +422,12 @@ impl Route for Lane {
         Ok(log.wait_for_leader(deadline))
     }
 
-    fn hurry(&self) {
+    fn append_soon(&self) {
         // The lane is listed for the timer since the batch was opened.
         if let Some(open) = &mut self.state.lock().open {
             open.due = Duration::ZERO;
         }
-        self.shared.context.flush.timer.wake();
+        self.shared.env.flush.timer.wake();
     }
 }
 
@@ -451,7 +452,7 @@ impl Failure {
     }
 }
 
-impl State {
+impl QueueState {
     pub(super) fn leave_deleted(&mut self) {
         if let Err(lost) = self.appended.leave_deleted() {
             self.failure.note(Refused::new(lost));
@@ -459,7 +460,7 @@ impl State {
     }
 
     fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
-        let enough = if self.helper_asked { AHEAD_BYTES } else { gather_bytes };
+        let enough = if self.is_drain_queued { AHEAD_BYTES } else { gather_bytes };
         !self.draining && !self.full.is_empty() && self.full_bytes >= enough
     }
 

@@ -2,7 +2,7 @@
 //!
 //! When a topic gets more partitions, the records of a key go to a different one. A program that resumes
 //! after a restart (`Producer::last_offset`) would then look for a record in the wrong partition. So before a
-//! topic gets more partitions, `logstead-spread` is written to the directory of its first partition. It
+//! topic gets more partitions, `logstead-partition_counts` is written to the directory of its first partition. It
 //! contains the number of partitions for every named producer that has stored something in the topic, or may
 //! be about to:
 //! ```text
@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use super::{Producer, Shared};
+use super::{Producer, ProducerShared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::producers::names;
@@ -35,26 +35,26 @@ const VERSION_LINE: &str = "logstead-spread 1";
 
 /// What a producer knows about its entry in that file, for one topic.
 #[derive(Debug)]
-pub(super) struct Spread {
+pub(super) struct PartitionCounts {
     /// The program has called `last_offset` for this topic, so it resumes.
     resumes: AtomicBool,
     /// The number of partitions at the last lookup, and the number over which the keys are distributed.
     found: Mutex<Option<(u32, u32)>>,
 }
 
-impl Default for Spread {
+impl Default for PartitionCounts {
     fn default() -> Self {
-        Spread { resumes: AtomicBool::new(false), found: Mutex::ranked(Rank::Spread, None) }
+        PartitionCounts { resumes: AtomicBool::new(false), found: Mutex::ranked(Rank::Spread, None) }
     }
 }
 
-impl Spread {
-    pub(super) fn note_resumes(&self) {
+impl PartitionCounts {
+    pub(super) fn record_resumes(&self) {
         self.resumes.store(true, Ordering::Relaxed);
     }
 
     /// Returns the number of partitions over which this producer distributes keys.
-    pub(super) fn among(&self, shared: &Shared, topic: &TopicInner) -> Result<u32> {
+    pub(super) fn among(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<u32> {
         let partitions = topic.partitions();
         let Some(identity) = shared.identity.as_ref().filter(|_| shared.config.name.is_some()) else {
             return Ok(partitions);
@@ -73,11 +73,11 @@ impl Spread {
     /// Returns an error if a resuming producer would choose partitions itself although the topic got more
     /// partitions since the producer first stored something.
     #[inline]
-    pub(super) fn check(&self, shared: &Shared, topic: &TopicInner) -> Result<()> {
+    pub(super) fn check(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<()> {
         if self.resumes.load(Ordering::Relaxed) { self.check_resumed(shared, topic) } else { Ok(()) }
     }
 
-    fn check_resumed(&self, shared: &Shared, topic: &TopicInner) -> Result<()> {
+    fn check_resumed(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<()> {
         let (before, partitions) = (self.among(shared, topic)?, topic.partitions());
         if before == partitions {
             return Ok(());
@@ -133,7 +133,7 @@ impl Producer {
         let topic = self.0.topics.get(topic)?;
         let log = topic.log(partition)?;
         if shared.config.name.is_some() && topic.name.as_str() != OFFSETS_TOPIC {
-            self.0.by_topic.get_or_make(shared, &topic)?.spread.note_resumes();
+            self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.record_resumes();
         }
         let last = log.producers.last_offset_of(&identity.ids())?;
         if let Some(last) = last {
@@ -159,32 +159,32 @@ impl Producer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::InvalidTopic`] for the topic of committed offsets,
-    /// or [`ErrorKind::BadFile`] if `logstead-spread` is damaged.
+    /// or [`ErrorKind::BadFile`] if `logstead-partition_counts` is damaged.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, topic: &str, key: &K) -> Result<i32> {
         let topic = self.0.topics.get(topic)?;
         let shared = &self.0.shared;
-        let lanes = self.0.by_topic.get_or_make(shared, &topic)?;
-        let partition = partition_of(key.as_ref(), lanes.spread.among(shared, &topic)?);
+        let queues = self.0.by_topic.get_or_make(shared, &topic)?;
+        let partition = partition_of(key.as_ref(), queues.partition_counts.among(shared, &topic)?);
         // The result must stay valid even if the topic gets more partitions before the record is sent.
-        // Creating the lane tells `keep_spread` about this producer.
-        lanes.lane(partition);
+        // Creating the lane tells `save_partition_counts` about this producer.
+        queues.queue(partition);
         Ok(partition as i32)
     }
 }
 
-impl Shared {
+impl ProducerShared {
     /// Returns `true` if the producer has a lane to this topic.
     fn sends_to(&self, topic: &TopicInner) -> bool {
-        let lanes = self.lanes.lock().all();
-        lanes.iter().any(|lane| std::ptr::eq(Arc::as_ptr(&lane.topic), topic))
+        let queues = self.queues.lock().all();
+        queues.iter().any(|queue| std::ptr::eq(Arc::as_ptr(&queue.topic), topic))
     }
 }
 
 /// Saves the number of partitions for all named producers that have stored something in this topic, and for
 /// open ones that may still hold records for it. Must be called before the topic gets more partitions.
-pub(crate) fn keep_spread(topic: &TopicInner, open: &[Arc<Shared>]) -> Result<()> {
-    let context = &topic.context;
-    if read_small(context.storage.as_ref(), &context.root.join(names::FILE_NAME))?.is_none() {
+pub(crate) fn save_partition_counts(topic: &TopicInner, open: &[Arc<ProducerShared>]) -> Result<()> {
+    let env = &topic.env;
+    if read_small(env.storage.as_ref(), &env.root.join(names::FILE_NAME))?.is_none() {
         return Ok(());
     }
     let (before, partitions) = (read(topic)?, topic.partitions());
@@ -200,9 +200,8 @@ pub(crate) fn keep_spread(topic: &TopicInner, open: &[Arc<Shared>]) -> Result<()
     for partition in 0..i32::try_from(partitions).unwrap_or(i32::MAX) {
         // No producer can resume in a partition that cannot be read.
         let Ok(producers) = topic.log(partition).and_then(|log| log.producers.describe()) else { continue };
-        for (id, _) in producers
-            .iter()
-            .filter(|(id, entry)| entry.last().is_some() && context.producers.names.is_named(*id))
+        for (id, _) in
+            producers.iter().filter(|(id, entry)| entry.last().is_some() && env.producers.names.is_named(*id))
         {
             known.entry(*id).or_insert(partitions);
         }
@@ -215,19 +214,19 @@ pub(crate) fn keep_spread(topic: &TopicInner, open: &[Arc<Shared>]) -> Result<()
         // Writing to a `String` cannot fail.
         let _ = writeln!(text, "{id} {partitions}");
     }
-    replace_summed(context.storage.as_ref(), &dir(topic).join(FILE_NAME), text)
+    replace_summed(env.storage.as_ref(), &dir(topic).join(FILE_NAME), text)
 }
 
 fn dir(topic: &TopicInner) -> PathBuf {
-    topic.context.root.join(format!("{}-0", topic.name))
+    topic.env.root.join(format!("{}-0", topic.name))
 }
 
 fn read(topic: &TopicInner) -> Result<BTreeMap<i64, u32>> {
-    read_spread(topic.context.storage.as_ref(), &dir(topic))
+    read_partition_counts(topic.env.storage.as_ref(), &dir(topic))
 }
 
 /// Reads the numbers of partitions by producer id from the directory of a topic's first partition.
-pub(crate) fn read_spread(storage: &dyn Storage, dir: &Path) -> Result<BTreeMap<i64, u32>> {
+pub(crate) fn read_partition_counts(storage: &dyn Storage, dir: &Path) -> Result<BTreeMap<i64, u32>> {
     let path = dir.join(FILE_NAME);
     let Some(bytes) = read_small(storage, &path)? else { return Ok(BTreeMap::new()) };
     parse(&bytes).map_err(|why| Error::from(ErrorKind::BadFile { file: path, why }))

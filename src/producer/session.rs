@@ -5,11 +5,11 @@
 
 use std::collections::VecDeque;
 
-use super::{Producer, Shared};
+use super::{Producer, ProducerShared};
 use crate::error::{Error, Result};
 use crate::log::Identity;
 use crate::sync::{Arc, Mutex};
-use crate::txn::{Awaits, Slot};
+use crate::txn::{Awaits, TxnSlot};
 
 /// How many idle sessions a producer may have. Beyond that it waits until an id is ready.
 const IDLE_MAX: usize = 256;
@@ -21,13 +21,13 @@ const TRIED_MAX: usize = 4;
 /// A transactional id, and a producer that writes with it.
 #[derive(Debug)]
 pub(crate) struct Session {
-    pub(crate) slot: Arc<Slot>,
+    pub(crate) slot: Arc<TxnSlot>,
     producer: Producer,
 }
 
 /// The sessions that no transaction uses.
 #[derive(Debug, Default)]
-pub(super) struct Idle(Mutex<Queues>);
+pub(super) struct IdleSessions(Mutex<Queues>);
 
 #[derive(Debug, Default)]
 struct Queues {
@@ -38,7 +38,7 @@ struct Queues {
     complete: VecDeque<Session>,
 }
 
-impl Idle {
+impl IdleSessions {
     /// Writes `CompleteCommit` for some sessions whose markers are synced.
     fn complete_some(&self) -> Result<()> {
         let count = self.0.lock().committed.len();
@@ -73,7 +73,7 @@ impl Idle {
 }
 
 impl Session {
-    pub(crate) fn new(slot: Arc<Slot>, producer: Producer) -> Self {
+    pub(crate) fn new(slot: Arc<TxnSlot>, producer: Producer) -> Self {
         Session { slot, producer }
     }
 
@@ -83,14 +83,14 @@ impl Session {
 
     /// Appends everything that was sent. It is not synced yet.
     pub(crate) fn write(&self) -> Result<()> {
-        let mut lanes = self.producer.0.by_topic.lanes();
-        lanes.retain(|lane| lane.needs_flush());
+        let mut queues = self.producer.0.by_topic.queues();
+        queues.retain(|queue| queue.needs_flush());
         // One record names all partitions.
-        let logs = lanes.iter().map(|lane| lane.log()).collect::<Result<Vec<_>>>()?;
+        let logs = queues.iter().map(|queue| queue.log()).collect::<Result<Vec<_>>>()?;
         self.slot.enlist(&logs)?;
-        lanes.iter().try_for_each(|lane| {
-            lane.drain_in_bounds(None)?;
-            lane.take_failure()
+        queues.iter().try_for_each(|queue| {
+            queue.drain_in_bounds(None)?;
+            queue.take_failure()
         })
     }
 }
@@ -131,7 +131,7 @@ impl Producer {
     }
 }
 
-impl Shared {
+impl ProducerShared {
     /// Returns the reason if the records belong to a transaction that was aborted.
     pub(super) fn aborted(&self) -> Option<Error> {
         self.slot.as_ref()?.aborted().cloned()

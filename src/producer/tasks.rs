@@ -29,7 +29,7 @@ impl Tasks {
                 }
             }
         };
-        before.into_iter().for_each(callback::let_go);
+        before.into_iter().for_each(callback::drop_user_value);
         self.any.swap(true, Ordering::AcqRel);
     }
 

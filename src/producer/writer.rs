@@ -70,10 +70,8 @@ impl Partition {
         self.topic().inner.check_user_topic()?;
         let log = self.log()?;
         log.check_writable()?;
-        let identity = config
-            .is_idempotent()
-            .then(|| self.topic().inner.context.producers.names.unnamed())
-            .transpose()?;
+        let identity =
+            config.is_idempotent().then(|| self.topic().inner.env.producers.names.unnamed()).transpose()?;
         let end = log.log_end();
         let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);
         Ok(Writer {
@@ -197,7 +195,7 @@ impl Drop for Writer {
         // Nobody can receive the error here, so closing the store returns it.
         let appended = self.seal().and_then(|()| self.append());
         if let Some(error) = appended.err().or(self.discarded.take()) {
-            self.partition.topic().inner.context.note_unheard(error);
+            self.partition.topic().inner.env.record_unreported(error);
         }
     }
 }

@@ -15,7 +15,7 @@ use crate::record::{BatchHeader, Invalid};
 use crate::types::Offset;
 
 /// Returns true if a batch that begins with these bytes was written at this position.
-pub(crate) type Knows<'f> = Box<dyn Fn(u64, &[u8]) -> bool + 'f>;
+pub(crate) type BatchCheck<'f> = Box<dyn Fn(u64, &[u8]) -> bool + 'f>;
 
 /// What is known about the offsets of a segment without reading its batches.
 #[derive(Clone, Copy, Debug)]
@@ -49,7 +49,7 @@ pub(crate) enum Found {
 pub(crate) struct Batches<'f> {
     scan: Scan<'f>,
     range: Range,
-    knows: Option<Knows<'f>>,
+    knows: Option<BatchCheck<'f>>,
     /// The offset after the last batch that was found.
     next_offset: Offset,
     /// Whether there is no damage after that batch.
@@ -73,7 +73,7 @@ impl<'f> Batches<'f> {
     pub(crate) fn new(
         scan: Scan<'f>,
         range: Range,
-        knows: Option<Knows<'f>>,
+        knows: Option<BatchCheck<'f>>,
         next_offset: Offset,
         follows: bool,
     ) -> Self {

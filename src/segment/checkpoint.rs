@@ -18,7 +18,7 @@ use crate::types::Offset;
 
 /// The result of [`Segment::check`].
 #[derive(Debug, Default)]
-pub(crate) struct Checked {
+pub(crate) struct SegmentCheck {
     /// The indexes of the batches that were found.
     pub(crate) index: IndexBytes,
     /// Describes the first damage.
@@ -28,7 +28,7 @@ pub(crate) struct Checked {
 
 impl Segment {
     /// Checks that these bytes are whole batches in their places, and that they end at the offset `end`.
-    pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<Checked> {
+    pub(crate) fn check(&self, bytes: Range<u64>, end: Offset) -> Result<SegmentCheck> {
         let (mut index, mut damage) = (IndexDraft::new(self.base, self.config), None);
         let (mut next, mut has_markers) = (self.base, false);
         if !bytes.is_empty() {
@@ -63,7 +63,7 @@ impl Segment {
                 self.path().display()
             ));
         }
-        Ok(Checked { index: index.end(), damage, has_markers })
+        Ok(SegmentCheck { index: index.end(), damage, has_markers })
     }
 
     /// Returns true if the first `len` bytes of a copy of this segment contain a batch that is not whole.

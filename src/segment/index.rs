@@ -25,14 +25,14 @@ const UNFLUSHED_ENTRIES_MAX: usize = 1_024;
 /// The indexes of a segment, depending on its state.
 #[derive(Debug)]
 pub(super) enum Index {
-    Growing(Growing),
+    Growing(GrowingIndex),
     Sealed { offsets: Region, times: Region },
     NotLoaded,
 }
 
 /// The indexes of a segment that is being written, and what decides when the next entry is added.
 #[derive(Debug)]
-pub(super) struct Growing {
+pub(super) struct GrowingIndex {
     pub(super) offsets: OffsetIndex,
     pub(super) times: TimeIndex,
     interval_bytes: u64,
@@ -44,9 +44,9 @@ pub(super) struct Growing {
     pub(super) flushed: (usize, usize),
 }
 
-impl Growing {
+impl GrowingIndex {
     pub(super) fn new(base: Offset, config: &SegmentConfig) -> Self {
-        Growing {
+        GrowingIndex {
             offsets: OffsetIndex::new(base, config.segment_index_bytes),
             times: TimeIndex::new(base, config.segment_index_bytes),
             interval_bytes: config.index_interval_bytes,
@@ -83,11 +83,11 @@ impl Growing {
 
 /// The indexes of a segment that is written without a [`Segment`], for example by a compaction.
 #[derive(Debug)]
-pub(crate) struct IndexDraft(Growing);
+pub(crate) struct IndexDraft(GrowingIndex);
 
 impl IndexDraft {
     pub(crate) fn new(base: Offset, config: SegmentConfig) -> Self {
-        IndexDraft(Growing::new(base, &config))
+        IndexDraft(GrowingIndex::new(base, &config))
     }
 
     pub(crate) fn note(&mut self, position: u64, header: &BatchHeader) {
@@ -154,7 +154,7 @@ impl Segment {
 
     /// Starts empty indexes for a segment without files, which a read-only log may have.
     pub(crate) fn begin_index(&self) {
-        *self.index.write() = Index::Growing(Growing::new(self.base, &self.config));
+        *self.index.write() = Index::Growing(GrowingIndex::new(self.base, &self.config));
     }
 
     /// Adds the last time entry: the record with the largest timestamp.
@@ -305,7 +305,7 @@ impl Segment {
     }
 
     /// Notes that the last record was found where it should be.
-    pub(crate) fn note_complete(&self) {
+    pub(crate) fn set_complete(&self) {
         self.complete.store(true, Ordering::Relaxed);
     }
 
@@ -420,7 +420,7 @@ impl Segment {
 
     /// Rewrites the index files of a closed segment if a crash has damaged them. This crate would notice the
     /// damage when it uses them, but a broker trusts them after a clean stop.
-    pub(crate) fn mend_index(&self) -> Result<()> {
+    pub(crate) fn repair_index(&self) -> Result<()> {
         let offsets = self.index_region(&name::offset_index(self.base))?;
         let times = self.index_region(&name::time_index(self.base))?;
         if let (Some(offsets), Some(times)) = (offsets, times)
@@ -439,15 +439,15 @@ impl Segment {
         Ok(())
     }
 
-    pub(super) fn made_anew(&self) -> Result<Growing> {
+    pub(super) fn made_anew(&self) -> Result<GrowingIndex> {
         let file = self.file(Open::Read)?;
-        let mut growing = Growing::new(self.base, &self.config);
+        let mut growing = GrowingIndex::new(self.base, &self.config);
         // Checksums are verified, because a wrong length would hide batches from all later searches.
         let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, true)?;
         loop {
             match batches.next()? {
                 Found::Batch { position, header } => growing.note(position, &header),
-                Found::Damage { .. } => self.note_damage(),
+                Found::Damage { .. } => self.set_damaged(),
                 Found::End => break,
             }
         }
@@ -502,7 +502,7 @@ impl Segment {
             _ => None,
         };
         let (mut growing, resume) =
-            resumed.unwrap_or_else(|| (Growing::new(self.base, &self.config), (0, self.base)));
+            resumed.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
         growing.flushed = (growing.offsets.bytes().len(), growing.times.bytes().len());
         if !read_only {
             // This order preserves the first invariant of this module.
@@ -531,7 +531,7 @@ impl Segment {
         proven: Offset,
         len: u64,
         clean: bool,
-    ) -> Result<Option<(Growing, (u64, Offset))>> {
+    ) -> Result<Option<(GrowingIndex, (u64, Offset))>> {
         let index_bytes_max = self.config.segment_index_bytes;
         // An index that a broker has preallocated ends in zeros after a crash, so the entries end where they
         // stop increasing.
@@ -548,7 +548,7 @@ impl Segment {
         };
         // The last time entry of a closed log may come after the last offset entry.
         times.truncate_to(if clean { proven } else { last.offset + 1 });
-        let mut growing = Growing::new(self.base, &self.config);
+        let mut growing = GrowingIndex::new(self.base, &self.config);
         growing.first_timestamp = self.header_if(0, len)?.map(|first| first.max_timestamp);
         if let Some(youngest) = times.last() {
             growing.max_timestamp = youngest.timestamp;
@@ -587,7 +587,7 @@ impl Segment {
     }
 
     /// Notes that the index was built without some of the batches.
-    pub(crate) fn note_damage(&self) {
+    pub(crate) fn set_damaged(&self) {
         self.damaged.store(true, Ordering::Release);
     }
 

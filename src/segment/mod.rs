@@ -34,12 +34,12 @@ use crate::storage::{File, Map, Open, Storage};
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, OnceLock, Ordering, Rank, RwLock};
 use crate::types::Offset;
 use digest::Digest;
-use index::{Growing, Index};
-use preallocation::Ahead;
+use index::{GrowingIndex, Index};
+use preallocation::Preallocation;
 use read::LogMap;
 use txn_index::{Aborted, Findings};
 
-pub(crate) use batches::{Batches, Found, Knows, Range as OffsetRange};
+pub(crate) use batches::{BatchCheck, Batches, Found, Range as OffsetRange};
 pub(crate) use digest::{DigestDraft, Digested, reader as digest_reader};
 pub(crate) use index::IndexBytes;
 pub(crate) use index::{Fill, IndexDraft};
@@ -90,7 +90,7 @@ enum Hint {
 
 /// A batch found by a search, and the offset after the previous batch, if that one was seen.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Landing {
+pub(crate) struct FoundBatch {
     pub(crate) position: u64,
     pub(crate) header: BatchHeader,
     pub(crate) expected_base: Option<Offset>,
@@ -144,7 +144,7 @@ pub(crate) struct Segment {
     complete: AtomicBool,
     /// The number of bytes that are known to be durable.
     synced: AtomicU64,
-    ahead: Ahead,
+    ahead: Preallocation,
     /// Whether the name of the file is durable.
     entry_synced: AtomicBool,
     /// Counts the memory that readers keep alive.
@@ -177,9 +177,9 @@ impl Segment {
         // previous segment would grow beyond its base offset.
         let log = storage.open(&dir.join(name::log(base)), Open::Truncate)?;
         let segment = Segment::existing(storage, dir, base, config, pins, now_ms);
-        *segment.index.write() = Index::Growing(Growing::new(base, &config));
+        *segment.index.write() = Index::Growing(GrowingIndex::new(base, &config));
         *segment.aborted.write() = Aborted::none();
-        segment.note_compared(base, None);
+        segment.set_compared(base, None);
         segment.entry_synced.store(false, Ordering::Release);
         // This cannot fail, because the segment was just created.
         let _ = segment.log.set(log);
@@ -221,7 +221,7 @@ impl Segment {
             complete: AtomicBool::new(false),
             youngest: AtomicI64::new(NOT_ASKED),
             synced: AtomicU64::new(0),
-            ahead: Ahead::default(),
+            ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
             pins: Arc::clone(pins),
             created_ms: now_ms,
@@ -275,7 +275,7 @@ impl Segment {
         }
     }
 
-    pub(crate) fn note_lost(&self, from: Offset) {
+    pub(crate) fn set_lost_from(&self, from: Offset) {
         self.lost_from.store(from, Ordering::Release);
     }
 
@@ -421,7 +421,7 @@ impl Segment {
         if unsynced > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
             self.synced.fetch_max(written, Ordering::AcqRel);
-            self.ahead.note_sync(unsynced, cuts);
+            self.ahead.record_sync(unsynced, cuts);
         }
         Ok(())
     }
@@ -433,7 +433,7 @@ impl Segment {
     }
 
     /// Returns the first batch that ends at or after `offset`, or `None` if no visible one does.
-    pub(crate) fn find(&self, offset: Offset) -> Result<Option<Landing>, Fault> {
+    pub(crate) fn find(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
         let map = map.as_ref();
@@ -454,7 +454,7 @@ impl Segment {
         while position < visible {
             let header = self.header_at(map, position, visible)?;
             if header.last_offset() >= offset {
-                return Ok(Some(Landing { position, header, expected_base }));
+                return Ok(Some(FoundBatch { position, header, expected_base }));
             }
             expected_base = Some(header.next_offset());
             position += header.size() as u64;
@@ -468,7 +468,7 @@ impl Segment {
         map: Option<&Arc<Map>>,
         offset: Offset,
         visible: u64,
-    ) -> Result<Option<Landing>, Fault> {
+    ) -> Result<Option<FoundBatch>, Fault> {
         let entry = self.with_index(|offsets, _| offset_index::lookup_end(offsets, self.base, offset))?;
         let Some(entry) = entry.filter(|entry| u64::from(entry.position) < visible) else { return Ok(None) };
         let position = u64::from(entry.position);
@@ -478,7 +478,7 @@ impl Segment {
                     && header.base_offset <= offset
                     && !header.is_legacy() =>
             {
-                Ok(Some(Landing { position, header, expected_base: Some(header.base_offset) }))
+                Ok(Some(FoundBatch { position, header, expected_base: Some(header.base_offset) }))
             }
             Ok(_) | Err(Fault::Bytes { .. }) => Ok(None),
             Err(fault) => Err(fault),
@@ -486,13 +486,13 @@ impl Segment {
     }
 
     /// Returns the batch at `position`, where a previous read ended, if it starts with `offset`.
-    pub(crate) fn find_at(&self, position: u64, offset: Offset) -> Result<Option<Landing>> {
+    pub(crate) fn find_at(&self, position: u64, offset: Offset) -> Result<Option<FoundBatch>> {
         Ok(self.batch_at(position)?.filter(|landing| landing.header.base_offset == offset))
     }
 
     /// Returns the batch at `position`, where a batch must begin. Returns `None` if its header is damaged, or if it
     /// has an old format.
-    pub(crate) fn batch_at(&self, position: u64) -> Result<Option<Landing>> {
+    pub(crate) fn batch_at(&self, position: u64) -> Result<Option<FoundBatch>> {
         let visible = self.visible();
         if position >= visible {
             return Ok(None);
@@ -500,7 +500,7 @@ impl Segment {
         let map = self.map(visible)?;
         match self.header_at(map.as_ref(), position, visible) {
             Ok(header) if !header.is_legacy() => {
-                Ok(Some(Landing { position, header, expected_base: Some(header.base_offset) }))
+                Ok(Some(FoundBatch { position, header, expected_base: Some(header.base_offset) }))
             }
             Ok(_) | Err(Fault::Bytes { .. }) => Ok(None),
             Err(Fault::Disk(error)) => Err(error),
@@ -509,7 +509,7 @@ impl Segment {
 
     /// Like [`Segment::find`], but verifies checksums and the order of offsets, and skips damage.
     /// `expected_base` is set only if there is no damage between the batch and the previous one.
-    pub(crate) fn find_behind_damage(&self, offset: Offset) -> Result<Option<Landing>, Fault> {
+    pub(crate) fn find_behind_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
         let (start, base, follows) = match self.hint(map.as_ref(), offset, visible)? {
@@ -523,7 +523,7 @@ impl Segment {
             match batches.next()? {
                 Found::Batch { position, header } if header.last_offset() >= offset => {
                     let header = self.with_base(position, header)?;
-                    return Ok(Some(Landing { position, header, expected_base }));
+                    return Ok(Some(FoundBatch { position, header, expected_base }));
                 }
                 Found::Batch { .. } | Found::Damage { .. } => {}
                 Found::End => return Ok(None),
@@ -607,8 +607,8 @@ impl Segment {
         let end = Some(self.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
         let range = OffsetRange { base: self.base, contiguous: self.config.contiguous, next_base: None, end };
         let digest = self.digest()?;
-        let knows =
-            digest.map(|digest| -> Knows<'s> { Box::new(|position, batch| digest.knows(position, batch)) });
+        let knows = digest
+            .map(|digest| -> BatchCheck<'s> { Box::new(|position, batch| digest.knows(position, batch)) });
         let scan = self.scan(file, bytes.start, bytes.end);
         Ok(Batches::new(scan, range, knows, next_offset, follows))
     }

@@ -32,7 +32,7 @@ const SMALL_SYNCS: u32 = 3;
 static ZEROS: [u8; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize] = [0; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize];
 
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
+pub(super) struct Preallocation {
     /// Where the file ends, zeros included, if that is after the data.
     file_end: AtomicU64,
     /// How many small syncs there were since the last larger one.
@@ -44,9 +44,9 @@ pub(super) struct Ahead {
     synced_cuts: AtomicU64,
 }
 
-impl Ahead {
+impl Preallocation {
     /// Notes how much new data a sync has covered, and how many truncations came before it.
-    pub(super) fn note_sync(&self, bytes: u64, cuts: u64) {
+    pub(super) fn record_sync(&self, bytes: u64, cuts: u64) {
         self.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
         match bytes <= SMALL_SYNC_BYTES {
             true => self.small_syncs.fetch_add(1, Ordering::Relaxed),

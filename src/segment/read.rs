@@ -22,7 +22,7 @@ const ROOM_MIN: u64 = 1 << 20;
 #[derive(Debug)]
 pub(super) struct LogMap {
     map: RwLock<Option<Arc<Map>>>,
-    checked: OnceLock<Box<Checked>>,
+    checked: OnceLock<Box<CheckedBatches>>,
     starts: OnceLock<Box<RecordStarts>>,
     /// Set if no map is available or the map must not be read any more.
     none: AtomicBool,
@@ -91,7 +91,7 @@ impl<T: Default> Table<T> {
 /// The batches that were read from the map and found correct. There is one bit for each KiB of the file, for
 /// the batch that starts there and has at least 1 KiB; there is at most one. Smaller batches are checked on
 /// every read, which costs little.
-type Checked = Table<AtomicU64>;
+type CheckedBatches = Table<AtomicU64>;
 
 const KIB: usize = 1024;
 
@@ -143,7 +143,7 @@ impl Segment {
     }
 
     /// Notes that the batch of `len` bytes at `position` was read from the map and found correct.
-    pub(crate) fn note_checked(&self, position: u64, len: usize) {
+    pub(crate) fn set_checked(&self, position: u64, len: usize) {
         let kib = kib(position);
         if len >= KIB
             && let Some(word) = self.map.checked.get_or_init(Box::default).get_or_create(kib / 64)
@@ -300,7 +300,7 @@ fn record_before(
         return RecordStart::default();
     }
     if value(first) == 0 {
-        note_starts(starts, position, section);
+        record_starts(starts, position, section);
     }
     // The numbers rise. A KiB in which no record starts can only make the search start earlier.
     let (mut low, mut high) = (first, end);
@@ -336,7 +336,7 @@ fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
 
 /// Fills in where the records of a section start.
 #[cold]
-fn note_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
+fn record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     let (mut next, end) = kibs_inside(position, section);
     let set = |kib, start| {
         if let Some(value) = starts.get_or_create(kib) {

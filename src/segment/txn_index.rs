@@ -130,7 +130,7 @@ impl Segment {
     }
 
     /// Notes that the entries for the markers from this offset on agree with the log.
-    pub(crate) fn note_compared(&self, from: Offset, findings: Option<Findings>) {
+    pub(crate) fn set_compared(&self, from: Offset, findings: Option<Findings>) {
         *self.findings.write() = findings.map(Arc::new);
         self.compared_from.fetch_min(from, Ordering::AcqRel);
     }
@@ -217,7 +217,7 @@ impl Segment {
         }
     }
 
-    /// Loads the entries into memory, which [`Segment::note_aborted`] requires. `end` is the end of the log.
+    /// Loads the entries into memory, which [`Segment::add_aborted`] requires. `end` is the end of the log.
     pub(crate) fn load_aborted(&self, end: Offset) -> Result<()> {
         // New entries must not follow wrong ones. Those that are missing then are found when they are needed.
         let mut kept = self.aborted()?;
@@ -230,7 +230,7 @@ impl Segment {
         Ok(())
     }
 
-    pub(crate) fn note_aborted(&self, txn: &AbortedTxn) {
+    pub(crate) fn add_aborted(&self, txn: &AbortedTxn) {
         if let Aborted::Known { bytes, .. } = &mut *self.aborted.write() {
             bytes.extend_from_slice(&txn.encode());
             self.aborted_is_due.store(true, Ordering::Release);

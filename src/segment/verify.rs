@@ -12,7 +12,7 @@ use crate::types::Offset;
 pub(crate) type Disagreement = (PathBuf, u64, String);
 
 /// One index file, and the number of the next entry to compare.
-struct Half {
+struct IndexCursor {
     path: PathBuf,
     bytes: Vec<u8>,
     next: usize,
@@ -21,8 +21,8 @@ struct Half {
 /// Compares the index files of a closed segment with its batches.
 pub(crate) struct IndexCheck {
     base: Offset,
-    offsets: Half,
-    times: Half,
+    offsets: IndexCursor,
+    times: IndexCursor,
     youngest: i64,
 }
 
@@ -63,7 +63,7 @@ impl IndexCheck {
                 ));
             }
             let bytes = bytes.get(..good / entry_bytes * entry_bytes).unwrap_or_default().to_vec();
-            Ok(Half { path, bytes, next: 0 })
+            Ok(IndexCursor { path, bytes, next: 0 })
         };
         let offsets = half(name::offset_index(base), offset_index::ENTRY_BYTES, &|bytes| {
             offset_index::sane_prefix(bytes, log_bytes).len()

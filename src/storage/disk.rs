@@ -282,7 +282,7 @@ impl DiskFile {
         self.pool.writer.check(|| self.slot.path())?;
         self.with(op, |file| {
             let result = f(file);
-            self.slot.note_write();
+            self.slot.record_write();
             result
         })
     }
@@ -369,7 +369,7 @@ impl File for DiskFile {
         let names = slot.with(&self.pool, |file| {
             let covered = slot.writes();
             sync_once(file, false).map_err(|error| sync_error(&slot.path(), "sync", &error))?;
-            slot.note_sync(covered);
+            slot.record_sync(covered);
             Ok(size_and_names(file).map_or(1, |(_, names)| names))
         })?;
         // Without a name, the content is gone once the file is closed.

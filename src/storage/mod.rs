@@ -52,7 +52,7 @@ pub(crate) use mmap::{Map, prefetch};
 pub(crate) use region::Region;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
-pub(crate) use snapshot::{Frozen, FrozenFile, Kept};
+pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};
 pub(crate) use watch::{Changes, Watch};
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -64,7 +64,7 @@ impl Slot {
     }
 
     /// Counts a finished write, successful or not. Must be called before the descriptor is released.
-    pub(super) fn note_write(&self) {
+    pub(super) fn record_write(&self) {
         self.written.fetch_add(1, Ordering::AcqRel);
     }
 
@@ -73,7 +73,7 @@ impl Slot {
         self.written.load(Ordering::Acquire)
     }
 
-    pub(super) fn note_sync(&self, covered: u64) {
+    pub(super) fn record_sync(&self, covered: u64) {
         self.synced.fetch_max(covered, Ordering::AcqRel);
     }
 

@@ -26,7 +26,7 @@ pub(crate) enum Kept {
 }
 
 #[derive(Debug)]
-pub(crate) struct FrozenFile {
+pub(crate) struct SnapshotFile {
     pub(crate) entry: Entry,
     /// The name under which the file can be found. It may differ from that in `entry`.
     pub(crate) name: String,
@@ -35,16 +35,16 @@ pub(crate) struct FrozenFile {
 
 /// A disk on which one directory does not change.
 #[derive(Debug)]
-pub(crate) struct Frozen {
+pub(crate) struct SnapshotStorage {
     disk: Arc<dyn Storage>,
     dir: Arc<Path>,
-    files: BTreeMap<String, FrozenFile>,
+    files: BTreeMap<String, SnapshotFile>,
 }
 
-impl Frozen {
-    pub(crate) fn new(disk: &Arc<dyn Storage>, dir: &Arc<Path>, files: Vec<FrozenFile>) -> Frozen {
+impl SnapshotStorage {
+    pub(crate) fn new(disk: &Arc<dyn Storage>, dir: &Arc<Path>, files: Vec<SnapshotFile>) -> SnapshotStorage {
         let files = files.into_iter().map(|file| (file.entry.name.clone(), file)).collect();
-        Frozen { disk: Arc::clone(disk), dir: Arc::clone(dir), files }
+        SnapshotStorage { disk: Arc::clone(disk), dir: Arc::clone(dir), files }
     }
 
     /// Returns the name of a path in the frozen directory.
@@ -52,7 +52,7 @@ impl Frozen {
         path.strip_prefix(&self.dir).ok()?.to_str().filter(|name| !name.is_empty())
     }
 
-    fn find(&self, path: &Path, name: &str) -> Result<&FrozenFile> {
+    fn find(&self, path: &Path, name: &str) -> Result<&SnapshotFile> {
         self.files.get(name).ok_or_else(|| gone(path))
     }
 
@@ -69,7 +69,7 @@ fn gone(path: &Path) -> Error {
     Error::io(path, "open", &std::io::ErrorKind::NotFound.into())
 }
 
-impl Storage for Frozen {
+impl Storage for SnapshotStorage {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         match dir == &*self.dir {
             true => Ok(self.files.values().map(|file| file.entry.clone()).collect()),
@@ -85,7 +85,7 @@ impl Storage for Frozen {
         let found = self.find(path, name)?;
         let file = match &found.kept {
             Kept::Bytes(bytes) => {
-                return Ok(Arc::new(Still::Bytes(Arc::clone(bytes), found.entry.modified_ms)));
+                return Ok(Arc::new(PinnedFile::Bytes(Arc::clone(bytes), found.entry.modified_ms)));
             }
             Kept::Open(file) => Arc::clone(file),
             Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&found.name), Open::Read) {
@@ -95,7 +95,7 @@ impl Storage for Frozen {
                 _ => return Err(bad_file(path, "another process has replaced it")),
             },
         };
-        Ok(Arc::new(Still::Part(file, found.entry.len)))
+        Ok(Arc::new(PinnedFile::Part(file, found.entry.len)))
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
@@ -173,14 +173,14 @@ impl Storage for Frozen {
 
 /// A file of a frozen directory.
 #[derive(Debug)]
-enum Still {
+enum PinnedFile {
     /// The content, and the time of the last write.
     Bytes(Arc<[u8]>, i64),
     /// The first bytes of a file that may have grown.
     Part(Arc<dyn File>, u64),
 }
 
-impl Still {
+impl PinnedFile {
     fn refuse<T>(&self) -> Result<T> {
         Err(Error::io(
             Path::new("a file of a frozen directory"),
@@ -190,18 +190,18 @@ impl Still {
     }
 }
 
-impl File for Still {
+impl File for PinnedFile {
     fn len(&self) -> Result<u64> {
         Ok(match self {
-            Still::Bytes(bytes, _) => bytes.len() as u64,
-            Still::Part(_, len) => *len,
+            PinnedFile::Bytes(bytes, _) => bytes.len() as u64,
+            PinnedFile::Part(_, len) => *len,
         })
     }
 
     fn id(&self) -> (u64, u64) {
         match self {
-            Still::Bytes(..) => (0, 0),
-            Still::Part(file, _) => file.id(),
+            PinnedFile::Bytes(..) => (0, 0),
+            PinnedFile::Part(file, _) => file.id(),
         }
     }
 
@@ -210,12 +210,12 @@ impl File for Still {
         let len = left.min(into.len());
         let into = into.get_mut(..len).unwrap_or_default();
         match self {
-            Still::Bytes(bytes, _) => {
+            PinnedFile::Bytes(bytes, _) => {
                 let at = usize::try_from(position).unwrap_or(usize::MAX);
                 into.copy_from_slice(bytes.get(at..).and_then(|bytes| bytes.get(..len)).unwrap_or_default());
                 Ok(len)
             }
-            Still::Part(file, _) => file.read_at(into, position),
+            PinnedFile::Part(file, _) => file.read_at(into, position),
         }
     }
 
@@ -233,8 +233,8 @@ impl File for Still {
 
     fn sync_data(&self) -> Result<()> {
         match self {
-            Still::Bytes(..) => Ok(()),
-            Still::Part(file, _) => file.sync_data(),
+            PinnedFile::Bytes(..) => Ok(()),
+            PinnedFile::Part(file, _) => file.sync_data(),
         }
     }
 
@@ -244,8 +244,8 @@ impl File for Still {
 
     fn modified_ms(&self) -> Result<i64> {
         match self {
-            Still::Bytes(_, modified_ms) => Ok(*modified_ms),
-            Still::Part(file, _) => file.modified_ms(),
+            PinnedFile::Bytes(_, modified_ms) => Ok(*modified_ms),
+            PinnedFile::Part(file, _) => file.modified_ms(),
         }
     }
 

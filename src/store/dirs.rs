@@ -21,7 +21,7 @@ use crate::types::TopicName;
 pub(super) const METADATA: &str = "partition.metadata";
 
 /// The partitions of topics whose directories were found.
-pub(super) type Found = BTreeMap<TopicName, BTreeSet<u32>>;
+pub(super) type PartitionDirs = BTreeMap<TopicName, BTreeSet<u32>>;
 
 /// What file systems and file managers put into any directory, besides names that begin with a dot.
 const SYSTEM_NAMES: [&str; 7] = [
@@ -84,7 +84,7 @@ pub(super) fn partition_dirs(
     root: &Path,
     entries: &[Entry],
     catalog: &Catalog,
-) -> Found {
+) -> PartitionDirs {
     let (is_ours, used) = (OnceLock::new(), OnceLock::new());
     let is_ours = || *is_ours.get_or_init(|| meta::is_of_ours(storage, root));
     let was_used = |topic: &TopicName, partition: u32| {
@@ -92,7 +92,7 @@ pub(super) fn partition_dirs(
             used.get_or_init(|| read_offsets(storage, &root.join(RECOVERY_POINTS)).unwrap_or_default());
         used.contains_key(&(topic.to_string(), partition.cast_signed()))
     };
-    let mut found = Found::new();
+    let mut found = PartitionDirs::new();
     for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<BTreeSet<_>>() {
         let entry = catalog.topics.get(&topic);
         let is_counted = entry.is_some_and(|entry| partition < entry.config.partitions);

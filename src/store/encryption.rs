@@ -114,7 +114,7 @@ impl Store {
             each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
             // A topic without records has not noticed a wrong key so far.
             topic.log(0)?.check_keyring()?;
-            match topic_keys::note_newest(&topic.context, &topic.name) {
+            match topic_keys::record_newest(&topic.env, &topic.name) {
                 // This keyring has no key for records without a record key.
                 Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
                 noted => noted,

@@ -8,28 +8,28 @@
 //! - While a checkpoint is being updated and cannot be read as a store, the known topics are kept.
 
 use super::dirs::{list_root, partition_dirs};
-use super::{RecoveryReport, Shared, open};
+use super::{RecoveryReport, StoreInner, open};
 use crate::error::Result;
 use crate::log::checkpoint::is_unfinished;
 use crate::sync::{Arc, Ordering};
 use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::TopicName;
 
-impl Shared {
+impl StoreInner {
     /// Takes over changes that the writer has made to its topics. For a known topic, the catalog is enough to
     /// see whether anything changed.
     pub(super) fn follow_topics(&self, name: Option<&str>) -> Result<()> {
-        if !self.context.is_read_only() || self.closed.load(Ordering::Acquire) {
+        if !self.env.is_read_only() || self.closed.load(Ordering::Acquire) {
             return Ok(());
         }
         let mut catalog = self.catalog.lock();
-        let now = open::read_catalog(&self.context, &mut RecoveryReport::default())?;
+        let now = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
         let is_same = now.topics == catalog.topics;
         if is_same && name.map_or_else(|| self.has_same_dirs(&now), |name| self.is_up_to_date(&now, name)) {
             return Ok(());
         }
-        let found = match open::reread(&self.context) {
-            Err(_) if is_unfinished(&self.context) => return Ok(()),
+        let found = match open::reread(&self.env) {
+            Err(_) if is_unfinished(&self.env) => return Ok(()),
             found => found?,
         };
         *catalog = found.catalog;
@@ -57,7 +57,7 @@ impl Shared {
     /// Returns true if there are the same directories as before, so that a store with many partitions does not
     /// have to be opened again when its topics are listed.
     fn has_same_dirs(&self, catalog: &Catalog) -> bool {
-        let (storage, root) = (self.context.storage.as_ref(), &self.context.root);
+        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
         let entries = list_root(storage, root);
         let dirs = entries.map(|entries| partition_dirs(storage, root, &entries, catalog));
         dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())

@@ -1,6 +1,6 @@
 //! What the store does when the layers below it ask.
 
-use super::Shared;
+use super::StoreInner;
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::env::hooks::{Need, StoreHooks};
@@ -15,19 +15,19 @@ use crate::types::TopicName;
 /// first commit.
 const INTERNAL_PARTITIONS: u32 = 1;
 
-impl StoreHooks for Shared {
+impl StoreHooks for StoreInner {
     fn free_space(&self, need: Need) -> bool {
-        !self.context.is_read_only() && self.scheduler.cleaner.free_space(need, &self.scheduler.compactor)
+        !self.env.is_read_only() && self.scheduler.cleaner.free_space(need, &self.scheduler.compactor)
     }
 
     fn check_opened_logs(&self) {
-        self.groups.settle_opened();
+        self.groups.check_opened_logs();
     }
 
     fn create_internal_topic(&self, name: &str) -> Result<()> {
         let created =
             self.create_topic(TopicName::new(name)?, TopicConfig::default().partitions(INTERNAL_PARTITIONS));
-        self.topics.tell_change();
+        self.topics.notify_change();
         match created {
             Err(error) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => Err(error),
             _ => Ok(()),

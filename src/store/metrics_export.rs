@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ::metrics::{Label, SharedString, Unit};
 
-use super::Shared;
+use super::StoreInner;
 use super::stats::{PartitionStats, Stats};
 use crate::sync::{Mutex, Rank};
 
@@ -90,18 +90,18 @@ impl MetricsExporter {
     }
 
     /// Passes everything to the recorder that has changed since the last export.
-    pub(super) fn export(&self, store: &Shared) {
+    pub(super) fn export(&self, store: &StoreInner) {
         let (now, before) = {
-            let _still = store.context.hold_clock();
+            let _frozen = store.env.freeze_clock();
             let mut exported = self.exported.lock();
-            exported.due = store.context.clock.monotonic() + INTERVAL;
+            exported.due = store.env.clock.monotonic() + INTERVAL;
             let now = store.stats();
             let before = exported.stats.replace(now.clone());
             (now, before)
         };
         // This is repeated each time, because the recorder may be installed after the store was opened.
         describe();
-        let root = Label::new("store", store.context.root.display().to_string());
+        let root = Label::new("store", store.env.root.display().to_string());
         let changes = before.as_ref().map_or_else(|| now.clone(), |before| now.since(before));
         for (topic, changed) in now.topics.iter().zip(&changes.topics) {
             let before = before.as_ref().and_then(|before| before.topic(&topic.name));
@@ -110,7 +110,7 @@ impl MetricsExporter {
                 let before = before.and_then(|before| before.partition(partition.partition));
                 if partition.opened && !before.is_some_and(|before| before.is_same(partition)) {
                     let number = partition.partition.to_string();
-                    tell(
+                    export_partition(
                         partition,
                         changed,
                         &[root.clone(), Label::new("topic", name.clone()), Label::new("partition", number)],
@@ -123,7 +123,7 @@ impl MetricsExporter {
         set(PINNED_BYTES, &labels, now.pinned_bytes as f64);
         set(OPEN_FILES, &labels, now.open_files as f64);
         set(FAILED_PARTITIONS, &labels, failed as f64);
-        let ahead_ms = store.context.trusted_now().ahead_ms;
+        let ahead_ms = store.env.checked_now().ahead_ms;
         set(CLOCK_AHEAD, &labels, ahead_ms as f64 / 1e3);
     }
 }
@@ -139,7 +139,7 @@ fn describe() {
 }
 
 /// `changed` is the same partition, with counters that cover the time since the last export.
-fn tell(partition: &PartitionStats, changed: &PartitionStats, labels: &[Label]) {
+fn export_partition(partition: &PartitionStats, changed: &PartitionStats, labels: &[Label]) {
     let (figures, changed) = (&partition.figures, &changed.figures);
     let count = |name: &'static str, more| ::metrics::counter!(name, labels.iter()).increment(more);
     count(RECORDS_WRITTEN, changed.written.records);

@@ -37,9 +37,9 @@ use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
-use crate::log::{Context, EnvOptions, IndexMemory, Lookout, Mode, PartitionReport, RecoveryEvent};
+use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, RecoveryEvent, Watcher};
 use crate::metrics::span;
-use crate::producer::{Lingering, Producer, Shared as ProducerShared};
+use crate::producer::{Lingering, Producer, ProducerShared};
 use crate::storage::{LockGuard, replace};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
@@ -120,15 +120,15 @@ impl fmt::Display for RecoveryReport {
 }
 
 /// The state that the handles and the threads of a store share.
-struct Shared {
-    context: Arc<Context>,
+struct StoreInner {
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     groups: Arc<Groups>,
     coordinator: Coordinator,
     catalog: Mutex<Catalog>,
     /// See [`open::Opened::dirs`].
-    dirs: Mutex<Option<dirs::Found>>,
-    producers: Mutex<producers::Open>,
+    dirs: Mutex<Option<dirs::PartitionDirs>>,
+    producers: Mutex<producers::OpenProducers>,
     /// The producers that have a batch waiting to become due.
     lingering: Arc<Lingering>,
     offset_files: Arc<OffsetFiles>,
@@ -142,18 +142,18 @@ struct Shared {
 }
 
 /// The owner of a store. Dropping the last reference closes the store.
-struct Handle {
-    shared: Arc<Shared>,
-    open: Mutex<Open>,
+struct StoreHandle {
+    shared: Arc<StoreInner>,
+    open: Mutex<OpenState>,
 }
 
 /// The parts of an open store. After closing it, only the outcome is left.
-struct Open {
-    parts: Option<Parts>,
+struct OpenState {
+    parts: Option<OwnedResources>,
     outcome: Result<()>,
 }
 
-struct Parts {
+struct OwnedResources {
     threads: Option<Threads>,
     lock: Option<Box<dyn LockGuard>>,
 }
@@ -182,7 +182,7 @@ struct Parts {
 /// # Ok::<(), logstead::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Store(Arc<Handle>);
+pub struct Store(Arc<StoreHandle>);
 
 impl Store {
     /// Opens the store in a directory. Creates it if the directory does not exist or is empty.
@@ -228,10 +228,10 @@ impl Store {
         // If the program allows no threads for maintenance, none are started for other work either.
         let threads = if own_threads { options.flush_threads } else { 1 };
         let mode = match read_only {
-            true => Mode::Reader { shows: options.shows, lookout: Some(Lookout::new(&storage, own_threads)) },
+            true => Mode::Reader { shows: options.shows, watcher: Some(Watcher::new(&storage, own_threads)) },
             false => Mode::Writer { in_memory: options.in_memory },
         };
-        let context = Arc::new(Context::new(EnvOptions {
+        let env = Arc::new(LogEnv::new(EnvOptions {
             storage,
             clock: options.shared_clock(),
             // The path is resolved once, because the process may change its current directory later.
@@ -244,22 +244,22 @@ impl Store {
             producer_id_expiration_ms: options.producer_id_expiration_ms,
             index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
         }));
-        span!("open", dir = %context.root.display(), read_only);
-        let opened_at = context.clock.monotonic();
-        let mut opened = open::open(&context, options.lock_timeout)?;
+        span!("open", dir = %env.root.display(), read_only);
+        let opened_at = env.clock.monotonic();
+        let mut opened = open::open(&env, options.lock_timeout)?;
         let topics = Arc::new(opened.topics);
-        let coordinator = Coordinator::new(&context, &topics);
+        let coordinator = Coordinator::new(&env, &topics);
         if opened.may_have_transactions {
             // What fails is tried again, so a full disk does not prevent opening the store.
             let ended = coordinator.recover().unwrap_or_default();
             opened.report.forget_transactions(&ended);
         }
-        let groups = Arc::new(Groups::new(&context, &topics, options.offsets_retention));
+        let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
         opened.report.add(groups.begin());
-        let offset_files = Arc::new(OffsetFiles::new(&context, &topics, opened.saved_offsets));
-        let scheduler = Scheduler::new(&options, &context, &topics, &groups, &offset_files);
-        let shared = Arc::new(Shared {
-            context,
+        let offset_files = Arc::new(OffsetFiles::new(&env, &topics, opened.saved_offsets));
+        let scheduler = Scheduler::new(&options, &env, &topics, &groups, &offset_files);
+        let shared = Arc::new(StoreInner {
+            env,
             topics,
             groups,
             coordinator,
@@ -277,9 +277,9 @@ impl Store {
             closed: AtomicBool::new(false),
         });
         if let Some(limit) = options.max_store_bytes.filter(|_| !read_only) {
-            shared.context.quota.begin(limit, stored_bytes(&shared.topics));
+            shared.env.quota.begin(limit, stored_bytes(&shared.topics));
         }
-        shared.context.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
+        shared.env.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
         if !read_only && !shared.report.clean {
             // On a full disk the store opens nevertheless. The files are written again later.
             let _ = shared.offset_files.write();
@@ -288,8 +288,8 @@ impl Store {
             true => Some(Threads::start(&shared, options.flush_threads)?),
             false => None,
         };
-        let open = Open { parts: Some(Parts { threads, lock: opened.lock }), outcome: Ok(()) };
-        Ok(Store(Arc::new(Handle { shared, open: Mutex::new(open) })))
+        let open = OpenState { parts: Some(OwnedResources { threads, lock: opened.lock }), outcome: Ok(()) };
+        Ok(Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) })))
     }
 
     /// Returns what was found when the store was opened.
@@ -351,7 +351,7 @@ impl Store {
     pub fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
         span!("recover", topic, partition);
         self.shared().check_writable()?;
-        let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().context.quota);
+        let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().env.quota);
         let bytes = || partition_bytes(&handle, partition);
         let before = bytes();
         let recovered = handle.recover(partition);
@@ -359,8 +359,8 @@ impl Store {
             // What fails is tried again.
             let _ = self.shared().coordinator.reopened(&log);
         }
-        quota.gave_back(before);
-        quota.took(bytes());
+        quota.subtract(before);
+        quota.add(bytes());
         let mut report = RecoveryReport::default();
         // Groups may have read records that are lost now.
         report.add(recovered?.into_iter().chain(self.shared().groups.moved_back(topic, partition)));
@@ -401,12 +401,12 @@ impl Store {
         self.0.close()
     }
 
-    fn shared(&self) -> &Arc<Shared> {
+    fn shared(&self) -> &Arc<StoreInner> {
         &self.0.shared
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.shared().context.clock)
+        Arc::clone(&self.shared().env.clock)
     }
 
     fn keep(&self) -> Arc<dyn Any + Send + Sync> {
@@ -425,11 +425,11 @@ fn absolute(dir: &Path) -> Result<PathBuf> {
 
 impl fmt::Debug for Store {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Store").field("dir", &self.shared().context.root).finish_non_exhaustive()
+        f.debug_struct("Store").field("dir", &self.shared().env.root).finish_non_exhaustive()
     }
 }
 
-impl Handle {
+impl StoreHandle {
     /// Closes the store once. Concurrent and later calls return the same result.
     fn close(&self) -> Result<()> {
         callback::check_outside("Store::close")?;
@@ -442,7 +442,7 @@ impl Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for StoreHandle {
     fn drop(&mut self) {
         let Some(parts) = self.open.lock().parts.take() else { return };
         let shared = Arc::clone(&self.shared);
@@ -454,10 +454,10 @@ impl Drop for Handle {
     }
 }
 
-impl Parts {
-    fn close(self, shared: &Shared) -> Result<()> {
+impl OwnedResources {
+    fn close(self, shared: &StoreInner) -> Result<()> {
         shared.closed.store(true, Ordering::Release);
-        if let Err(error) = shared.context.storage.check_process() {
+        if let Err(error) = shared.env.storage.check_process() {
             // After a fork, the store's threads and the lock exist only in the parent process.
             std::mem::forget(self.threads);
             return Err(error);
@@ -473,15 +473,15 @@ impl Parts {
     }
 }
 
-impl Shared {
+impl StoreInner {
     fn check_open(&self) -> Result<()> {
         if self.closed.load(Ordering::Acquire) { Err(ErrorKind::Closed.into()) } else { Ok(()) }
     }
 
     fn check_writable(&self) -> Result<()> {
         self.check_open()?;
-        if self.context.is_read_only() {
-            return Err(ErrorKind::ReadOnly { path: self.context.root.clone() }.into());
+        if self.env.is_read_only() {
+            return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
         }
         Ok(())
     }
@@ -491,8 +491,8 @@ impl Shared {
     }
 
     fn close(&self) -> Result<()> {
-        if let Some(lookout) = self.context.lookout() {
-            lookout.stop();
+        if let Some(watcher) = self.env.watcher() {
+            watcher.stop();
             return self.topics.close();
         }
         let settled = self.coordinator.close();
@@ -500,18 +500,18 @@ impl Shared {
             producer.shut();
         }
         let closed = self.close_partitions(settled);
-        let unheard = self.context.producers.unheard.lock().take();
-        closed.and(unheard.map_or(Ok(()), Err))
+        let unreported = self.env.producers.unreported.lock().take();
+        closed.and(unreported.map_or(Ok(()), Err))
     }
 
     /// `settled`: no transaction is left for the next open to end.
     fn close_partitions(&self, settled: bool) -> Result<()> {
         // With the catalog locked, no topic can be created any more, and one that is being created is
         // finished first. An error is ignored: this version can also read the files as they are.
-        let _ = self.catalog.lock().settle(self.context.storage.as_ref());
-        let _ = self.context.producers.names.settle(self.context.storage.as_ref(), &self.context.root);
+        let _ = self.catalog.lock().settle(self.env.storage.as_ref());
+        let _ = self.env.producers.names.settle(self.env.storage.as_ref(), &self.env.root);
         let closed = self.topics.close();
-        self.context.flush.unsynced.clear();
+        self.env.flush.unsynced.clear();
         let marked = self.mark_as_clean(closed.is_ok() && settled);
         closed?;
         match marked {
@@ -529,11 +529,7 @@ impl Shared {
         if !closed || !served || !self.may_count_as_clean() {
             return Ok(());
         }
-        replace(
-            self.context.storage.as_ref(),
-            &self.context.root.join(open::CLEAN_SHUTDOWN),
-            open::CLEAN_MARK,
-        )
+        replace(self.env.storage.as_ref(), &self.env.root.join(open::CLEAN_SHUTDOWN), open::CLEAN_MARK)
     }
 
     /// Returns `true` if a broker may treat the current state as cleanly shut down.
@@ -564,7 +560,7 @@ mod tests {
         };
         append(100);
         store.group("g").commit_offsets([("t", 0, 100)]).unwrap();
-        let opened = &store.shared().context.opened;
+        let opened = &store.shared().env.opened;
         assert_eq!((topic.inner.recover(0).unwrap(), opened.end_of("t", 0)), (None, Some(100)));
         // Other records are appended before the groups are compared.
         append(20);

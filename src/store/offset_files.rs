@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
 };
-use crate::log::{Context, OFFSET_FILES_INTERVAL};
+use crate::log::{LogEnv, OFFSET_FILES_INTERVAL};
 use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
 use crate::types::{Offset, TopicName};
@@ -24,36 +24,32 @@ pub(super) struct SavedOffsets {
 }
 
 pub(super) struct OffsetFiles {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     /// What the files contain, and when they were last written, on the monotonic clock.
     saved: Mutex<(SavedOffsets, Duration)>,
 }
 
 impl OffsetFiles {
-    pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>, saved: SavedOffsets) -> Self {
-        let saved = Mutex::ranked(Rank::OffsetFiles, (saved, context.clock.monotonic()));
-        OffsetFiles { context: Arc::clone(context), topics: Arc::clone(topics), saved }
+    pub(super) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>, saved: SavedOffsets) -> Self {
+        let saved = Mutex::ranked(Rank::OffsetFiles, (saved, env.clock.monotonic()));
+        OffsetFiles { env: Arc::clone(env), topics: Arc::clone(topics), saved }
     }
 
     /// Returns when the files should be written, or `None` if nothing has changed or another thread writes them.
     pub(super) fn due(&self) -> Option<Duration> {
         let (_, written_at) = *self.saved.try_lock()?;
-        self.context
-            .flush
-            .offset_files_due
-            .load(Ordering::SeqCst)
-            .then_some(written_at + OFFSET_FILES_INTERVAL)
+        self.env.flush.offset_files_due.load(Ordering::SeqCst).then_some(written_at + OFFSET_FILES_INTERVAL)
     }
 
     /// Writes the files whose offsets have changed.
     pub(super) fn write(&self) -> Result<()> {
-        let (_still, is_due) = (self.context.hold_clock(), &self.context.flush.offset_files_due);
+        let (_frozen, is_due) = (self.env.freeze_clock(), &self.env.flush.offset_files_due);
         let (saved, written_at) = &mut *self.saved.lock();
         // Clear the flag before the logs are read, so that later changes cause another write.
         is_due.store(false, Ordering::SeqCst);
         let written = self.write_changed(saved);
-        *written_at = self.context.clock.monotonic();
+        *written_at = self.env.clock.monotonic();
         written.inspect_err(|_| is_due.store(true, Ordering::SeqCst))
     }
 
@@ -64,11 +60,7 @@ impl OffsetFiles {
         let mut high_watermarks = self.saved.lock().0.recovery_points.clone();
         let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
         high_watermarks.extend(logs.map(|(_, log)| (log.key(), log.high_watermark())));
-        write_offsets(
-            self.context.storage.as_ref(),
-            &self.context.root.join(HIGH_WATERMARKS),
-            &high_watermarks,
-        )
+        write_offsets(self.env.storage.as_ref(), &self.env.root.join(HIGH_WATERMARKS), &high_watermarks)
     }
 
     fn write_changed(&self, saved: &mut SavedOffsets) -> Result<()> {
@@ -81,9 +73,9 @@ impl OffsetFiles {
                 None => log_starts.remove(&log.key()),
             };
         }
-        replace(&self.context, RECOVERY_POINTS, &mut saved.recovery_points, recovery_points)?;
-        replace(&self.context, LOG_STARTS, &mut saved.log_starts, log_starts)?;
-        replace(&self.context, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)
+        replace(&self.env, RECOVERY_POINTS, &mut saved.recovery_points, recovery_points)?;
+        replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
+        replace(&self.env, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)
     }
 
     /// Saves new starts of logs, and then calls `publish`. No other write comes in between, because it would use the
@@ -99,20 +91,20 @@ impl OffsetFiles {
             let start = log_starts.entry(partition).or_insert(0);
             *start = to.max(*start);
         }
-        replace(&self.context, LOG_STARTS, &mut saved.log_starts, log_starts)?;
+        replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
         publish();
         Ok(())
     }
 
     /// See [`SavedOffsets::forget`].
     pub(super) fn forget(&self, name: &TopicName) -> Result<()> {
-        self.saved.lock().0.forget(&self.context, name)
+        self.saved.lock().0.forget(&self.env, name)
     }
 }
 
 impl SavedOffsets {
     /// Removes a topic. Its offsets would be wrong for a later topic with the same name.
-    pub(super) fn forget(&mut self, context: &Context, name: &TopicName) -> Result<()> {
+    pub(super) fn forget(&mut self, env: &LogEnv, name: &TopicName) -> Result<()> {
         let files = [
             (RECOVERY_POINTS, &mut self.recovery_points),
             (LOG_STARTS, &mut self.log_starts),
@@ -123,7 +115,7 @@ impl SavedOffsets {
             if saved.range(partitions.clone()).next().is_some() {
                 let mut kept = saved.clone();
                 kept.retain(|(topic, _), _| topic != name.as_str());
-                replace(context, file, saved, kept)?;
+                replace(env, file, saved, kept)?;
             }
         }
         Ok(())
@@ -131,9 +123,9 @@ impl SavedOffsets {
 }
 
 /// Writes a file if its offsets have changed.
-fn replace(context: &Context, file: &str, saved: &mut Offsets, new: Offsets) -> Result<()> {
+fn replace(env: &LogEnv, file: &str, saved: &mut Offsets, new: Offsets) -> Result<()> {
     if new != *saved {
-        write_offsets(context.storage.as_ref(), &context.root.join(file), &new)?;
+        write_offsets(env.storage.as_ref(), &env.root.join(file), &new)?;
         *saved = new;
     }
     Ok(())

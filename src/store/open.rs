@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::checkpoint::marker::{self, Marker};
-use super::dirs::{self, Found, list_root, parse_dir, partition_dirs, remove_partition_dir};
+use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, meta};
@@ -19,7 +19,7 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::log::producers::names;
-use crate::log::{Context, OpenHints, PartitionReport, RecoveryEvent};
+use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
@@ -31,11 +31,11 @@ pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
 pub(super) const CLEAN_SHUTDOWN: &str = ".kafka_cleanshutdown";
 pub(super) const CLEAN_MARK: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
 
-pub(super) struct Opened {
+pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,
     pub(super) catalog: Catalog,
     /// The partitions that have a directory, in a read-only store that is no checkpoint.
-    pub(super) dirs: Option<Found>,
+    pub(super) dirs: Option<PartitionDirs>,
     pub(super) topics: Topics,
     pub(super) saved_offsets: SavedOffsets,
     /// The store was closed cleanly, and no other process can have opened it since.
@@ -46,14 +46,14 @@ pub(super) struct Opened {
 }
 
 /// Finds the topics of a read-only store again.
-pub(super) fn reread(context: &Arc<Context>) -> Result<Opened> {
-    open(context, Duration::ZERO)
+pub(super) fn reread(env: &Arc<LogEnv>) -> Result<OpenedStore> {
+    open(env, Duration::ZERO)
 }
 
-pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Opened> {
-    let storage = context.storage.as_ref();
-    let root = &context.root;
-    let (lock, entries) = if context.is_read_only() {
+pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
+    let storage = env.storage.as_ref();
+    let root = &env.root;
+    let (lock, entries) = if env.is_read_only() {
         let entries = list_root(storage, root).map_err(|error| match error.is_not_found() {
             true => {
                 let why = "it does not exist; Store::open creates it".to_owned();
@@ -76,7 +76,7 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
         (Some(lock), list_root(storage, root)?)
     };
     let mut report = RecoveryReport::default();
-    let marker = read_marker(context, &mut report)?;
+    let marker = read_marker(env, &mut report)?;
     let clean = entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN);
     // After a broker used the directory, all partitions are checked. Producers may have left open
     // transactions there, which nobody can end any more.
@@ -84,7 +84,7 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
     let looks = !clean || mark.is_some_and(|mark| mark != CLEAN_MARK);
     report.clean =
         clean || !entries.iter().any(|entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name));
-    if !context.is_read_only() {
+    if !env.is_read_only() {
         if clean {
             storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
             storage.sync_dir(root)?;
@@ -95,38 +95,38 @@ pub(super) fn open(context: &Arc<Context>, lock_timeout: Duration) -> Result<Ope
             storage.sync_dir(root)?;
         }
     }
-    let mut catalog = read_catalog(context, &mut report)?;
-    let entries = if context.is_read_only() { list_with_catalog(context, &mut catalog)? } else { entries };
-    read_names(context, &mut report)?;
-    let recovery_points = read_offset_file(context, RECOVERY_POINTS, &mut report);
-    let log_starts = read_offset_file(context, LOG_STARTS, &mut report);
-    let cleaned = read_offset_file(context, CLEANER_OFFSETS, &mut report);
+    let mut catalog = read_catalog(env, &mut report)?;
+    let entries = if env.is_read_only() { list_with_catalog(env, &mut catalog)? } else { entries };
+    read_names(env, &mut report)?;
+    let recovery_points = read_offset_file(env, RECOVERY_POINTS, &mut report);
+    let log_starts = read_offset_file(env, LOG_STARTS, &mut report);
+    let cleaned = read_offset_file(env, CLEANER_OFFSETS, &mut report);
     let mut found = partition_dirs(storage, root, &entries, &catalog);
-    let mut opened = Opened {
+    let mut opened = OpenedStore {
         lock,
         catalog,
-        dirs: (context.is_read_only() && marker.is_none()).then(|| found.clone()),
-        topics: Topics::new(context),
+        dirs: (env.is_read_only() && marker.is_none()).then(|| found.clone()),
+        topics: Topics::new(env),
         saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned },
-        clean: clean && !context.is_read_only(),
+        clean: clean && !env.is_read_only(),
         report,
         // A copy has the transactions that were open when it was made.
-        may_have_transactions: !context.is_read_only() && (looks || marker.is_some()),
+        may_have_transactions: !env.is_read_only() && (looks || marker.is_some()),
     };
     if lacks_catalog(storage, root, &entries) {
         opened.report.unreadable_files.push(root.join(catalog::FILE_NAME));
     }
     if let Some(marker) = marker {
-        leave_checkpoint(context, &marker, &opened.catalog, &mut found)?;
+        leave_checkpoint(env, &marker, &opened.catalog, &mut found)?;
     }
-    if !context.is_read_only() {
-        remove_deleted(context, &entries);
+    if !env.is_read_only() {
+        remove_deleted(env, &entries);
     }
-    add_topics(context, &mut opened, found)?;
+    add_topics(env, &mut opened, found)?;
     // A read-only store checks a partition when it is first used: there may be many, and another process may
     // be writing to them.
-    if looks && !context.is_read_only() {
-        recover_all(context, &mut opened)?;
+    if looks && !env.is_read_only() {
+        recover_all(env, &mut opened)?;
     }
     Ok(opened)
 }
@@ -171,34 +171,34 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
 }
 
 /// Lists the directories together with the matching catalog. A writer may be changing both.
-fn list_with_catalog(context: &Context, catalog: &mut Catalog) -> Result<Vec<Entry>> {
+fn list_with_catalog(env: &LogEnv, catalog: &mut Catalog) -> Result<Vec<Entry>> {
     loop {
-        let entries = list_root(context.storage.as_ref(), &context.root)?;
-        let before = std::mem::replace(catalog, read_catalog(context, &mut RecoveryReport::default())?);
+        let entries = list_root(env.storage.as_ref(), &env.root)?;
+        let before = std::mem::replace(catalog, read_catalog(env, &mut RecoveryReport::default())?);
         if before.topics == catalog.topics {
             return Ok(entries);
         }
     }
 }
 
-pub(super) fn read_catalog(context: &Context, report: &mut RecoveryReport) -> Result<Catalog> {
-    let storage = context.storage.as_ref();
-    match Catalog::read(storage, &context.root) {
+pub(super) fn read_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<Catalog> {
+    let storage = env.storage.as_ref();
+    match Catalog::read(storage, &env.root) {
         Err(error) if error.is_corrupt() => {
-            let path = context.root.join(catalog::FILE_NAME);
+            let path = env.root.join(catalog::FILE_NAME);
             report.unreadable_files.push(path.clone());
-            if !context.is_read_only() {
-                storage.rename(&path, &context.root.join(format!("{}.damaged", catalog::FILE_NAME)))?;
-                storage.sync_dir(&context.root)?;
+            if !env.is_read_only() {
+                storage.rename(&path, &env.root.join(format!("{}.damaged", catalog::FILE_NAME)))?;
+                storage.sync_dir(&env.root)?;
             }
-            Ok(Catalog::empty(&context.root))
+            Ok(Catalog::empty(&env.root))
         }
         read => {
             let mut catalog = read?;
-            report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| context.root.join(file)));
-            if !context.is_read_only() {
+            report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| env.root.join(file)));
+            if !env.is_read_only() {
                 // On a full disk the store opens nevertheless. The next change or open tries again.
-                let _ = catalog.mend(storage);
+                let _ = catalog.repair(storage);
             }
             Ok(catalog)
         }
@@ -220,33 +220,33 @@ fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Ent
 
 /// Reads the names of producers. If their file is missing or damaged, a second file replaces it, and the
 /// report mentions that.
-fn read_names(context: &Context, report: &mut RecoveryReport) -> Result<()> {
-    let storage = context.storage.as_ref();
-    match context.producers.names.read(storage, &context.root) {
+fn read_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
+    let storage = env.storage.as_ref();
+    match env.producers.names.read(storage, &env.root) {
         Err(error) if error.is_corrupt() => {
-            let path = context.root.join(names::FILE_NAME);
-            if !context.is_read_only() {
-                match storage.rename(&path, &context.root.join(format!("{}.damaged", names::FILE_NAME))) {
+            let path = env.root.join(names::FILE_NAME);
+            if !env.is_read_only() {
+                match storage.rename(&path, &env.root.join(format!("{}.damaged", names::FILE_NAME))) {
                     Err(error) if !error.is_not_found() => return Err(error),
-                    _ => storage.sync_dir(&context.root)?,
+                    _ => storage.sync_dir(&env.root)?,
                 }
             }
             report.unreadable_files.push(path);
         }
         read => read?,
     }
-    if !context.is_read_only() {
+    if !env.is_read_only() {
         // On a full disk the store opens nevertheless. The next open tries again.
-        let _ = context.producers.names.copy(storage, &context.root);
+        let _ = env.producers.names.copy(storage, &env.root);
     }
     Ok(())
 }
 
 /// Reads the marker of a directory that is a checkpoint of another store. A damaged marker counts as one
 /// without entries.
-fn read_marker(context: &Context, report: &mut RecoveryReport) -> Result<Option<Marker>> {
-    let root = &context.root;
-    match Marker::read(context.storage.as_ref(), root) {
+fn read_marker(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Marker>> {
+    let root = &env.root;
+    match Marker::read(env.storage.as_ref(), root) {
         Ok(Some(marker)) if !marker.complete => {
             let why =
                 "the checkpoint in it is not finished; call Store::checkpoint again, or delete the directory"
@@ -263,32 +263,37 @@ fn read_marker(context: &Context, report: &mut RecoveryReport) -> Result<Option<
 
 /// Ignores partitions that an interrupted checkpoint has left. If the store is opened for writing, it stops
 /// being a checkpoint.
-fn leave_checkpoint(context: &Context, marker: &Marker, catalog: &Catalog, found: &mut Found) -> Result<()> {
+fn leave_checkpoint(
+    env: &LogEnv,
+    marker: &Marker,
+    catalog: &Catalog,
+    found: &mut PartitionDirs,
+) -> Result<()> {
     let mut leftovers = Vec::new();
     if marker.complete {
         for (topic, partitions) in &mut *found {
             partitions.retain(|partition| {
                 let leftover = marker.is_leftover(catalog, topic, *partition);
                 if leftover {
-                    leftovers.push(context.root.join(format!("{topic}-{partition}")));
+                    leftovers.push(env.root.join(format!("{topic}-{partition}")));
                 }
                 !leftover
             });
         }
         found.retain(|_, partitions| !partitions.is_empty());
     }
-    match context.is_read_only() {
+    match env.is_read_only() {
         true => Ok(()),
-        false => marker::adopt(context.storage.as_ref(), &context.root, &leftovers),
+        false => marker::adopt(env.storage.as_ref(), &env.root, &leftovers),
     }
 }
 
 /// Reads an offset file. If it is damaged, it counts as empty, so recovery checks everything. The file is
 /// written again later from the state of the logs.
-fn read_offset_file(context: &Context, name: &str, report: &mut RecoveryReport) -> Offsets {
-    let (storage, path) = (context.storage.as_ref(), context.root.join(name));
+fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Offsets {
+    let (storage, path) = (env.storage.as_ref(), env.root.join(name));
     read_offsets(storage, &path).unwrap_or_else(|error| {
-        if error.is_corrupt() && !context.is_read_only() {
+        if error.is_corrupt() && !env.is_read_only() {
             // A broker would not start with a damaged file. If this fails, the next open tries again.
             let _ = write_offsets(storage, &path, &Offsets::new());
         }
@@ -297,7 +302,7 @@ fn read_offset_file(context: &Context, name: &str, report: &mut RecoveryReport) 
     })
 }
 
-impl Opened {
+impl OpenedStore {
     fn hints(&self, topic: &TopicName, partition: u32, contiguous: bool) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {
@@ -311,36 +316,36 @@ impl Opened {
 
     fn insert(
         &self,
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         name: TopicName,
         id: Option<TopicId>,
         config: TopicConfig,
         hints: Vec<Option<OpenHints>>,
     ) -> Arc<TopicInner> {
         let index = self.topics.next_index();
-        let topic = Arc::new(TopicInner::new(index, name, id, config, Arc::clone(context), hints));
+        let topic = Arc::new(TopicInner::new(index, name, id, config, Arc::clone(env), hints));
         self.topics.insert(&topic);
         topic
     }
 }
 
-fn add_topics(context: &Arc<Context>, opened: &mut Opened, mut found: Found) -> Result<()> {
+fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionDirs) -> Result<()> {
     let before = opened.catalog.topics.clone();
     let mut made = Vec::new();
     for (name, entry) in before.clone() {
         let dirs = found.remove(&name).unwrap_or_default();
         match entry.state {
-            TopicState::Deleting => finish_deletion(context, opened, &name, &entry),
-            TopicState::Creating => made.extend(finish_creation(context, opened, name, entry)),
-            TopicState::Ready => add_ready(context, opened, name, entry, &dirs),
-            TopicState::Foreign => add_foreign(context, opened, name, entry.config, &dirs),
+            TopicState::Deleting => finish_deletion(env, opened, &name, &entry),
+            TopicState::Creating => made.extend(finish_creation(env, opened, name, entry)),
+            TopicState::Ready => add_ready(env, opened, name, entry, &dirs),
+            TopicState::Foreign => add_foreign(env, opened, name, entry.config, &dirs),
         }
     }
     for (name, dirs) in found {
-        add_foreign(context, opened, name, foreign_config(), &dirs);
+        add_foreign(env, opened, name, foreign_config(), &dirs);
     }
     if opened.catalog.topics != before {
-        match opened.catalog.write(context.storage.as_ref()) {
+        match opened.catalog.write(env.storage.as_ref()) {
             // A full disk must not prevent opening the store. The next open does the same work again.
             Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
                 opened.catalog.topics = before;
@@ -351,39 +356,39 @@ fn add_topics(context: &Arc<Context>, opened: &mut Opened, mut found: Found) -> 
     }
     for (name, entry) in made {
         let hints = (0..entry.config.partitions).map(|p| Some(opened.hints(&name, p, true))).collect();
-        opened.insert(context, name, Some(entry.id), entry.config, hints);
+        opened.insert(env, name, Some(entry.id), entry.config, hints);
     }
     Ok(())
 }
 
 fn add_ready(
-    context: &Arc<Context>,
-    opened: &mut Opened,
+    env: &Arc<LogEnv>,
+    opened: &mut OpenedStore,
     name: TopicName,
     entry: CatalogEntry,
     dirs: &BTreeSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
-    for left in dirs.range(partitions.end..).filter(|_| !context.is_read_only()) {
+    for left in dirs.range(partitions.end..).filter(|_| !env.is_read_only()) {
         // These directories are left over from an interrupted call that added partitions. If they contain
         // records, they belong to someone else and are kept.
-        let _ = unmake_partitions(context, &name, &entry.id, *left..left + 1);
+        let _ = unmake_partitions(env, &name, &entry.id, *left..left + 1);
     }
     let hints = partitions.clone().map(|p| Some(opened.hints(&name, p, true))).collect();
-    let topic = opened.insert(context, name, Some(entry.id), entry.config, hints);
+    let topic = opened.insert(env, name, Some(entry.id), entry.config, hints);
     for partition in partitions.filter(|p| !dirs.contains(p)) {
-        let why = why_missing(context, &topic.name, partition).to_owned();
+        let why = why_missing(env, &topic.name, partition).to_owned();
         let partition = i32::try_from(partition).unwrap_or(i32::MAX);
-        if !context.is_read_only() {
+        if !env.is_read_only() {
             topic.set_damaged(partition, why.clone());
         }
         opened.report.partitions.extend(topic.report(partition, vec![RecoveryEvent::Damaged { why }]));
     }
 }
 
-fn why_missing(context: &Context, name: &TopicName, partition: u32) -> &'static str {
+fn why_missing(env: &LogEnv, name: &TopicName, partition: u32) -> &'static str {
     let name = format!("{name}-{partition}");
-    let entries = list_root(context.storage.as_ref(), &context.root).unwrap_or_default();
+    let entries = list_root(env.storage.as_ref(), &env.root).unwrap_or_default();
     match entries.iter().any(|entry| entry.name == name && entry.kind == EntryKind::Other) {
         true => "it is a symbolic link whose target does not exist; check that the disk is mounted",
         false => "its directory is missing",
@@ -398,8 +403,8 @@ fn foreign_config() -> TopicConfig {
 
 /// Adds a topic that a broker created. Some of its partitions may be in other directories.
 fn add_foreign(
-    context: &Arc<Context>,
-    opened: &Opened,
+    env: &Arc<LogEnv>,
+    opened: &OpenedStore,
     name: TopicName,
     config: TopicConfig,
     dirs: &BTreeSet<u32>,
@@ -410,21 +415,21 @@ fn add_foreign(
         return;
     }
     let hints = (0..=*last).map(|p| dirs.contains(&p).then(|| opened.hints(&name, p, false))).collect();
-    opened.insert(context, name, None, config, hints);
+    opened.insert(env, name, None, config, hints);
 }
 
 /// Completes the creation of a topic that was interrupted or failed. The returned topic exists once the
 /// catalog is written.
 fn finish_creation(
-    context: &Context,
-    opened: &mut Opened,
+    env: &LogEnv,
+    opened: &mut OpenedStore,
     name: TopicName,
     entry: CatalogEntry,
 ) -> Option<(TopicName, CatalogEntry)> {
     // A full disk must not prevent opening the store.
-    if context.is_read_only()
-        || opened.saved_offsets.forget(context, &name).is_err()
-        || make_partitions(context, &name, &entry.id, 0..entry.config.partitions).is_err()
+    if env.is_read_only()
+        || opened.saved_offsets.forget(env, &name).is_err()
+        || make_partitions(env, &name, &entry.id, 0..entry.config.partitions).is_err()
     {
         return None;
     }
@@ -434,22 +439,22 @@ fn finish_creation(
 }
 
 /// Completes the deletion of a topic that was interrupted. The caller writes the catalog afterwards.
-fn finish_deletion(context: &Context, opened: &mut Opened, name: &TopicName, entry: &CatalogEntry) {
-    if context.is_read_only() {
+fn finish_deletion(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, entry: &CatalogEntry) {
+    if env.is_read_only() {
         return;
     }
-    let Ok(left) = put_partitions_away(context, name, entry) else { return };
+    let Ok(left) = put_partitions_away(env, name, entry) else { return };
     for dir in left {
         // The next open removes what could not be removed now.
-        let _ = remove_partition_dir(context.storage.as_ref(), &dir);
+        let _ = remove_partition_dir(env.storage.as_ref(), &dir);
     }
-    if opened.saved_offsets.forget(context, name).is_ok() {
+    if opened.saved_offsets.forget(env, name).is_ok() {
         opened.catalog.topics.remove(name);
     }
 }
 
 /// Checks every partition after an unclean shutdown, before any of them is used.
-fn recover_all(context: &Context, opened: &mut Opened) -> Result<()> {
+fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
     let partitions: Vec<_> = opened
         .topics
         .sorted()
@@ -459,7 +464,7 @@ fn recover_all(context: &Context, opened: &mut Opened) -> Result<()> {
         })
         .collect();
     let reports: Mutex<BTreeMap<(String, i32), PartitionReport>> = Mutex::default();
-    in_parallel(context.helpers.threads_max(), &partitions, |(topic, partition)| {
+    in_parallel(env.pool.threads_max(), &partitions, |(topic, partition)| {
         let report = match topic.open(*partition) {
             Ok((_, report)) => report,
             Err(error) => match error.kind() {
@@ -485,30 +490,30 @@ fn recover_all(context: &Context, opened: &mut Opened) -> Result<()> {
 /// Durably renames the directories of a deleted topic to Kafka's `<topic>-<p>.<32 hex>-delete`. The topic's
 /// name is cut if the result would be too long for a file name. Returns the new paths.
 pub(super) fn put_partitions_away(
-    context: &Context,
+    env: &LogEnv,
     name: &TopicName,
     entry: &CatalogEntry,
 ) -> Result<Vec<PathBuf>> {
     const FILE_NAME_MAX: usize = 255;
-    let storage = context.storage.as_ref();
-    let entries = list_root(storage, &context.root)?;
+    let storage = env.storage.as_ref();
+    let entries = list_root(storage, &env.root)?;
     let mut away = Vec::new();
     let is_counted =
         |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
     for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_counted) {
         // A broker's topic can lack partitions, and a user's directory can have the name of one.
-        let files = storage.list(&partition_dir(context, name, partition)).unwrap_or_default();
+        let files = storage.list(&partition_dir(env, name, partition)).unwrap_or_default();
         if dirs::is_of_user(&files) {
             continue;
         }
         let suffix = format!("-{partition}.{}{DELETED}", TopicId::random()?.hex());
         let topic = topic.as_str();
         let cut = topic.get(..FILE_NAME_MAX - suffix.len()).unwrap_or(topic);
-        let to = context.root.join(format!("{cut}{suffix}"));
-        storage.rename(&partition_dir(context, name, partition), &to)?;
+        let to = env.root.join(format!("{cut}{suffix}"));
+        storage.rename(&partition_dir(env, name, partition), &to)?;
         away.push(to);
     }
-    storage.sync_dir(&context.root)?;
+    storage.sync_dir(&env.root)?;
     Ok(away)
 }
 
@@ -516,13 +521,13 @@ pub(super) fn put_partitions_away(
 const DELETED: &str = "-delete";
 
 /// Removes the remaining directories of topics that this crate or a broker has deleted.
-fn remove_deleted(context: &Context, entries: &[Entry]) {
+fn remove_deleted(env: &LogEnv, entries: &[Entry]) {
     let deleted = |name: &str| {
         let hex = name.strip_suffix(DELETED).and_then(|name| name.rsplit_once('.'));
         hex.is_some_and(|(_, hex)| hex.len() == 32 && hex.bytes().all(|c| c.is_ascii_hexdigit()))
     };
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Directory && deleted(&entry.name)) {
         // The next open removes what could not be removed now.
-        let _ = remove_partition_dir(context.storage.as_ref(), &context.root.join(&entry.name));
+        let _ = remove_partition_dir(env.storage.as_ref(), &env.root.join(&entry.name));
     }
 }

@@ -12,15 +12,15 @@ use std::path::PathBuf;
 
 use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Context;
+use crate::log::LogEnv;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::storage::{Open, read_small, write_new};
 use crate::sync::{OnceLock, in_parallel};
 use crate::topic::catalog::TopicId;
 use crate::types::TopicName;
 
-pub(super) fn partition_dir(context: &Context, name: &TopicName, partition: u32) -> PathBuf {
-    context.root.join(format!("{name}-{partition}"))
+pub(super) fn partition_dir(env: &LogEnv, name: &TopicName, partition: u32) -> PathBuf {
+    env.root.join(format!("{name}-{partition}"))
 }
 
 /// Creates the directories and first files of partitions. Completes those of an interrupted call.
@@ -28,7 +28,7 @@ pub(super) fn partition_dir(context: &Context, name: &TopicName, partition: u32)
 /// # Errors
 /// Returns [`ErrorKind::InvalidTopic`] if a directory belongs to another topic.
 pub(super) fn make_partitions(
-    context: &Context,
+    env: &LogEnv,
     name: &TopicName,
     id: &TopicId,
     partitions: Range<u32>,
@@ -36,20 +36,20 @@ pub(super) fn make_partitions(
     if partitions.is_empty() {
         return Ok(());
     }
-    let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(context, name, id));
-    in_parallel(context.helpers.threads_max(), &partitions, |partition| {
+    let (partitions, dirs): (Vec<u32>, _) = (partitions.collect(), Dirs::new(env, name, id));
+    in_parallel(env.pool.threads_max(), &partitions, |partition| {
         match dirs.belongs_to_other_topic(*partition)? {
             true => Err(taken(name)),
             false => dirs.make(*partition),
         }
     })?;
-    context.storage.sync_dir(&context.root)
+    env.storage.sync_dir(&env.root)
 }
 
 /// Returns an error if a directory with the name of a new partition contains unknown records.
-pub(super) fn check_free(context: &Context, name: &TopicName, partitions: Range<u32>) -> Result<()> {
-    for path in partitions.map(|partition| partition_dir(context, name, partition)) {
-        if context.storage.list(&path).is_ok_and(|files| holds_records(&files)) {
+pub(super) fn check_free(env: &LogEnv, name: &TopicName, partitions: Range<u32>) -> Result<()> {
+    for path in partitions.map(|partition| partition_dir(env, name, partition)) {
+        if env.storage.list(&path).is_ok_and(|files| holds_records(&files)) {
             let why = "it contains records that belong to no partition; move it away".to_owned();
             return Err(ErrorKind::NotAStore { path, why }.into());
         }
@@ -58,9 +58,9 @@ pub(super) fn check_free(context: &Context, name: &TopicName, partitions: Range<
 }
 
 /// Returns an error if a directory with the name of a new partition contains anything.
-pub(super) fn check_empty(context: &Context, name: &TopicName, partitions: Range<u32>) -> Result<()> {
-    for path in partitions.map(|partition| partition_dir(context, name, partition)) {
-        if context.storage.list(&path).is_ok_and(|files| files.iter().any(|file| !is_neutral(&file.name))) {
+pub(super) fn check_empty(env: &LogEnv, name: &TopicName, partitions: Range<u32>) -> Result<()> {
+    for path in partitions.map(|partition| partition_dir(env, name, partition)) {
+        if env.storage.list(&path).is_ok_and(|files| files.iter().any(|file| !is_neutral(&file.name))) {
             return Err(taken(name));
         }
     }
@@ -77,19 +77,19 @@ fn taken(name: &TopicName) -> Error {
 /// Removes what [`make_partitions`] has created, before anyone used it. Other files and their directories are
 /// kept.
 pub(super) fn unmake_partitions(
-    context: &Context,
+    env: &LogEnv,
     name: &TopicName,
     id: &TopicId,
     partitions: Range<u32>,
 ) -> Result<()> {
-    let storage = context.storage.as_ref();
+    let storage = env.storage.as_ref();
     let absent = |result: Result<()>| match result {
         Err(error) if error.is_not_found() => Ok(()),
         other => other,
     };
-    let dirs = Dirs::new(context, name, id);
+    let dirs = Dirs::new(env, name, id);
     for partition in partitions.rev() {
-        let dir = partition_dir(context, name, partition);
+        let dir = partition_dir(env, name, partition);
         match storage.list(&dir) {
             Ok(files) if holds_records(&files) => continue,
             Err(error) if error.is_not_found() => continue,
@@ -105,12 +105,12 @@ pub(super) fn unmake_partitions(
         }
         absent(storage.remove_dir(&dir))?;
     }
-    storage.sync_dir(&context.root)
+    storage.sync_dir(&env.root)
 }
 
 /// The directories of the partitions of one topic.
 struct Dirs<'c> {
-    context: &'c Context,
+    env: &'c LogEnv,
     name: &'c TopicName,
     id: &'c TopicId,
     /// The names in the store's directory, read when they are first needed.
@@ -118,13 +118,12 @@ struct Dirs<'c> {
 }
 
 impl<'c> Dirs<'c> {
-    fn new(context: &'c Context, name: &'c TopicName, id: &'c TopicId) -> Self {
-        Dirs { context, name, id, names: OnceLock::new() }
+    fn new(env: &'c LogEnv, name: &'c TopicName, id: &'c TopicId) -> Self {
+        Dirs { env, name, id, names: OnceLock::new() }
     }
 
     fn make(&self, partition: u32) -> Result<()> {
-        let (storage, dir) =
-            (self.context.storage.as_ref(), partition_dir(self.context, self.name, partition));
+        let (storage, dir) = (self.env.storage.as_ref(), partition_dir(self.env, self.name, partition));
         storage.create_dir(&dir)?;
         write_new(storage, &dir.join(METADATA), self.id.metadata().as_bytes())?;
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, 0)]).as_bytes())?;
@@ -139,8 +138,7 @@ impl<'c> Dirs<'c> {
 
     /// Returns `true` if the directory of a partition exists and belongs to another topic or program.
     fn belongs_to_other_topic(&self, partition: u32) -> Result<bool> {
-        let (storage, dir) =
-            (self.context.storage.as_ref(), partition_dir(self.context, self.name, partition));
+        let (storage, dir) = (self.env.storage.as_ref(), partition_dir(self.env, self.name, partition));
         let metadata = match read_small(storage, &dir.join(METADATA)) {
             Err(error) if error.is_corrupt() => return Ok(true),
             metadata => metadata?,
@@ -162,7 +160,7 @@ impl<'c> Dirs<'c> {
         let names = match self.names.get() {
             Some(names) => names,
             None => {
-                let entries = list_root(self.context.storage.as_ref(), &self.context.root)?;
+                let entries = list_root(self.env.storage.as_ref(), &self.env.root)?;
                 self.names.get_or_init(|| entries.into_iter().map(|entry| entry.name).collect())
             }
         };

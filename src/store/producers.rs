@@ -6,9 +6,9 @@ use super::Store;
 use crate::config::ProducerConfig;
 use crate::error::Result;
 use crate::log::Identity;
-use crate::producer::{Producer, Shared as ProducerShared};
+use crate::producer::{Producer, ProducerShared};
 use crate::sync::{Arc, callback};
-use crate::topic::weak_list::Alive;
+use crate::topic::weak_list::WeakList;
 
 /// What a partition knows about a producer, as in Kafka's `DescribeProducers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,12 +33,12 @@ pub struct ProducerDescription {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Open {
-    all: Alive<ProducerShared>,
-    by_name: HashMap<String, Alive<ProducerShared>>,
+pub(super) struct OpenProducers {
+    all: WeakList<ProducerShared>,
+    by_name: HashMap<String, WeakList<ProducerShared>>,
 }
 
-impl Open {
+impl OpenProducers {
     pub(super) fn push(&mut self, name: Option<&str>, producer: &Arc<ProducerShared>) {
         self.all.push(Arc::downgrade(producer));
         let Some(name) = name else { return };
@@ -54,7 +54,7 @@ impl Open {
     }
 
     fn of_name(&self, name: &str) -> Vec<Arc<ProducerShared>> {
-        self.by_name.get(name).map(Alive::all).unwrap_or_default()
+        self.by_name.get(name).map(WeakList::all).unwrap_or_default()
     }
 }
 
@@ -65,10 +65,10 @@ impl Store {
             Some(name) => {
                 // This may have to wait for an earlier producer with the same name.
                 callback::check_outside("Store::producer_with with a producer name")?;
-                let storage = shared.context.storage.as_ref();
-                Some(shared.context.producers.names.claim(storage, &shared.context.root, name)?)
+                let storage = shared.env.storage.as_ref();
+                Some(shared.env.producers.names.claim(storage, &shared.env.root, name)?)
             }
-            None => config.is_idempotent().then(|| shared.context.producers.names.unnamed()).transpose()?,
+            None => config.is_idempotent().then(|| shared.env.producers.names.unnamed()).transpose()?,
         };
         Ok(self.enter(config, identity))
     }
@@ -78,9 +78,8 @@ impl Store {
     /// returns.
     fn enter(&self, config: ProducerConfig, identity: Option<Identity>) -> Producer {
         let (shared, name, known) = (self.shared(), config.name.clone(), identity.clone());
-        let (context, topics, lingering) = (&shared.context, &shared.topics, &shared.lingering);
-        let (producer, watched) =
-            Producer::new(config, context, topics, self.keep(), identity, None, lingering);
+        let (env, topics, lingering) = (&shared.env, &shared.topics, &shared.lingering);
+        let (producer, watched) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
         shared.producers.lock().push(name.as_deref(), &watched);
         if let (Some(name), Some(identity)) = (name, known) {
             let same_name = shared.producers.lock().of_name(&name);
@@ -90,7 +89,7 @@ impl Store {
             shared.coordinator.fence(&name, &identity);
             // A later producer may have searched the list before this one was added to it.
             if shared
-                .context
+                .env
                 .producers
                 .names
                 .newest(&name)
@@ -112,7 +111,7 @@ impl Store {
     pub fn forget_producer(&self, name: &str) -> Result<bool> {
         let shared = self.shared();
         shared.check_writable()?;
-        shared.context.producers.names.forget(shared.context.storage.as_ref(), &shared.context.root, name)
+        shared.env.producers.names.forget(shared.env.storage.as_ref(), &shared.env.root, name)
     }
 
     /// Returns what a partition knows about its producers, sorted by producer id. Producers that have not
@@ -136,7 +135,7 @@ impl Store {
     /// [`ErrorKind::UnknownPartition`](crate::ErrorKind::UnknownPartition), or an error if the partition
     /// cannot be read.
     pub fn describe_producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerDescription>> {
-        let names = &self.shared().context.producers.names;
+        let names = &self.shared().env.producers.names;
         let known = self.shared().topics.get(topic)?.log(partition)?.producers.describe()?;
         Ok(known
             .into_iter()
@@ -172,8 +171,8 @@ mod tests {
         store.create_topic("t", TopicConfig::default()).unwrap();
         let enter = |identity| store.enter(ProducerConfig::default().producer_name("import"), Some(identity));
         let claim = || {
-            let context = &store.shared().context;
-            context.producers.names.claim(context.storage.as_ref(), &context.root, "import").unwrap()
+            let env = &store.shared().env;
+            env.producers.names.claim(env.storage.as_ref(), &env.root, "import").unwrap()
         };
         let (first, second) = (claim(), claim());
         let newer = enter(second);

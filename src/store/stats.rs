@@ -4,10 +4,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::Shared;
+use super::StoreInner;
 use crate::error::Error;
 use crate::metrics::{SyncTimes, Traffic};
-use crate::topic::Found;
+use crate::topic::PartitionStatus;
 use crate::types::Offset;
 
 /// The metrics of a store at one moment, returned by [`Store::stats`](crate::Store::stats).
@@ -213,7 +213,7 @@ impl PartitionStats {
         self.opened == other.opened && of(self) == of(other) && self.figures == other.figures
     }
 
-    fn new(partition: i32, found: Found) -> Self {
+    fn new(partition: i32, found: PartitionStatus) -> Self {
         let mut stats = PartitionStats {
             partition,
             opened: false,
@@ -226,15 +226,15 @@ impl PartitionStats {
             instance: 0,
         };
         match found {
-            Found::NotOpened(None) => {}
-            Found::NotOpened(Some(rest)) => {
+            PartitionStatus::NotOpened(None) => {}
+            PartitionStatus::NotOpened(Some(rest)) => {
                 (stats.log_start, stats.high_watermark, stats.log_end) =
                     (rest.log_start, rest.log_end, rest.log_end);
                 stats.last_stable_offset = rest.log_end;
                 stats.figures = Figures { bytes: rest.bytes, segments: rest.segments, ..Figures::default() };
             }
-            Found::Damaged(error) => stats.failure = Some(error),
-            Found::Open(log) => {
+            PartitionStatus::Damaged(error) => stats.failure = Some(error),
+            PartitionStatus::Open(log) => {
                 stats.opened = true;
                 stats.failure = log.failure;
                 stats.instance = log.instance;
@@ -262,9 +262,9 @@ impl PartitionStats {
     }
 }
 
-impl Shared {
+impl StoreInner {
     pub(super) fn stats(&self) -> Stats {
-        let taken_at = self.context.clock.monotonic();
+        let taken_at = self.env.clock.monotonic();
         let topics = self.topics.sorted().into_iter().map(|topic| {
             let partitions = topic.figures().into_iter();
             TopicStats {
@@ -276,8 +276,8 @@ impl Shared {
         Stats {
             interval: taken_at.saturating_sub(self.opened_at),
             topics: topics.collect(),
-            open_files: self.context.storage.open_files(),
-            pinned_bytes: self.context.pins.bytes(),
+            open_files: self.env.storage.open_files(),
+            pinned_bytes: self.env.pins.bytes(),
             open_transactions: transactions.len(),
             oldest_transaction: transactions.iter().filter_map(|transaction| transaction.age).max(),
             taken_at,

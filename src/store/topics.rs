@@ -14,15 +14,15 @@
 use std::ops::{Deref, DerefMut};
 
 use super::dirs::remove_partition_dir;
-use super::{Shared, Store, meta, open, partitions as dirs, transactions};
+use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
 use crate::config::{Cleanup, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
 use crate::metrics::span;
-use crate::producer::keep_spread;
+use crate::producer::save_partition_counts;
 use crate::sync::{Arc, MutexGuard, callback};
-use crate::time::Still;
+use crate::time::ClockFreeze;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{Topic, TopicInner};
 use crate::txn::STATE_TOPIC;
@@ -43,9 +43,9 @@ impl Store {
         #[cfg(feature = "encryption")]
         if inner.config().encrypted {
             // If this fails, for example without a keyring, the first record decides which key the topic has.
-            let _ = crate::log::encryption::topic_keys::note_newest(&inner.context, &inner.name);
+            let _ = crate::log::encryption::topic_keys::record_newest(&inner.env, &inner.name);
         }
-        self.shared().topics.tell_change();
+        self.shared().topics.notify_change();
         Ok(Topic::new(inner, self.keep()))
     }
 
@@ -84,7 +84,7 @@ impl Store {
                 }
                 found => found?,
             };
-            let wanted = settled(&topic.inner.name, config);
+            let wanted = effective_config(&topic.inner.name, config);
             return match wanted.difference(&topic.config().partitions(topic.partitions())) {
                 Some(settings) => Err(ErrorKind::TopicDiffers { topic: name.to_owned(), settings }.into()),
                 None => Ok(topic),
@@ -126,7 +126,7 @@ impl Store {
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
         self.shared().alter_topic(name, config)?;
-        self.shared().topics.tell_change();
+        self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // A log gets its cipher when it is opened.
             for (partition, _) in topic.opened_logs() {
@@ -178,7 +178,7 @@ impl Store {
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         span!("delete_topic", topic = name);
         let deleted = self.shared().delete_topic(name);
-        self.shared().topics.tell_change();
+        self.shared().topics.notify_change();
         deleted
     }
 
@@ -219,7 +219,7 @@ impl Store {
 /// Returns the settings that a topic actually gets. The topics of offsets and of transactions always use
 /// compaction, as in Kafka, because retention would delete positions of groups and decisions. They are always
 /// synced, because a commit that has returned must survive a power failure.
-fn settled(name: &TopicName, config: TopicConfig) -> TopicConfig {
+fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
     match [OFFSETS_TOPIC, STATE_TOPIC].contains(&name.as_str()) {
         true => config.cleanup_policy(Cleanup::COMPACT).durability(Durability::Disk),
         false => config,
@@ -227,14 +227,14 @@ fn settled(name: &TopicName, config: TopicConfig) -> TopicConfig {
 }
 
 /// The locked catalog, for a change.
-pub(super) struct Change<'s> {
+pub(super) struct CatalogGuard<'s> {
     /// This field is dropped first. The notifications that follow may run code that changes the catalog.
     catalog: MutexGuard<'s, Catalog>,
-    _still: Still,
-    _hold: callback::Hold,
+    _frozen: ClockFreeze,
+    _hold: callback::DelayedNotifications,
 }
 
-impl Deref for Change<'_> {
+impl Deref for CatalogGuard<'_> {
     type Target = Catalog;
 
     fn deref(&self) -> &Catalog {
@@ -242,21 +242,21 @@ impl Deref for Change<'_> {
     }
 }
 
-impl DerefMut for Change<'_> {
+impl DerefMut for CatalogGuard<'_> {
     fn deref_mut(&mut self) -> &mut Catalog {
         &mut self.catalog
     }
 }
 
-impl Shared {
+impl StoreInner {
     /// Locks the catalog for a change. Delivery hooks may not do this: `close` waits for the lock, and other
     /// threads may wait for the hook.
-    pub(super) fn change_catalog(&self, call: &'static str) -> Result<Change<'_>> {
+    pub(super) fn change_catalog(&self, call: &'static str) -> Result<CatalogGuard<'_>> {
         callback::check_outside(call)?;
-        let (hold, still) = (callback::Hold::begin(), self.context.hold_clock());
+        let (hold, still) = (callback::DelayedNotifications::begin(), self.env.freeze_clock());
         let catalog = self.catalog.lock();
         self.check_writable()?;
-        Ok(Change { catalog, _still: still, _hold: hold })
+        Ok(CatalogGuard { catalog, _frozen: still, _hold: hold })
     }
 
     /// Checks that a topic with this name can be created. Removes what is left of a deleted one.
@@ -271,11 +271,11 @@ impl Shared {
     }
 
     pub(super) fn create_topic(&self, name: TopicName, config: TopicConfig) -> Result<Arc<TopicInner>> {
-        let config = settled(&name, config);
+        let config = effective_config(&name, config);
         let mut catalog = self.change_catalog("Store::create_topic")?;
         self.check_new(&mut catalog, &name)?;
         self.groups.forget_topic(name.as_str())?;
-        let storage = self.context.storage.as_ref();
+        let storage = self.env.storage.as_ref();
         // A call that failed may have left directories with the id of this entry.
         let begun = catalog.topics.get(&name).filter(|entry| entry.state == TopicState::Creating);
         let id = begun.map_or_else(TopicId::random, |entry| Ok(entry.id))?;
@@ -285,7 +285,7 @@ impl Shared {
         let mut listed = false;
         let made = catalog.write_topic(storage, &name).and_then(|()| {
             self.offset_files.forget(&name)?;
-            dirs::make_partitions(&self.context, &name, &entry.id, partitions.clone())?;
+            dirs::make_partitions(&self.env, &name, &entry.id, partitions.clone())?;
             catalog.topics.insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
             listed = true;
             catalog.write_topic(storage, &name)
@@ -297,15 +297,15 @@ impl Shared {
             // a topic that a broker created. If this fails, the entry stays, and the next open or the next
             // call completes the creation.
             let unlisted = !listed || was_not_replaced(&error) || catalog.write_topic(storage, &name).is_ok();
-            if unlisted && dirs::unmake_partitions(&self.context, &name, &entry.id, partitions).is_ok() {
+            if unlisted && dirs::unmake_partitions(&self.env, &name, &entry.id, partitions).is_ok() {
                 catalog.topics.remove(&name);
                 let _ = catalog.write_topic(storage, &name);
             }
             return Err(error);
         }
         let hints = vec![Some(NEW.clone()); entry.config.partitions as usize];
-        let (index, context) = (self.topics.next_index(), Arc::clone(&self.context));
-        let topic = Arc::new(TopicInner::new(index, name, Some(entry.id), entry.config, context, hints));
+        let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
+        let topic = Arc::new(TopicInner::new(index, name, Some(entry.id), entry.config, env, hints));
         self.topics.insert(&topic);
         Ok(topic)
     }
@@ -313,12 +313,12 @@ impl Shared {
     fn alter_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         let mut catalog = self.change_catalog("Store::alter_topic")?;
         let topic = self.topics.get(name)?;
-        let mut config = settled(&topic.name, config);
+        let mut config = effective_config(&topic.name, config);
         let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
         config.check_stays_append_only(&before)?;
         // A topic that was found without its settings may have been encrypted.
         if catalog.topics.contains_key(&topic.name)
-            || !meta::is_of_ours(self.context.storage.as_ref(), &self.context.root)
+            || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)
         {
             config.check_stays_encrypted(&before)?;
         }
@@ -336,9 +336,9 @@ impl Shared {
             let (value, why) = (config.partitions.to_string(), "partitions can be added, but not removed");
             return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
         }
-        dirs::check_free(&self.context, &topic.name, partitions.clone())?;
+        dirs::check_free(&self.env, &topic.name, partitions.clone())?;
         if !partitions.is_empty() {
-            keep_spread(&topic, &self.live_producers())?;
+            save_partition_counts(&topic, &self.live_producers())?;
         }
         let old = self.entry_of(&catalog, &topic)?;
         let id = old.id;
@@ -352,18 +352,18 @@ impl Shared {
         let synced = if file_first { Ok(()) } else { topic.sync_all() };
         let mut listed = false;
         let made = synced.and_then(|()| {
-            dirs::make_partitions(&self.context, &topic.name, &id, partitions.clone())?;
+            dirs::make_partitions(&self.env, &topic.name, &id, partitions.clone())?;
             catalog.topics.insert(topic.name.clone(), new);
             listed = true;
-            catalog.write_topic(self.context.storage.as_ref(), &topic.name)
+            catalog.write_topic(self.env.storage.as_ref(), &topic.name)
         });
         if let Err(error) = made {
             catalog.topics.insert(topic.name.clone(), old);
             // The logs may return to the old settings only when the file contains these again.
             let untouched = !listed || was_not_replaced(&error);
-            if untouched || catalog.write_topic(self.context.storage.as_ref(), &topic.name).is_ok() {
+            if untouched || catalog.write_topic(self.env.storage.as_ref(), &topic.name).is_ok() {
                 topic.set_config(TopicConfig::clone(&before));
-                let _ = dirs::unmake_partitions(&self.context, &topic.name, &id, partitions);
+                let _ = dirs::unmake_partitions(&self.env, &topic.name, &id, partitions);
             }
             return Err(error);
         }
@@ -388,12 +388,12 @@ impl Shared {
         // A broker may have added partitions since the entry was written.
         entry.config.partitions = topic.partitions();
         catalog.topics.insert(topic.name.clone(), entry);
-        if let Err(error) = catalog.write_topic(self.context.storage.as_ref(), &topic.name) {
+        if let Err(error) = catalog.write_topic(self.env.storage.as_ref(), &topic.name) {
             match before {
                 Some(entry) => catalog.topics.insert(topic.name.clone(), entry),
                 None => catalog.topics.remove(&topic.name),
             };
-            let _ = catalog.write_topic(self.context.storage.as_ref(), &topic.name);
+            let _ = catalog.write_topic(self.env.storage.as_ref(), &topic.name);
             return Err(error);
         }
         self.topics.remove(name);
@@ -407,8 +407,8 @@ impl Shared {
         drop(catalog);
         for dir in left {
             // The next open removes what could not be removed now.
-            let (given_back, _) = remove_partition_dir(self.context.storage.as_ref(), &dir);
-            self.context.quota.gave_back(given_back);
+            let (given_back, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
+            self.env.quota.subtract(given_back);
         }
         Ok(())
     }
@@ -430,10 +430,10 @@ impl Shared {
         name: &TopicName,
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
-        let left = open::put_partitions_away(&self.context, name, &entry)?;
+        let left = open::put_partitions_away(&self.env, name, &entry)?;
         self.offset_files.forget(name)?;
         catalog.topics.remove(name);
-        let written = catalog.write_topic(self.context.storage.as_ref(), name);
+        let written = catalog.write_topic(self.env.storage.as_ref(), name);
         if written.is_err() {
             catalog.topics.insert(name.clone(), entry);
         }

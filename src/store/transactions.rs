@@ -3,10 +3,10 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Handle, Shared, Store};
+use super::{Store, StoreHandle, StoreInner};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{Done, GroupMetadata, InTransaction, OffsetAndMetadata};
+use crate::group::{GroupMetadata, InTransaction, OffsetAndMetadata, TxnOffsets};
 use crate::producer::{Delivery, Producer, Session};
 use crate::sync::{Arc, Mutex, callback};
 use crate::topic::Record;
@@ -42,9 +42,9 @@ pub struct Transaction {
     /// `None` once the transaction has ended.
     session: Option<Session>,
     producer: Producer,
-    store: Arc<Shared>,
+    store: Arc<StoreInner>,
     /// The offsets to commit, one element per group.
-    done: Mutex<Vec<Done>>,
+    done: Mutex<Vec<TxnOffsets>>,
 }
 
 impl Producer {
@@ -61,7 +61,7 @@ impl Producer {
         callback::check_outside("Producer::begin")?;
         self.check_open()?;
         let store = Store::of(self.store_handle());
-        store.shared().context.prepare_room(STATES_BYTES);
+        store.shared().env.prepare_room(STATES_BYTES);
         let session = match self.take_session()? {
             Some(session) => session,
             None => store.make_session(self)?,
@@ -163,10 +163,10 @@ impl Transaction {
         self.session()?;
         let offsets =
             offsets.into_iter().map(|(topic, p, offset)| (topic.into(), p, offset.into())).collect();
-        self.add(Done::new(member.clone(), offsets))
+        self.add(TxnOffsets::new(member.clone(), offsets))
     }
 
-    fn add(&self, done: Done) -> Result<()> {
+    fn add(&self, done: TxnOffsets) -> Result<()> {
         done.check_store(&self.store.groups)?;
         done.check()?;
         let mut all = self.done.lock();
@@ -184,7 +184,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let Some(session) = self.session.take() else { return Err(ErrorKind::Closed.into()) };
-        self.store.context.prepare_room(STATES_BYTES);
+        self.store.env.prepare_room(STATES_BYTES);
         session.slot.begin_commit()?;
         let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
         match &committed {
@@ -215,10 +215,10 @@ impl Transaction {
     /// The transaction is aborted, but consumers that read only committed records still wait for it, because its
     /// end could not be written, for example to a full disk. The store tries that again.
     pub fn abort(mut self) -> Result<()> {
-        self.take_back()
+        self.abort_session()
     }
 
-    fn take_back(&mut self) -> Result<()> {
+    fn abort_session(&mut self) -> Result<()> {
         let Some(session) = self.session.take() else { return Ok(()) };
         let why = "it was dropped, or Transaction::abort was called".to_owned();
         let transactional_id = session.slot.id.clone();
@@ -229,7 +229,7 @@ impl Transaction {
 impl Drop for Transaction {
     fn drop(&mut self) {
         // The store writes later what cannot be written now.
-        let _ = self.take_back();
+        let _ = self.abort_session();
     }
 }
 
@@ -301,7 +301,7 @@ impl TransactionDescription {
 impl Store {
     /// The store to which a handle belongs.
     pub(super) fn of(handle: Arc<dyn std::any::Any + Send + Sync>) -> Store {
-        Store(handle.downcast::<Handle>().unwrap_or_else(|_| unreachable!("only a store makes handles")))
+        Store(handle.downcast::<StoreHandle>().unwrap_or_else(|_| unreachable!("only a store makes handles")))
     }
 
     /// Returns the transactions that have written something and have not ended, oldest first. This opens all
@@ -361,9 +361,9 @@ impl Store {
         let timeout = Duration::from_millis(config.transaction_timeout_ms);
         let slot = shared.coordinator.claim(owner, timeout)?;
         let (identity, in_slot) = (Some(slot.identity.clone()), Some(Arc::clone(&slot)));
-        let (context, topics, lingering) = (&shared.context, &shared.topics, &shared.lingering);
+        let (env, topics, lingering) = (&shared.env, &shared.topics, &shared.lingering);
         let (producer, watched) =
-            Producer::new(config, context, topics, self.keep(), identity, in_slot, lingering);
+            Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
         shared.producers.lock().push(None, &watched);
         Ok(Session::new(slot, producer))
     }

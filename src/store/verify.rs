@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
-use super::dirs::{Found, METADATA, list_root, parse_dir, partition_dirs};
+use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
 use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog};
 use super::{Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
@@ -13,9 +13,9 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::recovery::compacted::{WITHOUT_LOG, without_log};
-use crate::log::recovery::start::{self, Told, read_start};
+use crate::log::recovery::start::{self, StartSources, read_start};
 use crate::log::{Claims, VerifyReport, compact, readable, verify};
-use crate::producer::{SPREAD, read_spread};
+use crate::producer::{PARTITION_COUNTS, read_partition_counts};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Storage, read_small};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
@@ -69,7 +69,7 @@ struct Root<'v> {
 }
 
 /// The contents of the files in the root directory.
-struct Said {
+struct RootFiles {
     clean: bool,
     /// Set if the directory is a checkpoint.
     marker: Option<Marker>,
@@ -119,7 +119,7 @@ impl Root<'_> {
     }
 
     /// Verifies topics that a broker created, or that are missing in a damaged catalog.
-    fn others(&mut self, found: Found, said: &Said) -> Result<()> {
+    fn others(&mut self, found: PartitionDirs, said: &RootFiles) -> Result<()> {
         for (name, partitions) in found {
             for partition in partitions {
                 let leftover = said.marker.as_ref().zip(said.catalog.as_ref());
@@ -131,7 +131,7 @@ impl Root<'_> {
         Ok(())
     }
 
-    fn root_files(&mut self, clean: bool, marker: Option<Marker>) -> Result<Said> {
+    fn root_files(&mut self, clean: bool, marker: Option<Marker>) -> Result<RootFiles> {
         let (storage, root) = (self.storage, self.root);
         let topics = Catalog::read(storage, root);
         let topics = readable(topics, &root.join(catalog::FILE_NAME), self.report)?;
@@ -152,7 +152,7 @@ impl Root<'_> {
         {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
-        Ok(Said { clean, marker, catalog: topics, recovery_points, log_starts })
+        Ok(RootFiles { clean, marker, catalog: topics, recovery_points, log_starts })
     }
 
     /// `entry` is set if this crate created the topic.
@@ -161,7 +161,7 @@ impl Root<'_> {
         name: &TopicName,
         partition: u32,
         entry: Option<&CatalogEntry>,
-        said: &Said,
+        said: &RootFiles,
     ) -> Result<()> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
@@ -195,10 +195,16 @@ impl Root<'_> {
 
     /// Compares the files that contain the start of the log. They can differ while a writer changes it, and
     /// after a crash.
-    fn starts(&mut self, dir: &Path, ours: bool, said: &Said, offset_file: Option<Offset>) -> Result<()> {
+    fn starts(
+        &mut self,
+        dir: &Path,
+        ours: bool,
+        said: &RootFiles,
+        offset_file: Option<Offset>,
+    ) -> Result<()> {
         let own = read_start(self.storage, dir);
         let own = readable(own, &dir.join(start::FILE_NAME), self.report)?.flatten();
-        readable(read_spread(self.storage, dir), &dir.join(SPREAD), self.report)?;
+        readable(read_partition_counts(self.storage, dir), &dir.join(PARTITION_COUNTS), self.report)?;
         if !ours {
             return Ok(());
         }
@@ -212,7 +218,7 @@ impl Root<'_> {
             }
         }
         bases.sort_unstable();
-        let told = Told { own, offset_file, epochs: epochs.as_deref() };
+        let told = StartSources { own, offset_file, epochs: epochs.as_deref() };
         let cleaned = compact::readable(self.storage, dir)?;
         let first = epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
         let mut lost = without_log(&entries, &bases, first, cleaned.sparse_below);

@@ -3,9 +3,9 @@
 //! - A thread that runs a user's function ([`run`]) may be leading a sync or draining a lane, and others may
 //!   wait for that. So each call that waits first calls [`check_outside`], which returns an error there.
 //! - A thread that leads a sync, drains a lane or runs a user's function is [`Busy`]: closing a store would
-//!   wait for it. The user's values that it drops ([`let_go`]) may own the last handle of a store. The store
+//!   wait for it. The user's values that it drops ([`drop_user_value`]) may own the last handle of a store. The store
 //!   is then closed when the thread is idle ([`when_idle`]).
-//! - A thread that holds a lock under which no user code may run has a [`Hold`]. It calls hooks and wakes
+//! - A thread that holds a lock under which no user code may run has a [`DelayedNotifications`]. It calls hooks and wakes
 //!   readers when the hold ends.
 
 use std::cell::{Cell, RefCell};
@@ -15,49 +15,49 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::{ErrorKind, Result};
 use crate::sync::{Arc, Mutex, thread_local};
-use crate::time::Still;
+use crate::time::ClockFreeze;
 
 thread_local! {
     static INSIDE: Cell<bool> = const { Cell::new(false) };
     static BUSY: Cell<usize> = const { Cell::new(0) };
     /// Whether this thread belongs to a store, which waits for it when closing.
     static OWNED: Cell<bool> = const { Cell::new(false) };
-    static DEFERRED: RefCell<Vec<Work>> = const { RefCell::new(Vec::new()) };
+    static DEFERRED: RefCell<Vec<DeferredWork>> = const { RefCell::new(Vec::new()) };
     static HELD: RefCell<Option<Vec<Arc<dyn Listener>>>> = const { RefCell::new(None) };
 }
 
-type Work = Box<dyn FnOnce() + Send>;
+type DeferredWork = Box<dyn FnOnce() + Send>;
 
 /// Something that is notified and then may run the user's code: a reader that waits, or the completions of a log.
 pub(crate) trait Listener: fmt::Debug + Send + Sync {
     fn notify(&self);
 }
 
-/// Notifies now or, if this thread has a [`Hold`], when that ends.
-pub(crate) fn tell(told: Arc<dyn Listener>) {
-    let mut now = Some(told);
+/// Notifies now or, if this thread has a [`DelayedNotifications`], when that ends.
+pub(crate) fn notify(listener: Arc<dyn Listener>) {
+    let mut now = Some(listener);
     // This fails if the thread is ending. Then it has no hold.
     let _ = HELD.try_with(|held| held.borrow_mut().as_mut().map(|held| held.extend(now.take())));
-    if let Some(told) = now {
-        told.notify();
+    if let Some(listener) = now {
+        listener.notify();
     }
 }
 
 /// While it exists, this thread notifies nobody. Dropping it sends the notifications. For threads that hold a
 /// lock.
 #[derive(Debug)]
-pub(crate) struct Hold(Option<Vec<Arc<dyn Listener>>>);
+pub(crate) struct DelayedNotifications(Option<Vec<Arc<dyn Listener>>>);
 
-impl Hold {
-    pub(crate) fn begin() -> Hold {
-        Hold(replace_held(Some(Vec::new())))
+impl DelayedNotifications {
+    pub(crate) fn begin() -> DelayedNotifications {
+        DelayedNotifications(replace_held(Some(Vec::new())))
     }
 }
 
-impl Drop for Hold {
+impl Drop for DelayedNotifications {
     fn drop(&mut self) {
-        let told = replace_held(self.0.take());
-        told.into_iter().flatten().for_each(tell);
+        let listener = replace_held(self.0.take());
+        listener.into_iter().flatten().for_each(notify);
         do_deferred();
     }
 }
@@ -68,22 +68,22 @@ fn replace_held(held: Option<Vec<Arc<dyn Listener>>>) -> Option<Vec<Arc<dyn List
 
 /// Collects the notifications of several threads, for the one that started them.
 #[derive(Debug, Default)]
-pub(crate) struct Gathered(Mutex<Vec<Arc<dyn Listener>>>);
+pub(crate) struct Notifications(Mutex<Vec<Arc<dyn Listener>>>);
 
-impl Gathered {
+impl Notifications {
     /// Calls the function, and keeps its notifications.
     pub(crate) fn hold<T>(&self, function: impl FnOnce() -> T) -> T {
-        let hold = Hold::begin();
+        let hold = DelayedNotifications::begin();
         let answer = function();
-        let told = replace_held(None);
+        let listener = replace_held(None);
         drop(hold);
-        self.0.lock().extend(told.into_iter().flatten());
+        self.0.lock().extend(listener.into_iter().flatten());
         answer
     }
 
-    pub(crate) fn tell(&self) {
-        let told = std::mem::take(&mut *self.0.lock());
-        told.into_iter().for_each(tell);
+    pub(crate) fn notify(&self) {
+        let listener = std::mem::take(&mut *self.0.lock());
+        listener.into_iter().for_each(notify);
     }
 }
 
@@ -92,7 +92,7 @@ impl Gathered {
 pub(crate) fn run(function: impl FnOnce()) {
     let _busy = Busy::begin();
     let _inside = Inside::begin();
-    let _goes_on = Still::at(None);
+    let _goes_on = ClockFreeze::at(None);
     let _ = catch_unwind(AssertUnwindSafe(function));
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) {
         let _ = std::thread::Builder::new().name("logstead-close".to_owned()).spawn(work);
         return;
     }
-    let mut now: Option<Work> = Some(Box::new(work));
+    let mut now: Option<DeferredWork> = Some(Box::new(work));
     if !is_idle() {
         let _ = DEFERRED.try_with(|deferred| deferred.borrow_mut().extend(now.take()));
     }
@@ -196,6 +196,6 @@ pub(crate) fn call(function: impl FnOnce()) {
 
 /// Drops a user's value, which may own handles of this crate, even the last one of a store. No lock may be
 /// held.
-pub(crate) fn let_go<T>(value: T) {
+pub(crate) fn drop_user_value<T>(value: T) {
     call(|| drop(value));
 }

@@ -6,14 +6,14 @@ use std::time::Instant;
 #[cfg(not(logstead_shuttle))]
 use parking_lot as raw;
 
-use super::order::{Held, Place, Rank};
+use super::order::{Held, LockOrder, Rank};
 #[cfg(logstead_shuttle)]
 use super::under_shuttle as raw;
 
 /// A lock that one thread holds at a time.
 #[derive(Debug)]
 pub(crate) struct Mutex<T> {
-    place: Place,
+    order: LockOrder,
     raw: raw::Mutex<T>,
 }
 
@@ -29,20 +29,20 @@ impl<T> Mutex<T> {
     }
 
     pub(crate) const fn ranked(rank: Rank, value: T) -> Self {
-        Mutex { place: Place::new(rank), raw: raw::Mutex::new(value) }
+        Mutex { order: LockOrder::new(rank), raw: raw::Mutex::new(value) }
     }
 
     /// Like [`lock`](Self::lock), but the order is checked neither here nor for locks that are taken while
     /// this one is held. The caller must know why this cannot end in a deadlock.
     pub(crate) fn lock_apart(&self) -> MutexGuard<'_, T> {
-        MutexGuard { raw: self.raw.lock(), _held: Held::nothing(), place: self.place }
+        MutexGuard { raw: self.raw.lock(), _held: Held::nothing(), order: self.order }
     }
 
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn lock(&self) -> MutexGuard<'_, T> {
-        self.place.check();
-        MutexGuard { raw: self.raw.lock(), _held: self.place.note(), place: self.place }
+        self.order.check();
+        MutexGuard { raw: self.raw.lock(), _held: self.order.note(), order: self.order }
     }
 
     /// This never waits, so the order of locks is not checked here.
@@ -50,7 +50,7 @@ impl<T> Mutex<T> {
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         let raw = self.raw.try_lock()?;
-        Some(MutexGuard { raw, _held: self.place.note(), place: self.place })
+        Some(MutexGuard { raw, _held: self.order.note(), order: self.order })
     }
 }
 
@@ -58,7 +58,7 @@ pub(crate) struct MutexGuard<'l, T> {
     // This field is dropped first, so the lock is released before the thread counts as not holding it.
     raw: raw::MutexGuard<'l, T>,
     _held: Held,
-    place: Place,
+    order: LockOrder,
 }
 
 impl<T> Deref for MutexGuard<'_, T> {
@@ -88,7 +88,7 @@ impl Condvar {
 
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
-        guard.place.check_wait();
+        guard.order.check_wait();
         self.0.wait(&mut guard.raw);
     }
 
@@ -103,7 +103,7 @@ impl Condvar {
             self.wait(guard);
             return true;
         };
-        guard.place.check_wait();
+        guard.order.check_wait();
         !self.0.wait_until(&mut guard.raw, deadline).timed_out()
     }
 
@@ -115,7 +115,7 @@ impl Condvar {
 /// A lock that any number of threads can hold for reading, or one thread for writing.
 #[derive(Debug)]
 pub(crate) struct RwLock<T> {
-    place: Place,
+    order: LockOrder,
     raw: raw::RwLock<T>,
 }
 
@@ -131,35 +131,35 @@ impl<T> RwLock<T> {
     }
 
     pub(crate) fn ranked(rank: Rank, value: T) -> Self {
-        RwLock { place: Place::new(rank), raw: raw::RwLock::new(value) }
+        RwLock { order: LockOrder::new(rank), raw: raw::RwLock::new(value) }
     }
 
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn read(&self) -> Guard<raw::RwLockReadGuard<'_, T>> {
-        self.place.check();
-        Guard { raw: self.raw.read(), _held: self.place.note() }
+        self.order.check();
+        Guard { raw: self.raw.read(), _held: self.order.note() }
     }
 
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn write(&self) -> Guard<raw::RwLockWriteGuard<'_, T>> {
-        self.place.check();
-        Guard { raw: self.raw.write(), _held: self.place.note() }
+        self.order.check();
+        Guard { raw: self.raw.write(), _held: self.order.note() }
     }
 
     /// This never waits, so the order of locks is not checked here.
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn try_read(&self) -> Option<Guard<raw::RwLockReadGuard<'_, T>>> {
-        Some(Guard { raw: self.raw.try_read()?, _held: self.place.note() })
+        Some(Guard { raw: self.raw.try_read()?, _held: self.order.note() })
     }
 
     /// This never waits, so the order of locks is not checked here.
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]
     pub(crate) fn try_write(&self) -> Option<Guard<raw::RwLockWriteGuard<'_, T>>> {
-        Some(Guard { raw: self.raw.try_write()?, _held: self.place.note() })
+        Some(Guard { raw: self.raw.try_write()?, _held: self.order.note() })
     }
 }
 

@@ -16,14 +16,14 @@ mod under_shuttle;
 mod user_clock;
 
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
-pub(crate) use notify::{Bell, Bells};
+pub(crate) use notify::{Notify, Waiters};
 pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;
 pub(crate) use parallel::in_parallel;
 pub(crate) use std::sync::{Arc, Weak};
-pub(crate) use thread_pool::{Help, Helpers};
-pub(crate) use timer::Wake;
+pub(crate) use thread_pool::{Task, ThreadPool};
+pub(crate) use timer::Timer;
 pub(crate) use user_clock::UserClock;
 
 #[cfg(not(logstead_shuttle))]

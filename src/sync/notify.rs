@@ -13,25 +13,25 @@ use crate::sync::{Arc, AtomicUsize, Condvar, Mutex, Ordering, Weak};
 
 /// What a reader waits on, either as a thread or as an async task.
 #[derive(Debug, Default)]
-pub(crate) struct Bell {
-    state: Mutex<State>,
-    ringing: Condvar,
+pub(crate) struct Notify {
+    state: Mutex<NotifyState>,
+    notified: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    rung: bool,
+struct NotifyState {
+    is_notified: bool,
     task: Option<task::Waker>,
 }
 
-impl Bell {
-    pub(crate) fn ring(&self) {
+impl Notify {
+    pub(crate) fn notify(&self) {
         let task = {
             let mut state = self.state.lock();
-            state.rung = true;
+            state.is_notified = true;
             state.task.take()
         };
-        self.ringing.notify_all();
+        self.notified.notify_all();
         // This runs code of the async runtime, so the lock was released.
         if let Some(task) = task {
             callback::call(|| task.wake());
@@ -41,8 +41,8 @@ impl Bell {
     /// Waits until the bell is rung or the time is up. If it was rung before, the wait ends at once.
     pub(crate) fn wait_until(&self, deadline: Instant) {
         let mut state = self.state.lock();
-        while !state.rung && self.ringing.wait_until(&mut state, deadline) {}
-        state.rung = false;
+        while !state.is_notified && self.notified.wait_until(&mut state, deadline) {}
+        state.is_notified = false;
     }
 
     /// Wakes the task at the next ring.
@@ -51,69 +51,69 @@ impl Bell {
         let task = Some(task.clone());
         let before = {
             let mut state = self.state.lock();
-            state.rung = false;
+            state.is_notified = false;
             std::mem::replace(&mut state.task, task)
         };
-        callback::let_go(before);
+        callback::drop_user_value(before);
     }
 }
 
-impl callback::Listener for Bell {
+impl callback::Listener for Notify {
     fn notify(&self) {
-        self.ring();
+        self.notify();
     }
 }
 
-impl Drop for Bell {
+impl Drop for Notify {
     /// Dropping the waker runs code of the async runtime, possibly on the thread that rang last.
     fn drop(&mut self) {
         let task = self.state.lock().task.take();
         if let Some(task) = task {
-            callback::let_go(task);
+            callback::drop_user_value(task);
         }
     }
 }
 
 /// The bells of one partition.
 #[derive(Debug, Default)]
-pub(crate) struct Bells {
-    sleeping: AtomicUsize,
-    bells: Mutex<Vec<Weak<Bell>>>,
+pub(crate) struct Waiters {
+    waiting: AtomicUsize,
+    waiters: Mutex<Vec<Weak<Notify>>>,
 }
 
-impl Bells {
+impl Waiters {
     /// Adds a bell. It is removed after its owner was dropped.
-    pub(crate) fn hang(&self, bell: &Arc<Bell>) {
-        let mut bells = self.bells.lock();
-        bells.retain(|bell| bell.strong_count() > 0);
-        bells.push(Arc::downgrade(bell));
+    pub(crate) fn add(&self, notify: &Arc<Notify>) {
+        let mut waiters = self.waiters.lock();
+        waiters.retain(|notify| notify.strong_count() > 0);
+        waiters.push(Arc::downgrade(notify));
     }
 
-    pub(crate) fn take_off(&self, bell: &Arc<Bell>) {
-        self.bells
+    pub(crate) fn remove(&self, notify: &Arc<Notify>) {
+        self.waiters
             .lock()
-            .retain(|hung| hung.strong_count() > 0 && !std::ptr::eq(hung.as_ptr(), Arc::as_ptr(bell)));
+            .retain(|added| added.strong_count() > 0 && !std::ptr::eq(added.as_ptr(), Arc::as_ptr(notify)));
     }
 
     /// Counts a reader that is about to sleep. It must check the high watermark once more before it sleeps.
-    pub(crate) fn sleep(&self) {
-        self.sleeping.fetch_add(1, Ordering::SeqCst);
+    pub(crate) fn begin_wait(&self) {
+        self.waiting.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(crate) fn awake(&self) {
-        self.sleeping.fetch_sub(1, Ordering::SeqCst);
+    pub(crate) fn end_wait(&self) {
+        self.waiting.fetch_sub(1, Ordering::SeqCst);
     }
 
-    pub(crate) fn have_sleepers(&self) -> bool {
-        self.sleeping.load(Ordering::SeqCst) > 0
+    pub(crate) fn are_waiting(&self) -> bool {
+        self.waiting.load(Ordering::SeqCst) > 0
     }
 
     /// Rings the bells after the high watermark was stored. Costs nothing if no reader sleeps.
-    pub(crate) fn ring(&self) {
-        if self.have_sleepers() {
-            let hung: Vec<Arc<Bell>> = self.bells.lock().iter().filter_map(Weak::upgrade).collect();
-            for bell in hung {
-                callback::tell(bell);
+    pub(crate) fn notify(&self) {
+        if self.are_waiting() {
+            let added: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();
+            for notify in added {
+                callback::notify(notify);
             }
         }
     }
@@ -126,7 +126,7 @@ mod tests {
     use std::time::Duration;
 
     /// The last handle of a task, with all that the task owned.
-    struct Task(Arc<Bell>);
+    struct Task(Arc<Notify>);
 
     impl task::Wake for Task {
         fn wake(self: Arc<Self>) {}
@@ -134,7 +134,7 @@ mod tests {
 
     impl Drop for Task {
         fn drop(&mut self) {
-            self.0.ring();
+            self.0.notify();
         }
     }
 
@@ -142,10 +142,10 @@ mod tests {
     fn a_replaced_waker_is_dropped_with_no_lock_held() {
         let (done, waited) = mpsc::channel();
         std::thread::spawn(move || {
-            let bell = Arc::new(Bell::default());
-            bell.wake_task(&Arc::new(Task(Arc::clone(&bell))).into());
-            bell.wake_task(task::Waker::noop());
-            done.send(bell.state.lock().rung)
+            let notify = Arc::new(Notify::default());
+            notify.wake_task(&Arc::new(Task(Arc::clone(&notify))).into());
+            notify.wake_task(task::Waker::noop());
+            done.send(notify.state.lock().is_notified)
         });
         assert!(waited.recv_timeout(Duration::from_secs(10)).unwrap());
     }

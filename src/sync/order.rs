@@ -7,7 +7,7 @@
 /// that stand below it. Locks without a rank of their own stand near the end, and a thread takes one of them
 /// at a time.
 ///
-/// The right to sync a log (`log::flush::group_commit::Lead`) is no lock and is not checked. A thread may wait for it while
+/// The right to sync a log (`log::flush::group_commit::LeaderGuard`) is no lock and is not checked. A thread may wait for it while
 /// it holds locks down to [`Rank::FileNames`]. The thread that has it takes only locks below that one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
@@ -58,7 +58,7 @@ pub(crate) enum Rank {
     /// What a log in a read-only store knows of its writer: `log::follower`.
     Follow,
     /// The batches of a producer for a partition: `producer::queue`.
-    Lane,
+    PartitionQueue,
     /// The right to encrypt the next records of a log: `log::encryption`.
     Encryption,
     /// The end of a log, while something is appended: `log::Tail`.
@@ -76,7 +76,7 @@ pub(crate) enum Rank {
     /// The files with the recovery points and starts of logs: `store::Shared`.
     OffsetFiles,
     /// The logs that are watched for waiting readers: `log::follower::watcher`.
-    Lookout,
+    Watcher,
     /// The logs of a store that have unsynced data: `log::flush::unsynced`.
     UnsyncedLogs,
     /// The segments that were read last in a read-only store: `log::follower`.
@@ -111,9 +111,9 @@ pub(crate) enum Rank {
 #[cfg(all(test, debug_assertions))]
 pub(crate) use checked::locks_taken_by;
 #[cfg(debug_assertions)]
-pub(super) use checked::{Held, Place, Ranks, held, hold};
+pub(super) use checked::{Held, LockOrder, Ranks, held, hold};
 #[cfg(not(debug_assertions))]
-pub(super) use unchecked::{Held, Place, Ranks, held, hold};
+pub(super) use unchecked::{Held, LockOrder, Ranks, held, hold};
 
 #[cfg(debug_assertions)]
 mod checked {
@@ -160,11 +160,11 @@ mod checked {
 
     /// The rank of a lock.
     #[derive(Clone, Copy, Debug)]
-    pub(in crate::sync) struct Place(Rank);
+    pub(in crate::sync) struct LockOrder(Rank);
 
-    impl Place {
+    impl LockOrder {
         pub(in crate::sync) const fn new(rank: Rank) -> Self {
-            Place(rank)
+            LockOrder(rank)
         }
 
         /// Must be called before a thread waits for the lock.
@@ -230,11 +230,11 @@ mod unchecked {
     pub(in crate::sync) fn hold((): Ranks) {}
 
     #[derive(Clone, Copy, Debug)]
-    pub(in crate::sync) struct Place;
+    pub(in crate::sync) struct LockOrder;
 
-    impl Place {
+    impl LockOrder {
         pub(in crate::sync) const fn new(_: Rank) -> Self {
-            Place
+            LockOrder
         }
 
         #[inline(always)]
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn locks_are_taken_in_the_order_of_their_ranks() {
         let (first, second, last) =
-            (Mutex::ranked(Rank::Lane, ()), RwLock::ranked(Rank::LogEnd, ()), Mutex::new(()));
+            (Mutex::ranked(Rank::PartitionQueue, ()), RwLock::ranked(Rank::LogEnd, ()), Mutex::new(()));
         let held = (first.lock(), second.read(), last.lock());
         drop(held);
         drop((second.write(), last.lock()));
@@ -275,9 +275,9 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "Lane is locked by a thread that holds a later lock")]
+    #[should_panic(expected = "PartitionQueue is locked by a thread that holds a later lock")]
     fn a_wrong_order_panics() {
-        let (first, second) = (Mutex::ranked(Rank::Lane, ()), RwLock::ranked(Rank::LogEnd, ()));
+        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), RwLock::ranked(Rank::LogEnd, ()));
         let _second = second.read();
         drop(first.lock());
     }
@@ -291,16 +291,16 @@ mod tests {
     }
 
     #[test]
-    #[should_panic(expected = "Lane is locked by a thread that holds a later lock")]
+    #[should_panic(expected = "PartitionQueue is locked by a thread that holds a later lock")]
     fn a_thread_waits_only_on_the_last_lock_that_it_took() {
-        let (first, second) = (Mutex::ranked(Rank::Lane, ()), Mutex::new(()));
+        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), Mutex::new(()));
         let (mut first, _second) = (first.lock(), second.lock());
         Condvar::new().wait_until(&mut first, std::time::Instant::now());
     }
 
     #[test]
     fn a_lock_that_is_only_tried_may_be_taken_in_any_order() {
-        let (first, second) = (Mutex::ranked(Rank::Lane, ()), Mutex::ranked(Rank::LogEnd, ()));
+        let (first, second) = (Mutex::ranked(Rank::PartitionQueue, ()), Mutex::ranked(Rank::LogEnd, ()));
         let _second = second.lock();
         assert!(first.try_lock().is_some());
     }

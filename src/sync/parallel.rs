@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::{Condvar, Mutex, order};
 use crate::error::{Error, Result};
-use crate::time::{Shown, Still};
+use crate::time::{ClockFreeze, FrozenTime};
 
 /// Calls `f` for every item, on up to `threads` threads including the caller's. Errors do not stop it; the
 /// result is the error of the first item that failed.
@@ -15,21 +15,21 @@ pub(crate) fn in_parallel<T: Sync>(
     items: &[T],
     f: impl Fn(&T) -> Result<()> + Sync,
 ) -> Result<()> {
-    let helpers = helpers(threads, items.len());
-    let round = Round::new(items.iter().collect(), |item: &&T| f(item));
+    let extra_threads = extra_threads(threads, items.len());
+    let round = ParallelFor::new(items.iter().collect(), |item: &&T| f(item));
     std::thread::scope(|scope| {
-        for _ in 0..helpers {
+        for _ in 0..extra_threads {
             // If a thread cannot be started, the others do its work.
             let _ = std::thread::Builder::new()
                 .name("logstead-task".to_owned())
-                .spawn_scoped(scope, || round.help());
+                .spawn_scoped(scope, || round.run());
         }
         round.finish()
     })
 }
 
 /// Returns how many threads are useful in addition to the caller's.
-pub(super) fn helpers(threads: usize, items: usize) -> usize {
+pub(super) fn extra_threads(threads: usize, items: usize) -> usize {
     if cfg!(logstead_shuttle) { 0 } else { threads.min(items).saturating_sub(1) }
 }
 
@@ -37,25 +37,25 @@ pub(super) fn helpers(threads: usize, items: usize) -> usize {
 /// call the user's clock, which may use the store, nor wait for a lock that comes earlier in the order.
 #[derive(Clone, Copy, Debug)]
 struct Caller {
-    still: Option<Shown>,
+    freeze: Option<FrozenTime>,
     held: order::Ranks,
 }
 
 /// While this exists, the thread works for another one.
 struct ForCaller {
-    _still: Still,
+    _frozen: ClockFreeze,
     before: order::Ranks,
 }
 
 impl Caller {
     fn this_thread() -> Caller {
-        Caller { still: Still::shown(), held: order::held() }
+        Caller { freeze: ClockFreeze::frozen(), held: order::held() }
     }
 
     fn begin_work(self) -> ForCaller {
         let before = order::held();
         order::hold(self.held);
-        ForCaller { _still: Still::at(self.still), before }
+        ForCaller { _frozen: ClockFreeze::at(self.freeze), before }
     }
 }
 
@@ -66,14 +66,14 @@ impl Drop for ForCaller {
 }
 
 /// Calls a function for every item, on any number of threads. Errors do not stop it.
-pub(crate) struct Round<T, F> {
+pub(crate) struct ParallelFor<T, F> {
     f: F,
     caller: Caller,
-    state: Mutex<State<T>>,
+    state: Mutex<WorkList<T>>,
     done: Condvar,
 }
 
-struct State<T> {
+struct WorkList<T> {
     items: VecDeque<T>,
     taken: usize,
     running: usize,
@@ -82,14 +82,14 @@ struct State<T> {
     panic: Option<Box<dyn Any + Send>>,
 }
 
-impl<T, F: Fn(&T) -> Result<()>> Round<T, F> {
-    pub(crate) fn new(items: Vec<T>, f: F) -> Round<T, F> {
-        let state = State { items: items.into(), taken: 0, running: 0, failed: None, panic: None };
-        Round { f, caller: Caller::this_thread(), state: Mutex::new(state), done: Condvar::new() }
+impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
+    pub(crate) fn new(items: Vec<T>, f: F) -> ParallelFor<T, F> {
+        let state = WorkList { items: items.into(), taken: 0, running: 0, failed: None, panic: None };
+        ParallelFor { f, caller: Caller::this_thread(), state: Mutex::new(state), done: Condvar::new() }
     }
 
     /// Calls the function for items until none is left. A thread that comes too late finds nothing to do.
-    pub(crate) fn help(&self) {
+    pub(crate) fn run(&self) {
         let _for_caller = self.caller.begin_work();
         loop {
             let (number, item) = {
@@ -117,10 +117,10 @@ impl<T, F: Fn(&T) -> Result<()>> Round<T, F> {
         }
     }
 
-    /// Like [`Round::help`], but returns only when the calls of all threads have returned. If some failed,
+    /// Like [`ParallelFor::run`], but returns only when the calls of all threads have returned. If some failed,
     /// returns the error of the first such item. If one panicked, this panics too.
     pub(crate) fn finish(&self) -> Result<()> {
-        self.help();
+        self.run();
         let mut state = self.state.lock();
         while state.running > 0 {
             self.done.wait(&mut state);

@@ -7,18 +7,18 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
-use super::parallel::{Round, helpers};
+use super::parallel::{ParallelFor, extra_threads};
 use super::{Arc, AtomicUsize, Mutex, Ordering, callback};
 use crate::error::Result;
 
 const IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
-pub(crate) struct Helpers {
+pub(crate) struct ThreadPool {
     name: &'static str,
     /// `None` ends the thread that takes it.
-    sender: Sender<Option<Arc<dyn Help>>>,
-    receiver: Receiver<Option<Arc<dyn Help>>>,
+    sender: Sender<Option<Arc<dyn Task>>>,
+    receiver: Receiver<Option<Arc<dyn Task>>>,
     threads: Arc<AtomicUsize>,
     threads_max: usize,
     /// A thread ends after it had nothing to do for this long.
@@ -28,26 +28,26 @@ pub(crate) struct Helpers {
 }
 
 /// Work for a thread of a pool.
-pub(crate) trait Help: Send + Sync {
-    fn help(self: Arc<Self>);
+pub(crate) trait Task: Send + Sync {
+    fn run(self: Arc<Self>);
 }
 
-impl<T: Send, F: Fn(&T) -> Result<()> + Send + Sync> Help for Round<T, F> {
-    fn help(self: Arc<Self>) {
-        Round::help(&self);
+impl<T: Send, F: Fn(&T) -> Result<()> + Send + Sync> Task for ParallelFor<T, F> {
+    fn run(self: Arc<Self>) {
+        ParallelFor::run(&self);
     }
 }
 
-impl Helpers {
+impl ThreadPool {
     /// Creates a pool whose threads end by themselves when it is dropped.
-    pub(crate) fn new(name: &'static str, threads_max: usize) -> Helpers {
+    pub(crate) fn new(name: &'static str, threads_max: usize) -> ThreadPool {
         let (sender, receiver) = unbounded();
-        Helpers { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE, handles: None }
+        ThreadPool { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE, handles: None }
     }
 
-    /// Creates a pool whose threads [belong to the store](callback::belong_to_store). It needs [`Helpers::join`].
-    pub(crate) fn joinable(name: &'static str, threads_max: usize) -> Helpers {
-        Helpers { handles: Some(Mutex::default()), ..Helpers::new(name, threads_max) }
+    /// Creates a pool whose threads [belong to the store](callback::belong_to_store). It needs [`ThreadPool::join`].
+    pub(crate) fn joinable(name: &'static str, threads_max: usize) -> ThreadPool {
+        ThreadPool { handles: Some(Mutex::default()), ..ThreadPool::new(name, threads_max) }
     }
 
     /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If some
@@ -57,10 +57,10 @@ impl Helpers {
         items: Vec<T>,
         f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
     ) -> Result<()> {
-        let others = helpers(self.threads_max, items.len());
-        let round = Arc::new(Round::new(items, f));
+        let others = extra_threads(self.threads_max, items.len());
+        let round = Arc::new(ParallelFor::new(items, f));
         for _ in 0..others {
-            self.send(Arc::clone(&round) as Arc<dyn Help>, others);
+            self.send(Arc::clone(&round) as Arc<dyn Task>, others);
         }
         round.finish()
     }
@@ -72,19 +72,19 @@ impl Helpers {
 
     /// Has another thread do `work` soon, while the caller goes on. Returns `false` if there is none. Then the caller
     /// has to do the work itself.
-    pub(crate) fn start(&self, work: Arc<dyn Help>) -> bool {
-        helpers(self.threads_max, 2) > 0 && self.submit(work, 1)
+    pub(crate) fn start(&self, work: Arc<dyn Task>) -> bool {
+        extra_threads(self.threads_max, 2) > 0 && self.submit(work, 1)
     }
 
     /// Queues work, and starts a thread if there are fewer than `wanted`. Returns `false` and drops the work if there
     /// is no thread and the system cannot start one.
-    pub(crate) fn submit(&self, work: Arc<dyn Help>, wanted: usize) -> bool {
+    pub(crate) fn submit(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         self.send(work, wanted.min(self.threads_max));
         self.threads.load(Ordering::SeqCst) > 0 || self.receiver.try_recv().is_err()
     }
 
     /// If no further thread can be started, the others do more.
-    fn send(&self, work: Arc<dyn Help>, wanted: usize) {
+    fn send(&self, work: Arc<dyn Task>, wanted: usize) {
         // This cannot fail, because `self` has a receiver. The work is sent before the threads are counted: a thread
         // that ends lowers the count first, and then checks the channel a last time.
         let _ = self.sender.send(Some(work));
@@ -92,14 +92,14 @@ impl Helpers {
         if self.threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
             return;
         }
-        let (receiver, counted) = (self.receiver.clone(), Counted(Arc::clone(&self.threads)));
+        let (receiver, counted) = (self.receiver.clone(), ThreadCount(Arc::clone(&self.threads)));
         let (idle, is_joined) = (self.idle, self.handles.is_some());
         let body = move || {
             if is_joined {
                 callback::belong_to_store();
             }
             // After a panic the thread goes on, because more work may be queued.
-            let run = |work: Arc<dyn Help>| drop(catch_unwind(AssertUnwindSafe(|| work.help())));
+            let run = |work: Arc<dyn Task>| drop(catch_unwind(AssertUnwindSafe(|| work.run())));
             // Also ends when the pool is dropped, because the sender is dropped then.
             while let Ok(work) = receiver.recv_timeout(idle) {
                 let Some(work) = work else { return };
@@ -127,9 +127,9 @@ impl Helpers {
 }
 
 /// Counts a thread until it ends, or could not be started.
-struct Counted(Arc<AtomicUsize>);
+struct ThreadCount(Arc<AtomicUsize>);
 
-impl Drop for Counted {
+impl Drop for ThreadCount {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
@@ -142,10 +142,10 @@ mod tests {
     use std::sync::Barrier;
 
     fn numbers(threads: usize, count: usize) -> (Vec<usize>, Result<()>) {
-        let helpers = Helpers::new("test", threads);
+        let extra_threads = ThreadPool::new("test", threads);
         let done: Arc<Mutex<Vec<usize>>> = Arc::default();
         let seen = Arc::clone(&done);
-        let result = helpers.for_each((0..count).collect(), move |number| {
+        let result = extra_threads.for_each((0..count).collect(), move |number| {
             seen.lock().push(*number);
             match number % 7 {
                 3 => Err(ErrorKind::InvalidConfig { name: "n", value: number.to_string(), why: "" }.into()),
@@ -171,20 +171,20 @@ mod tests {
         }
     }
 
-    struct Tell(Sender<()>);
+    struct Signal(Sender<()>);
 
-    impl Help for Tell {
-        fn help(self: Arc<Self>) {
+    impl Task for Signal {
+        fn run(self: Arc<Self>) {
             self.0.send(()).unwrap();
         }
     }
 
     #[test]
     fn work_is_done_even_if_the_last_thread_was_about_to_end() {
-        let helpers = Helpers { idle: Duration::ZERO, ..Helpers::new("test", 2) };
+        let extra_threads = ThreadPool { idle: Duration::ZERO, ..ThreadPool::new("test", 2) };
         for _ in 0..10_000 {
             let (tell, told) = unbounded();
-            let is_taken = helpers.start(Arc::new(Tell(tell)));
+            let is_taken = extra_threads.start(Arc::new(Signal(tell)));
             assert_eq!(told.recv_timeout(Duration::from_secs(60)).is_ok(), is_taken);
         }
     }
@@ -193,29 +193,29 @@ mod tests {
     fn work_is_taken_if_there_are_threads() {
         for (threads, are_there) in [(0, false), (1, false), (2, true), (16, true)] {
             let (tell, told) = unbounded();
-            assert_eq!(Helpers::new("test", threads).start(Arc::new(Tell(tell))), are_there);
+            assert_eq!(ThreadPool::new("test", threads).start(Arc::new(Signal(tell))), are_there);
             assert_eq!(told.recv().is_ok(), are_there);
         }
     }
 
     #[test]
     fn threads_work_at_the_same_time_and_are_kept_for_the_next_call() {
-        let helpers = Helpers::new("test", 4);
+        let extra_threads = ThreadPool::new("test", 4);
         for _ in 0..50 {
             let barrier = Arc::new(Barrier::new(4));
-            helpers
+            extra_threads
                 .for_each(vec![barrier; 4], |barrier| {
                     barrier.wait();
                     Ok(())
                 })
                 .unwrap();
-            assert_eq!(helpers.threads.load(Ordering::Relaxed), 3);
+            assert_eq!(extra_threads.threads.load(Ordering::Relaxed), 3);
         }
     }
 
     #[test]
     fn a_panic_on_any_thread_reaches_the_caller_after_all_items_are_done() {
-        let pool = Helpers::new("test", 2);
+        let pool = ThreadPool::new("test", 2);
         for bad in [0, 1] {
             let (barrier, done) = (Barrier::new(2), Arc::new(AtomicUsize::new(0)));
             let count = Arc::clone(&done);
@@ -233,12 +233,12 @@ mod tests {
     #[test]
     fn joining_waits_for_all_queued_work_even_if_some_of_it_panics() {
         for idle in [Duration::ZERO, Duration::from_secs(3_600)] {
-            let pool = Helpers { idle, ..Helpers::joinable("test", 3) };
+            let pool = ThreadPool { idle, ..ThreadPool::joinable("test", 3) };
             let (tell, told) = unbounded();
             let is_taken = (0..100).map(|number| {
                 // Sending panics if there is no receiver.
                 let sender = if number == 50 { unbounded().0 } else { tell.clone() };
-                pool.submit(Arc::new(Tell(sender)), number + 1) && number != 50
+                pool.submit(Arc::new(Signal(sender)), number + 1) && number != 50
             });
             let taken = is_taken.filter(|is_taken| *is_taken).count();
             pool.join();

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{AtomicU64, Bell, Ordering};
+use super::{AtomicU64, Notify, Ordering};
 
 /// Wakes a maintenance thread if it sleeps.
 #[derive(Debug, Default)]
-pub(crate) struct Wake {
+pub(crate) struct Timer {
     /// When the thread wakes up by itself, in microseconds of the monotonic clock. 0 means that it is awake,
     /// and [`u64::MAX`] that it is about to sleep.
     until: AtomicU64,
@@ -14,14 +14,14 @@ pub(crate) struct Wake {
     /// no longer than that. So a program that sends a record every now and then, each with its own
     /// `linger.ms`, does not wake the thread for every record.
     notice: AtomicU64,
-    bell: Bell,
+    notify: Notify,
 }
 
-impl Wake {
+impl Timer {
     /// Costs nothing if the thread is awake.
     pub(crate) fn wake(&self) {
         if self.until.load(Ordering::SeqCst) != 0 && self.until.swap(0, Ordering::SeqCst) != 0 {
-            self.bell.ring();
+            self.notify.notify();
         }
     }
 
@@ -38,11 +38,11 @@ impl Wake {
     /// Wakes the thread even if it has not announced its sleep yet: its next sleep ends at once.
     pub(crate) fn wake_always(&self) {
         self.until.store(0, Ordering::SeqCst);
-        self.bell.ring();
+        self.notify.notify();
     }
 
     /// Announces a sleep. The thread must look once more for due work after this.
-    pub(crate) fn fall_asleep(&self) {
+    pub(crate) fn prepare_sleep(&self) {
         self.until.store(u64::MAX, Ordering::SeqCst);
     }
 
@@ -56,7 +56,7 @@ impl Wake {
         let until = micros(now.saturating_add(time));
         // If the thread was woken since the announcement, the bell has been rung.
         let _ = self.until.compare_exchange(u64::MAX, until, Ordering::SeqCst, Ordering::SeqCst);
-        self.bell.wait_until(std::time::Instant::now() + time);
+        self.notify.wait_until(std::time::Instant::now() + time);
         self.until.store(0, Ordering::SeqCst);
     }
 }
@@ -73,7 +73,7 @@ mod tests {
     fn a_maintenance_thread_is_woken_for_earlier_work_and_if_its_clock_differs() {
         let at = Duration::from_secs;
         let woken = |until: Duration, now, due| {
-            let wake = Wake::default();
+            let wake = Timer::default();
             wake.until.store(micros(until), Ordering::SeqCst);
             wake.wake_by(at(now), at(due));
             wake.until.load(Ordering::SeqCst) == 0
@@ -82,9 +82,9 @@ mod tests {
         assert!(!woken(at(20), 10, 20) && !woken(at(20), 10, 30));
         assert!(woken(at(20), 20, 30), "by the clock of who comes it should be awake");
 
-        let wake = Wake::default();
+        let wake = Timer::default();
         wake.wake_by(at(1), at(1));
-        wake.fall_asleep();
+        wake.prepare_sleep();
         wake.wake_by(at(10), at(9_999));
         // The bell was rung, so the sleep ends at once.
         wake.sleep(at(10), at(3_600));
@@ -93,11 +93,11 @@ mod tests {
 
     #[test]
     fn a_maintenance_thread_that_was_woken_for_later_work_looks_again_without_being_woken() {
-        let wake = Wake::default();
+        let wake = Timer::default();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..2 {
-                    wake.fall_asleep();
+                    wake.prepare_sleep();
                     wake.sleep(Duration::from_secs(10), Duration::from_secs(3_600));
                 }
             });

@@ -1,7 +1,7 @@
 //! The user's clock. It may call the store that asks it for the time, and must not make that thread wait for
 //! itself.
 //!
-//! - A thread begins a [`Still`] before it takes a lock of the store. Then the clock is not called until the
+//! - A thread begins a [`ClockFreeze`] before it takes a lock of the store. Then the clock is not called until the
 //!   lock is released.
 //! - While a thread drains a lane or leads a sync, others may wait for it, so calls that wait return an error
 //!   in the clock.
@@ -9,21 +9,21 @@
 use std::time::Duration;
 
 use super::callback;
-use crate::time::{Clock, Still};
+use crate::time::{Clock, ClockFreeze};
 
 #[derive(Debug)]
 pub(crate) struct UserClock<C>(pub(crate) C);
 
 impl<C: Clock> Clock for UserClock<C> {
     fn now_ms(&self) -> i64 {
-        Still::shown().map_or_else(|| callback::ask(|| self.0.now_ms()), |shown| shown.now_ms)
+        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.now_ms()), |frozen| frozen.now_ms)
     }
 
     fn monotonic(&self) -> Duration {
-        Still::shown().map_or_else(|| callback::ask(|| self.0.monotonic()), |shown| shown.monotonic)
+        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.monotonic()), |frozen| frozen.monotonic)
     }
 
     fn steady(&self) -> Duration {
-        Still::shown().map_or_else(|| callback::ask(|| self.0.steady()), |shown| shown.steady)
+        ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.steady()), |frozen| frozen.steady)
     }
 }

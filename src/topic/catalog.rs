@@ -249,7 +249,7 @@ impl Catalog {
     }
 
     /// Replaces the files that are damaged or behind.
-    pub(crate) fn mend(&mut self, storage: &dyn Storage) -> Result<()> {
+    pub(crate) fn repair(&mut self, storage: &dyn Storage) -> Result<()> {
         match &self.damage {
             Some((FILE_NAME, _)) => self.write(storage),
             _ if self.copy.is_behind => self.write_copy(storage),
@@ -259,7 +259,7 @@ impl Catalog {
 
     /// Does the same, and replaces the first file if it has lines that older versions cannot read.
     pub(crate) fn settle(&mut self, storage: &dyn Storage) -> Result<()> {
-        if self.file.has_changes() { self.write(storage) } else { self.mend(storage) }
+        if self.file.has_changes() { self.write(storage) } else { self.repair(storage) }
     }
 
     fn needs_copy(&self) -> bool {

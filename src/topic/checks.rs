@@ -28,7 +28,7 @@ impl TopicInner {
 
     /// Returns the codec and level for a producer with these settings.
     pub(crate) fn codec(&self, producers: Compression, level: Option<i32>) -> Codec {
-        let topics = u8::try_from(self.often_read.compression.load(Ordering::Relaxed));
+        let topics = u8::try_from(self.hot_config.compression.load(Ordering::Relaxed));
         TopicConfig::codec(topics.ok().and_then(Compression::from_id), producers, level)
     }
 
@@ -37,7 +37,7 @@ impl TopicInner {
     /// than the subtracted amount.
     pub(crate) fn codec_and_largest_batch(&self, config: &ProducerConfig) -> (Codec, usize) {
         let codec = self.codec(config.compression, config.level(config.compression));
-        let limit = self.often_read.largest_batch.load(Ordering::Relaxed);
+        let limit = self.hot_config.largest_batch.load(Ordering::Relaxed);
         let largest = match codec.0 {
             Compression::None => limit,
             _ => limit.saturating_sub(limit / 128 + 64),
@@ -50,7 +50,7 @@ impl TopicInner {
     #[inline]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_key(record.key)?;
-        let now = || self.context.clock.now_ms();
+        let now = || self.env.clock.now_ms();
         match record.timestamp_ms {
             Some(timestamp) if !self.takes_timestamp(timestamp, now) => Err(self.wrong_times(vec![0], now())),
             _ => Ok(()),
@@ -59,7 +59,7 @@ impl TopicInner {
 
     #[inline]
     pub(super) fn check_key(&self, key: Option<&[u8]>) -> Result<()> {
-        if key.is_none() && self.often_read.needs_keys.load(Ordering::Relaxed) {
+        if key.is_none() && self.hot_config.needs_keys.load(Ordering::Relaxed) {
             let why = "its topic is compacted (cleanup.policy), so the record needs a key";
             return Err(ErrorKind::InvalidRecord { why }.into());
         }
@@ -67,7 +67,7 @@ impl TopicInner {
     }
 
     pub(super) fn takes_timestamp(&self, timestamp: i64, now: impl FnOnce() -> i64) -> bool {
-        !self.often_read.limits_timestamps.load(Ordering::Relaxed)
+        !self.hot_config.limits_timestamps.load(Ordering::Relaxed)
             || self.config().takes_timestamp(timestamp, now)
     }
 

@@ -5,7 +5,7 @@ use std::ops::RangeBounds;
 use super::{Partition, Topic, partitioner};
 use crate::error::Result;
 use crate::log::key_index::OfKey;
-use crate::log::{SharedRecord, Wanted};
+use crate::log::{SearchTerm, SharedRecord};
 use crate::types::{Offset, offset_range};
 
 impl Partition {
@@ -35,7 +35,7 @@ impl Partition {
     /// otherwise the errors of [`Partition::read`]. In a read-only store, and on a full disk, it can also return
     /// [`ErrorKind::IndexBehind`](crate::ErrorKind::IndexBehind).
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        self.log()?.key_index().last_of(Wanted::Key(key.as_ref().to_vec()), self.isolation_level)
+        self.log()?.key_index().last_of(SearchTerm::Key(key.as_ref().to_vec()), self.isolation_level)
     }
 
     /// Returns the records with this key and with offsets in `offsets`, in order. `rev()` returns the last one
@@ -67,7 +67,7 @@ impl Partition {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<OfKey> {
         self.log()?.key_index().find(
-            Wanted::Key(key.as_ref().to_vec()),
+            SearchTerm::Key(key.as_ref().to_vec()),
             offset_range(&offsets),
             self.isolation_level,
         )
@@ -95,7 +95,7 @@ impl Partition {
         value: &V,
         offsets: impl RangeBounds<Offset>,
     ) -> Result<OfKey> {
-        let wanted = Wanted::Header(name.to_owned(), value.as_ref().to_vec());
+        let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
         self.log()?.key_index().find(wanted, offset_range(&offsets), self.isolation_level)
     }
 }

@@ -24,11 +24,11 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{AtRest, Context, Log, OpenHints, PartitionReport, RecoveryEvent, open_still};
+use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
 use crate::metrics::span;
 use crate::storage::read_small;
 use crate::sync::{
-    Arc, AtomicBool, AtomicU32, AtomicUsize, Bells, OnceLock, Ordering, Rank, RwLock, Weak, callback,
+    Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Waiters, Weak, callback,
 };
 use crate::time::Clock;
 use crate::types::TopicName;
@@ -38,10 +38,10 @@ use table::Table;
 pub use partition::{BatchReceipt, Partition, Scan};
 pub use record::{Record, To};
 pub(crate) use registry::Topics;
-pub(crate) use stats::Found;
+pub(crate) use stats::PartitionStatus;
 
 #[derive(Debug)]
-enum State {
+enum PartitionState {
     /// Boxed, so that open partitions do not need space for it.
     NotOpened(Box<OpenHints>),
     Open(Arc<Log>),
@@ -55,18 +55,18 @@ enum State {
 
 /// A partition of a topic, open or not.
 #[derive(Debug)]
-struct Slot {
-    state: RwLock<State>,
+struct PartitionSlot {
+    state: RwLock<PartitionState>,
     /// The log that was opened first, which can be found without a lock as long as it is in use.
     first_log: OnceLock<Weak<Log>>,
-    bells: Arc<Bells>,
+    waiters: Arc<Waiters>,
     /// Offsets and sizes before the partition was opened, set by the first call of `Store::stats`.
-    at_rest: OnceLock<Box<AtRest>>,
+    unopened: OnceLock<Box<UnopenedStats>>,
 }
 
 /// The settings of a topic that are read for each record or batch, without a lock.
 #[derive(Debug, Default)]
-struct OftenRead {
+struct HotConfig {
     limits_timestamps: AtomicBool,
     needs_keys: AtomicBool,
     /// Kafka's number of the codec, or `u32::MAX` if producers choose it.
@@ -74,7 +74,7 @@ struct OftenRead {
     largest_batch: AtomicUsize,
 }
 
-impl OftenRead {
+impl HotConfig {
     fn set(&self, config: &TopicConfig) {
         self.limits_timestamps.store(config.limits_timestamps(), Ordering::Relaxed);
         self.needs_keys.store(config.cleanup.compact, Ordering::Relaxed);
@@ -91,12 +91,12 @@ pub(crate) struct TopicInner {
     pub(crate) index: usize,
     place: AtomicU32,
     pub(crate) name: TopicName,
-    pub(crate) context: Arc<Context>,
+    pub(crate) env: Arc<LogEnv>,
     /// `None` for a topic that was created by a broker. Its id is read from a file.
     id: Option<TopicId>,
     config: RwLock<Arc<TopicConfig>>,
-    often_read: OftenRead,
-    slots: Table<Slot>,
+    hot_config: HotConfig,
+    slots: Table<PartitionSlot>,
     partitions: AtomicU32,
 }
 
@@ -107,21 +107,21 @@ impl TopicInner {
         name: TopicName,
         id: Option<TopicId>,
         config: TopicConfig,
-        context: Arc<Context>,
+        env: Arc<LogEnv>,
         hints: Vec<Option<OpenHints>>,
     ) -> Self {
         let topic = TopicInner {
             index,
             place: AtomicU32::new(0),
             name,
-            context,
+            env,
             id,
-            often_read: OftenRead::default(),
+            hot_config: HotConfig::default(),
             config: RwLock::new(Arc::new(config)),
             slots: Table::default(),
             partitions: AtomicU32::new(0),
         };
-        topic.often_read.set(&topic.config());
+        topic.hot_config.set(&topic.config());
         topic.add(hints);
         topic
     }
@@ -136,14 +136,14 @@ impl TopicInner {
     pub(crate) fn add(&self, hints: Vec<Option<OpenHints>>) {
         for hint in hints {
             let number = self.partitions();
-            let slot = || Slot {
+            let slot = || PartitionSlot {
                 state: RwLock::ranked(
                     Rank::Partition,
-                    hint.map_or(State::Absent, |hints| State::NotOpened(Box::new(hints))),
+                    hint.map_or(PartitionState::Absent, |hints| PartitionState::NotOpened(Box::new(hints))),
                 ),
                 first_log: OnceLock::new(),
-                bells: Arc::default(),
-                at_rest: OnceLock::new(),
+                waiters: Arc::default(),
+                unopened: OnceLock::new(),
             };
             self.slots.get_or_init(number as usize, slot);
             self.partitions.store(number + 1, Ordering::Release);
@@ -157,38 +157,38 @@ impl TopicInner {
     /// Changes the settings from the next append on. The number of partitions in `config` is ignored.
     pub(crate) fn set_config(&self, config: TopicConfig) {
         let config = Arc::new(config);
-        self.often_read.set(&config);
+        self.hot_config.set(&config);
         // Set this before the logs are updated, so that logs that are opened from now on use the new
         // settings.
         *self.config.write() = Arc::clone(&config);
         for slot in self.slots() {
             let log = match &*slot.state.read() {
-                State::Open(log) => Arc::clone(log),
+                PartitionState::Open(log) => Arc::clone(log),
                 _ => continue,
             };
             log.set_config(&config);
         }
         // A sync may be due earlier now.
-        self.context.flush.timer.wake();
+        self.env.flush.timer.wake();
     }
 
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
     pub(crate) fn sync_all(&self) -> Result<()> {
         // The caller may hold a lock. So notifications are collected, and sent by the caller's thread when
         // that is allowed.
-        let gathered = Arc::new(callback::Gathered::default());
+        let gathered = Arc::new(callback::Notifications::default());
         let shared = Arc::clone(&gathered);
         let each = move |(_, log): &(i32, Arc<Log>)| shared.hold(|| log.sync_all());
-        let synced = self.context.helpers.for_each(self.opened_logs(), each);
-        gathered.tell();
+        let synced = self.env.pool.for_each(self.opened_logs(), each);
+        gathered.notify();
         synced
     }
 
     pub(crate) fn id(&self) -> Option<TopicId> {
         let file = || {
-            let dirs = (0..self.partitions()).map(|p| self.context.root.join(format!("{}-{p}", self.name)));
+            let dirs = (0..self.partitions()).map(|p| self.env.root.join(format!("{}-{p}", self.name)));
             let texts =
-                dirs.map(|dir| read_small(self.context.storage.as_ref(), &dir.join("partition.metadata")));
+                dirs.map(|dir| read_small(self.env.storage.as_ref(), &dir.join("partition.metadata")));
             texts.filter_map(|text| TopicId::of_metadata(&text.ok()??)).next()
         };
         self.id.or_else(file)
@@ -211,7 +211,7 @@ impl TopicInner {
         }
         for (number, slot) in found.slots().enumerate() {
             let hints = match &*slot.state.read() {
-                State::NotOpened(hints) => Some((**hints).clone()),
+                PartitionState::NotOpened(hints) => Some((**hints).clone()),
                 _ => None,
             };
             match (self.slots.get(number), hints) {
@@ -219,8 +219,8 @@ impl TopicInner {
                 (None, hints) => self.add(vec![hints]),
                 (Some(known), Some(hints)) => {
                     let mut state = known.state.write();
-                    if matches!(*state, State::Absent) {
-                        *state = State::NotOpened(Box::new(hints));
+                    if matches!(*state, PartitionState::Absent) {
+                        *state = PartitionState::NotOpened(Box::new(hints));
                     }
                 }
                 (Some(_), None) => {}
@@ -228,7 +228,7 @@ impl TopicInner {
         }
     }
 
-    fn slots(&self) -> impl Iterator<Item = &Slot> {
+    fn slots(&self) -> impl Iterator<Item = &PartitionSlot> {
         (0..self.partitions() as usize).filter_map(|number| self.slots.get(number))
     }
 
@@ -237,7 +237,7 @@ impl TopicInner {
         self.partitions.load(Ordering::Acquire)
     }
 
-    fn slot(&self, partition: i32) -> Result<&Slot> {
+    fn slot(&self, partition: i32) -> Result<&PartitionSlot> {
         let slot = usize::try_from(partition).ok().and_then(|p| self.slots.get(p));
         slot.ok_or_else(|| self.unknown(partition))
     }
@@ -248,34 +248,36 @@ impl TopicInner {
     }
 
     /// Returns the bells that wake readers of a partition. They outlive its log.
-    pub(crate) fn bells(&self, partition: i32) -> Result<&Arc<Bells>> {
-        Ok(&self.slot(partition)?.bells)
+    pub(crate) fn waiters(&self, partition: i32) -> Result<&Arc<Waiters>> {
+        Ok(&self.slot(partition)?.waiters)
     }
 
     /// Returns the log of a partition, and opens it if necessary.
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
         // In a read-only store a log does not know that it was closed.
-        let first = slot.first_log.get().filter(|_| !self.context.is_read_only()).and_then(Weak::upgrade);
+        let first = slot.first_log.get().filter(|_| !self.env.is_read_only()).and_then(Weak::upgrade);
         let open = first.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
-            State::Open(log) => Some(Arc::clone(log)),
+            PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
         });
         match open {
-            Some(log) if self.context.is_read_only() => {
-                log.look()?;
-                if log.follower().is_some_and(|follower| follower.is_unsure()) && self.reread_config()? {
-                    log.look()?;
+            Some(log) if self.env.is_read_only() => {
+                log.refresh()?;
+                if log.follower().is_some_and(|follower| follower.lacks_committed_end())
+                    && self.reread_config()?
+                {
+                    log.refresh()?;
                 }
                 Ok(log)
             }
             Some(log) => {
-                self.context.check_opened();
+                self.env.check_opened();
                 Ok(log)
             }
             None => {
                 let (log, _) = self.open(partition)?;
-                self.context.check_opened();
+                self.env.check_opened();
                 Ok(log)
             }
         }
@@ -284,7 +286,7 @@ impl TopicInner {
     /// Reads the topic's current entry from the catalog.
     #[cold]
     fn reread_entry(&self) -> Result<Option<CatalogEntry>> {
-        let mut catalog = Catalog::read(self.context.storage.as_ref(), &self.context.root)?;
+        let mut catalog = Catalog::read(self.env.storage.as_ref(), &self.env.root)?;
         Ok(catalog.topics.remove(&self.name).filter(|entry| Some(entry.id) == self.id))
     }
 
@@ -305,65 +307,64 @@ impl TopicInner {
     /// Returns the log of a partition. If this call opened it, it also returns what recovery found.
     pub(crate) fn open(&self, partition: i32) -> Result<(Arc<Log>, Option<PartitionReport>)> {
         let slot = self.slot(partition)?;
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         self.open_in(slot, &mut slot.state.write(), partition)
     }
 
     fn open_in(
         &self,
-        slot: &Slot,
-        state: &mut State,
+        slot: &PartitionSlot,
+        state: &mut PartitionState,
         partition: i32,
     ) -> Result<(Arc<Log>, Option<PartitionReport>)> {
         span!("open_partition", topic = %self.name, partition);
         let hints = match &*state {
-            State::Open(log) => return Ok((Arc::clone(log), None)),
-            State::Damaged(error, _) => return Err(error.clone()),
-            State::Absent => return Err(self.unknown(partition)),
-            State::Closed(_) => return Err(ErrorKind::Closed.into()),
-            State::Deleted => return Err(self.deleted()),
-            State::NotOpened(hints) => (**hints).clone(),
+            PartitionState::Open(log) => return Ok((Arc::clone(log), None)),
+            PartitionState::Damaged(error, _) => return Err(error.clone()),
+            PartitionState::Absent => return Err(self.unknown(partition)),
+            PartitionState::Closed(_) => return Err(ErrorKind::Closed.into()),
+            PartitionState::Deleted => return Err(self.deleted()),
+            PartitionState::NotOpened(hints) => (**hints).clone(),
         };
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             self.check_directory(partition)?;
         }
-        let bells = Arc::clone(&slot.bells);
-        match Log::open(&self.context, &self.name, partition, self.config(), hints.clone(), bells) {
+        let waiters = Arc::clone(&slot.waiters);
+        match Log::open(&self.env, &self.name, partition, self.config(), hints.clone(), waiters) {
             Ok((log, events)) => {
-                if !self.context.is_read_only() {
-                    self.context.opened.note(self.name.shared(), partition, log.log_end());
+                if !self.env.is_read_only() {
+                    self.env.opened.note(self.name.shared(), partition, log.log_end());
                 }
-                *state = State::Open(Arc::clone(&log));
+                *state = PartitionState::Open(Arc::clone(&log));
                 slot.first_log.get_or_init(|| Arc::downgrade(&log));
                 Ok((log, self.report(partition, events)))
             }
             // A lack of file descriptors is temporary, so it does not mark the partition as damaged.
             Err(error) if error.is_retriable() => Err(error),
-            Err(error)
-                if self.context.is_read_only() && error.is_not_found() && self.is_deleted_elsewhere() =>
-            {
+            Err(error) if self.env.is_read_only() && error.is_not_found() && self.is_deleted_elsewhere() => {
                 Err(self.deleted())
             }
             // Another process may be writing to the files, so the next call tries again.
-            Err(error) if self.context.is_read_only() => Err(self.as_damage(partition, error)),
+            Err(error) if self.env.is_read_only() => Err(self.as_damage(partition, error)),
             Err(error) => {
                 let damaged = self.as_damage(partition, error);
-                *state = State::Damaged(damaged.clone(), Box::new(OpenHints { clean: false, ..hints }));
+                *state =
+                    PartitionState::Damaged(damaged.clone(), Box::new(OpenHints { clean: false, ..hints }));
                 Err(damaged)
             }
         }
     }
 
     /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it. See
-    /// [`open_still`].
-    pub(crate) fn still_log(&self, partition: i32, room: &mut usize) -> Result<Arc<Log>> {
+    /// [`open_snapshot`].
+    pub(crate) fn snapshot_log(&self, partition: i32, room: &mut usize) -> Result<Arc<Log>> {
         let hints = match &*self.slot(partition)?.state.read() {
-            State::NotOpened(hints) => (**hints).clone(),
-            State::Absent => return Err(self.unknown(partition)),
+            PartitionState::NotOpened(hints) => (**hints).clone(),
+            PartitionState::Absent => return Err(self.unknown(partition)),
             _ => return Err(ErrorKind::Closed.into()),
         };
-        let (context, config) = (&self.context, self.config());
-        match open_still(context, &self.name, partition, config, &hints, room) {
+        let (env, config) = (&self.env, self.config());
+        match open_snapshot(env, &self.name, partition, config, &hints, room) {
             Ok(log) => self.check_directory(partition).map(|()| log),
             Err(error) if error.is_retriable() => Err(error),
             Err(error) if error.is_not_found() && self.is_deleted_elsewhere() => Err(self.deleted()),
@@ -374,8 +375,8 @@ impl TopicInner {
     /// Returns an error if the directory belongs to another topic. On a file system that ignores case, the
     /// directory of `orders` is also found under the name `Orders`.
     fn check_directory(&self, partition: i32) -> Result<()> {
-        let path = self.context.root.join(format!("{}-{partition}", self.name)).join("partition.metadata");
-        let text = read_small(self.context.storage.as_ref(), &path).unwrap_or_default();
+        let path = self.env.root.join(format!("{}-{partition}", self.name)).join("partition.metadata");
+        let text = read_small(self.env.storage.as_ref(), &path).unwrap_or_default();
         match text.and_then(|text| TopicId::of_metadata(&text)) {
             Some(id) if self.id.is_some_and(|own| own != id) => {
                 if self.is_deleted_elsewhere() {
@@ -400,9 +401,9 @@ impl TopicInner {
     /// Tells the writers of a partition that a reader is about to sleep. The reader must check the partition
     /// once more before it sleeps.
     pub(crate) fn sleep(&self, partition: i32) -> Result<()> {
-        self.bells(partition)?.sleep();
-        if let (Some(lookout), Ok(log)) = (self.context.lookout(), self.log(partition)) {
-            lookout.announce(&log);
+        self.waiters(partition)?.begin_wait();
+        if let (Some(watcher), Ok(log)) = (self.env.watcher(), self.log(partition)) {
+            watcher.announce(&log);
         }
         Ok(())
     }
@@ -410,7 +411,7 @@ impl TopicInner {
     /// Returns `true` if another process may add records without a notification, so that readers have to
     /// check regularly.
     pub(crate) fn needs_regular_checks(&self) -> bool {
-        self.context.lookout().is_some_and(|lookout| lookout.is_by_hand())
+        self.env.watcher().is_some_and(|watcher| watcher.has_no_thread())
     }
 
     pub(crate) fn report(&self, partition: i32, events: Vec<RecoveryEvent>) -> Option<PartitionReport> {
@@ -422,7 +423,7 @@ impl TopicInner {
     pub(crate) fn recover(&self, partition: i32) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
         let open = match &*slot.state.read() {
-            State::Open(log) => Some(Arc::clone(log)),
+            PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
         };
         if let Some(log) = &open {
@@ -433,11 +434,11 @@ impl TopicInner {
         }
         // The lock is held until the log is open. Otherwise another thread could open it, and this call would
         // not get the report.
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         let mut state = slot.state.write();
         match &*state {
             // Another call may have reopened the log in the meantime.
-            State::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
+            PartitionState::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
                 let hints = OpenHints {
                     recovery_point: Some(log.recovery_point()),
                     log_start: log.log_start_to_remember(),
@@ -445,13 +446,17 @@ impl TopicInner {
                     contiguous: log.is_contiguous(),
                     cleaned_to: log.compaction.cleaned_to(),
                 };
-                *state = State::NotOpened(Box::new(hints));
+                *state = PartitionState::NotOpened(Box::new(hints));
             }
-            State::Damaged(_, hints) => {
+            PartitionState::Damaged(_, hints) => {
                 self.check_directory(partition)?;
-                *state = State::NotOpened(hints.clone());
+                *state = PartitionState::NotOpened(hints.clone());
             }
-            State::Open(_) | State::NotOpened(_) | State::Absent | State::Closed(_) | State::Deleted => {}
+            PartitionState::Open(_)
+            | PartitionState::NotOpened(_)
+            | PartitionState::Absent
+            | PartitionState::Closed(_)
+            | PartitionState::Deleted => {}
         }
         self.open_in(slot, &mut state, partition).map(|(_, report)| report)
     }
@@ -464,11 +469,14 @@ impl TopicInner {
         is_worth_it: impl FnOnce(&Path) -> bool,
     ) -> Option<Arc<Log>> {
         match &*self.slot(partition).ok()?.state.try_read()? {
-            State::Open(log) => return Some(Arc::clone(log)),
-            State::NotOpened(_) => {}
-            State::Damaged(..) | State::Absent | State::Closed(_) | State::Deleted => return None,
+            PartitionState::Open(log) => return Some(Arc::clone(log)),
+            PartitionState::NotOpened(_) => {}
+            PartitionState::Damaged(..)
+            | PartitionState::Absent
+            | PartitionState::Closed(_)
+            | PartitionState::Deleted => return None,
         }
-        let dir = self.context.root.join(format!("{}-{partition}", self.name));
+        let dir = self.env.root.join(format!("{}-{partition}", self.name));
         // An error is returned to the next caller that uses the partition.
         is_worth_it(&dir).then(|| self.open(partition).ok().map(|(log, _)| log)).flatten()
     }
@@ -477,7 +485,7 @@ impl TopicInner {
     /// of opened logs. For the topics from which these offsets and their transactions are read.
     pub(crate) fn log_as_it_is(&self, partition: i32) -> Result<Arc<Log>> {
         match self.opened_log(partition) {
-            _ if self.context.is_read_only() => self.log(partition),
+            _ if self.env.is_read_only() => self.log(partition),
             Some(log) => Ok(log),
             None => self.open(partition).map(|(log, _)| log),
         }
@@ -485,7 +493,7 @@ impl TopicInner {
 
     pub(crate) fn opened_log(&self, partition: i32) -> Option<Arc<Log>> {
         match &*self.slot(partition).ok()?.state.try_read()? {
-            State::Open(log) => Some(Arc::clone(log)),
+            PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
         }
     }
@@ -493,8 +501,8 @@ impl TopicInner {
     /// Returns all logs that were opened, by partition, including those that were closed since.
     pub(crate) fn opened_logs(&self) -> Vec<(i32, Arc<Log>)> {
         // Skips a log that is being opened at this moment, because that may take long.
-        let opened = |(p, slot): (i32, &Slot)| match &*slot.state.try_read()? {
-            State::Open(log) | State::Closed(Some(log)) => Some((p, Arc::clone(log))),
+        let opened = |(p, slot): (i32, &PartitionSlot)| match &*slot.state.try_read()? {
+            PartitionState::Open(log) | PartitionState::Closed(Some(log)) => Some((p, Arc::clone(log))),
             _ => None,
         };
         (0..).zip(self.slots()).filter_map(opened).collect()
@@ -503,9 +511,12 @@ impl TopicInner {
     /// Returns `true` if the next open may rely on the files of all partitions.
     pub(crate) fn is_sound(&self) -> bool {
         self.slots().all(|slot| match &*slot.state.read() {
-            State::Damaged(..) => false,
-            State::Open(log) | State::Closed(Some(log)) => log.is_whole(),
-            State::NotOpened(_) | State::Absent | State::Closed(None) | State::Deleted => true,
+            PartitionState::Damaged(..) => false,
+            PartitionState::Open(log) | PartitionState::Closed(Some(log)) => log.is_whole(),
+            PartitionState::NotOpened(_)
+            | PartitionState::Absent
+            | PartitionState::Closed(None)
+            | PartitionState::Deleted => true,
         })
     }
 
@@ -515,15 +526,16 @@ impl TopicInner {
             let topic = self.name.to_string();
             let mut state = slot.state.write();
             let hints = match &*state {
-                State::NotOpened(hints) => OpenHints { clean: false, ..(**hints).clone() },
+                PartitionState::NotOpened(hints) => OpenHints { clean: false, ..(**hints).clone() },
                 _ => OpenHints::default(),
             };
-            *state = State::Damaged(ErrorKind::Damaged { topic, partition, why }.into(), Box::new(hints));
+            *state =
+                PartitionState::Damaged(ErrorKind::Damaged { topic, partition, why }.into(), Box::new(hints));
         }
     }
 
     pub(crate) fn is_deleted(&self) -> bool {
-        self.slots().next().is_some_and(|slot| matches!(*slot.state.read(), State::Deleted))
+        self.slots().next().is_some_and(|slot| matches!(*slot.state.read(), PartitionState::Deleted))
     }
 
     fn deleted(&self) -> Error {
@@ -534,12 +546,12 @@ impl TopicInner {
     /// read before stay valid.
     pub(crate) fn delete(&self) {
         for slot in self.slots() {
-            let before = std::mem::replace(&mut *slot.state.write(), State::Deleted);
-            if let State::Open(log) = before {
+            let before = std::mem::replace(&mut *slot.state.write(), PartitionState::Deleted);
+            if let PartitionState::Open(log) = before {
                 log.abandon(ErrorKind::TopicDeleted { topic: self.name.to_string() });
                 log.run_completions();
             }
-            slot.bells.ring();
+            slot.waiters.notify();
         }
     }
 
@@ -550,26 +562,26 @@ impl TopicInner {
             let log = {
                 let mut state = slot.state.write();
                 let log = match &*state {
-                    State::Open(log) => Some(Arc::clone(log)),
+                    PartitionState::Open(log) => Some(Arc::clone(log)),
                     // This state is kept, because a damaged partition prevents the shutdown from counting as
                     // clean.
-                    State::Damaged(..) | State::Deleted => continue,
+                    PartitionState::Damaged(..) | PartitionState::Deleted => continue,
                     // The same applies to a partition that was not recovered after a crash, for lack of space
                     // or of file descriptors.
-                    State::NotOpened(hints) if !hints.clean => {
+                    PartitionState::NotOpened(hints) if !hints.clean => {
                         let hints = hints.clone();
-                        *state = State::Damaged(ErrorKind::Closed.into(), hints);
+                        *state = PartitionState::Damaged(ErrorKind::Closed.into(), hints);
                         continue;
                     }
                     _ => None,
                 };
-                *state = State::Closed(log.clone());
+                *state = PartitionState::Closed(log.clone());
                 log
             };
             logs.extend(log);
-            slot.bells.ring();
+            slot.waiters.notify();
         }
-        self.context.helpers.for_each(logs, |log| log.close())
+        self.env.pool.for_each(logs, |log| log.close())
     }
 }
 
@@ -618,7 +630,7 @@ impl Topic {
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.inner.context.clock)
+        Arc::clone(&self.inner.env.clock)
     }
 
     /// Returns a partition of the topic.

@@ -137,7 +137,7 @@ impl Partition {
         }
         let topic = &self.topic.inner;
         topic.check_user_topic()?;
-        let now = topic.context.clock.now_ms();
+        let now = topic.env.clock.now_ms();
         let records = records.into_iter();
         let mut builder = BatchBuilder::new(records.size_hint().0.clamp(1, 1_000) * TYPICAL_RECORD_BYTES);
         let mut wrong_times = Vec::new();

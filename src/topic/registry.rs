@@ -5,30 +5,30 @@ use std::fmt;
 
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
-use crate::log::Context;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Bells, Mutex, Ordering, RwLock};
+use crate::log::LogEnv;
+use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
 
 pub(crate) struct Topics {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     by_name: RwLock<HashMap<Arc<str>, Arc<TopicInner>>>,
     next_index: AtomicUsize,
-    places: Mutex<Places>,
+    table_indexes: Mutex<TableIndexes>,
     closed: AtomicBool,
     /// Increases with every change of topics or partitions.
     version: AtomicU64,
     /// Wakes those who wait for such a change.
-    changes: Bells,
+    changes: Waiters,
 }
 
 /// Assigns small numbers to topics, for use as indexes in tables. The numbers of deleted topics are reused,
 /// so that the tables do not grow when topics are created and deleted.
 #[derive(Debug, Default)]
-struct Places {
+struct TableIndexes {
     next: u32,
     free: VecDeque<u32>,
 }
 
-impl Places {
+impl TableIndexes {
     /// How many numbers are kept free before one is reused. A producer finds a topic slightly slower if its
     /// number was used by an earlier topic.
     const FREE: usize = 64;
@@ -46,22 +46,22 @@ impl Places {
 }
 
 impl Topics {
-    pub(crate) fn new(context: &Arc<Context>) -> Self {
+    pub(crate) fn new(env: &Arc<LogEnv>) -> Self {
         Topics {
-            context: Arc::clone(context),
+            env: Arc::clone(env),
             by_name: RwLock::default(),
             next_index: AtomicUsize::new(0),
-            places: Mutex::default(),
+            table_indexes: Mutex::default(),
             closed: AtomicBool::new(false),
             version: AtomicU64::new(0),
-            changes: Bells::default(),
+            changes: Waiters::default(),
         }
     }
 
     /// Returns a topic. A read-only store first checks whether another process has changed it.
     pub(crate) fn get(&self, name: &str) -> Result<Arc<TopicInner>> {
-        if self.context.is_read_only()
-            && let Some(store) = self.context.hooks()
+        if self.env.is_read_only()
+            && let Some(store) = self.env.hooks()
         {
             store.refresh_topic(name)?;
         }
@@ -89,16 +89,16 @@ impl Topics {
     pub(crate) fn remove(&self, name: &str) {
         let removed = self.by_name.write().remove(name);
         if let Some(topic) = removed {
-            self.places.lock().free.push_back(topic.place.load(Ordering::Relaxed));
+            self.table_indexes.lock().free.push_back(topic.place.load(Ordering::Relaxed));
         }
         self.version.fetch_add(1, Ordering::SeqCst);
     }
 
     pub(crate) fn insert(&self, topic: &Arc<TopicInner>) {
-        topic.place.store(self.places.lock().take(), Ordering::Relaxed);
+        topic.place.store(self.table_indexes.lock().take(), Ordering::Relaxed);
         let replaced = self.by_name.write().insert(topic.name.shared(), Arc::clone(topic));
         if let Some(before) = replaced {
-            self.places.lock().free.push_back(before.place.load(Ordering::Relaxed));
+            self.table_indexes.lock().free.push_back(before.place.load(Ordering::Relaxed));
         }
         self.version.fetch_add(1, Ordering::SeqCst);
     }
@@ -109,14 +109,14 @@ impl Topics {
     }
 
     /// Returns the bells that ring after such a change.
-    pub(crate) fn changes(&self) -> &Bells {
+    pub(crate) fn changes(&self) -> &Waiters {
         &self.changes
     }
 
     /// Announces a change. This wakes tasks of the user's, so no lock may be held.
-    pub(crate) fn tell_change(&self) {
+    pub(crate) fn notify_change(&self) {
         self.version.fetch_add(1, Ordering::SeqCst);
-        self.changes.ring();
+        self.changes.notify();
     }
 
     pub(crate) fn sorted(&self) -> Vec<Arc<TopicInner>> {

@@ -1,52 +1,54 @@
 //! Metrics of the partitions of a topic, whether they are open or not.
 
-use super::{Slot, State, TopicInner};
+use super::{PartitionSlot, PartitionState, TopicInner};
 use crate::error::Error;
-use crate::log::{AtRest, LogFigures, OpenHints};
+use crate::log::{LogStats, OpenHints, UnopenedStats};
 
 /// The state of a partition, with its metrics if it is open.
-pub(crate) enum Found {
+pub(crate) enum PartitionStatus {
     /// With its offsets and sizes, if its files can be read.
-    NotOpened(Option<AtRest>),
+    NotOpened(Option<UnopenedStats>),
     Damaged(Error),
-    Open(LogFigures),
+    Open(LogStats),
 }
 
 impl TopicInner {
     /// Returns all partitions in this directory, by number. Does not open partitions, and does not wait for
     /// one that is being opened.
-    pub(crate) fn figures(&self) -> Vec<(i32, Found)> {
+    pub(crate) fn figures(&self) -> Vec<(i32, PartitionStatus)> {
         (0..)
             .zip(self.slots())
             .filter_map(|(number, slot)| Some((number, self.found(number, slot)?)))
             .collect()
     }
 
-    fn found(&self, number: i32, slot: &Slot) -> Option<Found> {
-        let Some(state) = slot.state.try_read() else { return Some(Found::NotOpened(None)) };
+    fn found(&self, number: i32, slot: &PartitionSlot) -> Option<PartitionStatus> {
+        let Some(state) = slot.state.try_read() else { return Some(PartitionStatus::NotOpened(None)) };
         let hints = match &*state {
-            State::Open(log) | State::Closed(Some(log)) => return Some(Found::Open(LogFigures::of(log))),
-            State::Damaged(error, _) => return Some(Found::Damaged(error.clone())),
-            State::Closed(None) => return Some(Found::NotOpened(None)),
-            State::Absent | State::Deleted => return None,
-            State::NotOpened(hints) => OpenHints::clone(hints),
+            PartitionState::Open(log) | PartitionState::Closed(Some(log)) => {
+                return Some(PartitionStatus::Open(LogStats::of(log)));
+            }
+            PartitionState::Damaged(error, _) => return Some(PartitionStatus::Damaged(error.clone())),
+            PartitionState::Closed(None) => return Some(PartitionStatus::NotOpened(None)),
+            PartitionState::Absent | PartitionState::Deleted => return None,
+            PartitionState::NotOpened(hints) => OpenHints::clone(hints),
         };
         // Opening the partition does not have to wait while its directory is listed.
         drop(state);
-        Some(Found::NotOpened(self.at_rest(number, slot, &hints)))
+        Some(PartitionStatus::NotOpened(self.unopened(number, slot, &hints)))
     }
 
     /// Returns offsets and sizes of a partition that is not open. After a clean stop they are determined once, because
     /// the files do not change before the partition is opened. In a read-only store another process can change them.
-    fn at_rest(&self, number: i32, slot: &Slot, hints: &OpenHints) -> Option<AtRest> {
-        if let Some(known) = slot.at_rest.get().filter(|_| hints.clean) {
+    fn unopened(&self, number: i32, slot: &PartitionSlot, hints: &OpenHints) -> Option<UnopenedStats> {
+        if let Some(known) = slot.unopened.get().filter(|_| hints.clean) {
             return Some(**known);
         }
-        let dir = self.context.root.join(format!("{}-{number}", self.name));
-        let read = AtRest::read(&self.context, &dir, hints).ok()?;
+        let dir = self.env.root.join(format!("{}-{number}", self.name));
+        let read = UnopenedStats::read(&self.env, &dir, hints).ok()?;
         if hints.clean {
             // If another thread has set it in the meantime, the value is the same.
-            let _ = slot.at_rest.set(Box::new(read));
+            let _ = slot.unopened.set(Box::new(read));
         }
         Some(read)
     }

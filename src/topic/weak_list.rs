@@ -5,15 +5,15 @@ use crate::sync::{Arc, Weak};
 /// Weak references to objects. When the list is full, references to dropped objects are removed. So its size
 /// depends on the number of objects in use.
 #[derive(Debug)]
-pub(crate) struct Alive<T>(Vec<Weak<T>>);
+pub(crate) struct WeakList<T>(Vec<Weak<T>>);
 
-impl<T> Default for Alive<T> {
+impl<T> Default for WeakList<T> {
     fn default() -> Self {
-        Alive(Vec::new())
+        WeakList(Vec::new())
     }
 }
 
-impl<T> Alive<T> {
+impl<T> WeakList<T> {
     pub(crate) fn push(&mut self, one: Weak<T>) {
         if self.0.len() == self.0.capacity() {
             self.0.retain(|one| one.strong_count() > 0);
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn a_list_grows_only_with_the_objects_in_use() {
-        let (mut list, kept) = (Alive::default(), Arc::new(0));
+        let (mut list, kept) = (WeakList::default(), Arc::new(0));
         list.push(Arc::downgrade(&kept));
         for i in 1..10_000 {
             list.push(Arc::downgrade(&Arc::new(i)));

@@ -6,7 +6,7 @@
 //!   transaction.
 
 use super::Coordinator;
-use super::states::Known;
+use super::states::LatestStates;
 use crate::error::Result;
 use crate::log::producers::names::is_for_transactions;
 
@@ -16,19 +16,19 @@ const EXPIRATION_MS: i64 = 7 * 86_400_000;
 impl Coordinator {
     /// Writes tombstones for the ids that were not used for a week.
     pub(crate) fn expire_ids(&self) -> Result<()> {
-        if self.context.is_read_only() || !self.states.topics.contains(super::STATE_TOPIC) {
+        if self.env.is_read_only() || !self.states.topics.contains(super::STATE_TOPIC) {
             return Ok(());
         }
-        self.take_back();
+        self.reclaim_ids();
         self.expire_among(&self.states.read()?)
     }
 
-    pub(super) fn expire_among(&self, known: &Known) -> Result<()> {
+    pub(super) fn expire_among(&self, known: &LatestStates) -> Result<()> {
         if known.is_damaged {
             // The last record of an id may be lost.
             return Ok(());
         }
-        let (log, now) = (self.states.log()?, self.context.trusted_now());
+        let (log, now) = (self.states.log()?, self.env.checked_now());
         let unused = known.by_id.iter().filter(|(_, (partition, state))| {
             let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
             is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)

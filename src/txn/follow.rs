@@ -18,10 +18,10 @@ use crate::types::{Offset, TopicName};
 /// How often to look for the topic as long as there is none.
 const TOPIC_AGE: Duration = Duration::from_secs(1);
 
-pub(super) struct Followed(Mutex<State>);
+pub(super) struct WriterDecisions(Mutex<DecisionCache>);
 
 #[derive(Default)]
-struct State {
+struct DecisionCache {
     /// Some records could not be read, so a later state of an id may be missing.
     is_damaged: bool,
     decided: Arc<Decided>,
@@ -31,9 +31,9 @@ struct State {
     missed_at: Option<Duration>,
 }
 
-impl Default for Followed {
+impl Default for WriterDecisions {
     fn default() -> Self {
-        Followed(Mutex::ranked(Rank::Followed, State::default()))
+        WriterDecisions(Mutex::ranked(Rank::Followed, DecisionCache::default()))
     }
 }
 
@@ -50,14 +50,14 @@ impl Coordinator {
         {
             return Ok(decided);
         }
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         let mut state = self.followed.0.lock();
         if logs.iter().all(|log| state.has_read(log)) {
             return Ok(Arc::clone(&state.decided));
         }
         if logs.iter().any(|log| state.is_ahead_of(log)) {
             // The writer has recovered its log, and lost records that were never committed.
-            *state = State::default();
+            *state = DecisionCache::default();
         }
         for log in &logs {
             state.read(log)?;
@@ -79,17 +79,16 @@ impl Coordinator {
     }
 
     fn has_writer(&self) -> bool {
-        self.context.storage.may_be_locked(&self.context.root.join(LOCK_FILE))
+        self.env.storage.may_be_locked(&self.env.root.join(LOCK_FILE))
     }
 
     /// Returns the outcomes that a recovery will find. `None`: a program has opened the store for writing meanwhile, or
     /// they are not known because of damage.
     fn decided_last(&self, logs: &[Arc<Log>]) -> Result<Option<Arc<Decided>>> {
         let files = || -> Result<Vec<Entry>> {
-            let storage = self.context.storage.as_ref();
+            let storage = self.env.storage.as_ref();
             let dirs = logs.iter().map(|log| format!("{STATE_TOPIC}-{}", log.partition()));
-            let files =
-                dirs.map(|dir| storage.list(&self.context.root.join(dir))).collect::<Result<Vec<_>>>()?;
+            let files = dirs.map(|dir| storage.list(&self.env.root.join(dir))).collect::<Result<Vec<_>>>()?;
             let mut files: Vec<Entry> = files.into_iter().flatten().collect();
             files.sort_by(|a, b| a.name.cmp(&b.name));
             Ok(files)
@@ -100,9 +99,9 @@ impl Coordinator {
         {
             return Ok(Some(Arc::clone(decided)));
         }
-        let (topic, mut last) = (TopicName::new(STATE_TOPIC)?, State::default());
+        let (topic, mut last) = (TopicName::new(STATE_TOPIC)?, DecisionCache::default());
         for log in logs {
-            last.read(&open_written(&self.context, &topic, log.partition(), log.config())?)?;
+            last.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
         }
         if last.is_damaged || self.has_writer() || files()? != before {
             return Ok(None);
@@ -114,7 +113,7 @@ impl Coordinator {
 
     /// Returns true once a second, to look for the topic. Most stores have none.
     fn may_be_new(&self) -> bool {
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let missed_at = &mut self.followed.0.lock().missed_at;
         let is_due = missed_at.is_none_or(|at| now.saturating_sub(at) >= TOPIC_AGE);
         if is_due {
@@ -131,7 +130,7 @@ fn decision(at: Offset, state: StateValue) -> Option<(i64, Decision)> {
     is_commit.then_some((producer_id, Decision { epoch, partitions, first_offsets, at }))
 }
 
-impl State {
+impl DecisionCache {
     fn read_of(&self, log: &Log) -> Option<Offset> {
         self.decided
             .read_to

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use super::slot::Slot;
+use super::slot::TxnSlot;
 use crate::sync::Arc;
 
 /// The beginning of the ids of producers without a name.
@@ -18,7 +18,7 @@ pub(super) struct Ids {
     pub(super) reserved: Option<HashSet<String>>,
     /// The ids whose tombstones are being written. They are not given out.
     expiring: HashSet<String>,
-    taken: BTreeMap<String, Arc<Slot>>,
+    taken: BTreeMap<String, Arc<TxnSlot>>,
     /// The ids that were given back and not taken again, each with its producer id and its last epoch.
     returned: BTreeMap<String, (i64, i16)>,
     /// The highest number that was tried after each prefix.
@@ -54,13 +54,13 @@ impl Ids {
         self.returned.get(id).copied()
     }
 
-    pub(super) fn take(&mut self, slot: &Arc<Slot>) {
+    pub(super) fn take(&mut self, slot: &Arc<TxnSlot>) {
         self.returned.remove(&slot.id);
         self.own.insert(slot.identity.id);
         self.taken.insert(slot.id.clone(), Arc::clone(slot));
     }
 
-    pub(super) fn give_back(&mut self, slot: &Arc<Slot>) {
+    pub(super) fn give_back(&mut self, slot: &Arc<TxnSlot>) {
         if self.slot(&slot.id).is_some_and(|taken| Arc::ptr_eq(taken, slot)) {
             self.taken.remove(&slot.id);
             self.returned.insert(slot.id.clone(), (slot.identity.id, slot.epoch()));
@@ -85,11 +85,11 @@ impl Ids {
         }
     }
 
-    pub(super) fn slot(&self, id: &str) -> Option<&Arc<Slot>> {
+    pub(super) fn slot(&self, id: &str) -> Option<&Arc<TxnSlot>> {
         self.taken.get(id)
     }
 
-    pub(super) fn slots(&self) -> impl Iterator<Item = &Arc<Slot>> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = &Arc<TxnSlot>> {
         self.taken.values()
     }
 

@@ -24,19 +24,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result, each};
-use crate::log::{Context, Identity, Log};
+use crate::log::{Identity, Log, LogEnv};
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
 use crate::topic::Topics;
 
 pub(crate) use codec::{StateValue, Status};
-use follow::Followed;
+use follow::WriterDecisions;
 use ids::Ids;
 pub(crate) use recover::Ended;
-use recover::Look;
-use rounds::Rounds;
-pub(crate) use slot::{Awaits, Slot};
+use recover::RecoveryScope;
+use rounds::CommitRounds;
+pub(crate) use slot::{Awaits, TxnSlot};
 pub(crate) use states::STATE_TOPIC;
-use states::{Known, Reread, States};
+use states::{LatestStates, StateCache, States};
 
 /// How long to wait before something that has failed is tried again.
 const RETRY: Duration = Duration::from_secs(1);
@@ -49,11 +49,11 @@ const ABORTED_MAX: usize = 16;
 
 /// All transactions of a store.
 pub(crate) struct Coordinator {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     states: Arc<States>,
     ids: Mutex<Ids>,
-    rounds: Rounds,
-    followed: Followed,
+    rounds: CommitRounds,
+    followed: WriterDecisions,
     /// Locked for reading while transactions are decided and marked.
     decisions: RwLock<()>,
     /// A recovery has failed, so transactions of earlier processes may still be open.
@@ -74,13 +74,13 @@ pub(crate) struct Listed {
 }
 
 impl Coordinator {
-    pub(crate) fn new(context: &Arc<Context>, topics: &Arc<Topics>) -> Self {
+    pub(crate) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>) -> Self {
         Coordinator {
-            context: Arc::clone(context),
-            states: Arc::new(States::new(context, topics)),
+            env: Arc::clone(env),
+            states: Arc::new(States::new(env, topics)),
             ids: Mutex::ranked(Rank::TransactionalIds, Ids::default()),
-            rounds: Rounds::default(),
-            followed: Followed::default(),
+            rounds: CommitRounds::default(),
+            followed: WriterDecisions::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),
             has_left: AtomicBool::new(false),
             recoveries: AtomicUsize::new(0),
@@ -96,10 +96,14 @@ impl Coordinator {
     // ───────── ids
 
     /// Returns an unused id in a new epoch. It is made of the owner's name, if there is one.
-    pub(crate) fn claim(&self, owner: Option<(Arc<str>, Identity)>, timeout: Duration) -> Result<Arc<Slot>> {
+    pub(crate) fn claim(
+        &self,
+        owner: Option<(Arc<str>, Identity)>,
+        timeout: Duration,
+    ) -> Result<Arc<TxnSlot>> {
         let log = self.states.log_to_write()?;
         let is_here = self.states.ids_of(&log)?;
-        self.take_back();
+        self.reclaim_ids();
         if let Some(known) = self.reserve_incomplete()? {
             // A program that runs briefly never reaches the regular check. If this fails, the next run does it.
             let _ = self.expire_among(&known);
@@ -110,8 +114,8 @@ impl Coordinator {
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
             let id = ids.find_free(name, is_here);
-            let identity = self.context.producers.names.for_transactions(ids.last_use(&id))?;
-            let slot = Arc::new(Slot::new(&self.states, id, identity, owner, timeout));
+            let identity = self.env.producers.names.for_transactions(ids.last_use(&id))?;
+            let slot = Arc::new(TxnSlot::new(&self.states, id, identity, owner, timeout));
             ids.take(&slot);
             slot
         };
@@ -124,7 +128,7 @@ impl Coordinator {
 
     /// Finds out which ids must not be given out, because the recovery may still write their states. Returns all states
     /// if they had to be read.
-    fn reserve_incomplete(&self) -> Result<Option<Known>> {
+    fn reserve_incomplete(&self) -> Result<Option<LatestStates>> {
         if self.ids.lock().reserved.is_some() {
             return Ok(None);
         }
@@ -140,8 +144,8 @@ impl Coordinator {
     }
 
     /// Makes the ids of dropped producers and of aborted transactions available.
-    fn take_back(&self) {
-        let is_ending = |slot: &&Arc<Slot>| slot.is_released() || slot.aborted().is_some();
+    fn reclaim_ids(&self) {
+        let is_ending = |slot: &&Arc<TxnSlot>| slot.is_released() || slot.aborted().is_some();
         let slots: Vec<_> = self.ids.lock().slots().filter(is_ending).cloned().collect();
         let aborted = slots.iter().filter(|slot| slot.aborted().is_some() && !slot.unsynced().is_empty());
         if aborted.clone().count() >= ABORTED_MAX {
@@ -155,13 +159,13 @@ impl Coordinator {
     }
 
     /// If a sync fails, its partition reports that to those who use it, and the slot keeps waiting.
-    fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<Slot>>) {
+    fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
         let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
         let logs = logs.collect::<BTreeMap<_, _>>().into_values().collect();
-        let _ = self.context.helpers.for_each(logs, |log: &Arc<Log>| log.sync_all());
+        let _ = self.env.pool.for_each(logs, |log: &Arc<Log>| log.sync_all());
     }
 
-    fn slots(&self) -> Vec<Arc<Slot>> {
+    fn slots(&self) -> Vec<Arc<TxnSlot>> {
         self.ids.lock().slots().cloned().collect()
     }
 
@@ -170,7 +174,7 @@ impl Coordinator {
     /// Aborts the transactions of earlier producers of this name. When this returns, each of them is committed or
     /// aborted.
     pub(crate) fn fence(&self, name: &str, identity: &Identity) {
-        let is_before = |slot: &Arc<Slot>| {
+        let is_before = |slot: &Arc<TxnSlot>| {
             slot.owner.as_ref().is_some_and(|(owner, own)| **owner == *name && own.is_before(identity))
         };
         let before: Vec<_> = self.slots().into_iter().filter(is_before).collect();
@@ -196,34 +200,34 @@ impl Coordinator {
 
     /// Aborts transactions that were open for too long, and tries again what has failed.
     pub(crate) fn tick(&self) -> Result<()> {
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         *self.tried_at.lock() = now;
-        let mut reread = Reread::default();
+        let mut cache = StateCache::default();
         let ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 slot.abort(&slot.timed_out(), false)?;
             }
-            slot.resolve(&mut reread)?;
+            slot.resolve(&mut cache)?;
             slot.advance()
         }));
         let has_left = self.has_left.load(Ordering::Relaxed);
-        ended.and(if has_left { self.recover_again(Look::Everywhere) } else { Ok(()) })
+        ended.and(if has_left { self.recover_again(RecoveryScope::Everywhere) } else { Ok(()) })
     }
 
     /// Called when the log of a partition was opened again, because it may have lost markers, or decisions.
     pub(crate) fn reopened(&self, log: &Arc<Log>) -> Result<()> {
-        let mut reread = Reread::default();
+        let mut cache = StateCache::default();
         let ended = each(self.slots().iter().map(|slot| {
-            slot.resolve(&mut reread)?;
+            slot.resolve(&mut cache)?;
             slot.advance()
         }));
-        ended.and(self.recover_again(Look::In(log)))
+        ended.and(self.recover_again(RecoveryScope::In(log)))
     }
 
     /// Aborts the open transaction of this id. Returns false if there is none here.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
         let slot = self.ids.lock().slot(id).cloned();
-        let now = (self.context.clock.monotonic(), self.context.clock.now_ms());
+        let now = (self.env.clock.monotonic(), self.env.clock.now_ms());
         let Some(slot) = slot.filter(|slot| slot.describe(now.0, now.1).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
         slot.abort(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into(), false)?;
@@ -232,8 +236,8 @@ impl Coordinator {
 
     /// Returns the transactions of this process that are not complete.
     pub(crate) fn list(&self) -> Vec<Listed> {
-        let (now, now_ms) = (self.context.clock.monotonic(), self.context.clock.now_ms());
-        let describe = |slot: &Arc<Slot>| {
+        let (now, now_ms) = (self.env.clock.monotonic(), self.env.clock.now_ms());
+        let describe = |slot: &Arc<TxnSlot>| {
             let described = slot.describe(now, now_ms)?;
             Some(Listed { id: slot.id.clone(), state: described.state, age: described.age })
         };
@@ -252,11 +256,11 @@ impl Coordinator {
         self.closed.store(true, Ordering::SeqCst);
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
-        let mut reread = Reread::default();
+        let mut cache = StateCache::default();
         for slot in &slots {
             let _ = slot.abort(&closed, false);
             slot.wait_for_outcome();
-            let _ = slot.resolve(&mut reread).and_then(|()| slot.advance());
+            let _ = slot.resolve(&mut cache).and_then(|()| slot.advance());
         }
         self.sync_markers(slots.iter());
         for slot in &slots {

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::codec::{StateValue, Status};
-use super::states::{Known, STATE_TOPIC};
+use super::states::{LatestStates, STATE_TOPIC};
 use super::{Coordinator, Listed};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::producers::names::is_for_transactions;
@@ -25,7 +25,7 @@ use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
 /// Where to look for open transactions, besides the partitions that unfinished ones name.
 #[derive(Clone, Copy)]
-pub(super) enum Look<'l> {
+pub(super) enum RecoveryScope<'l> {
     Everywhere,
     In(&'l Arc<Log>),
 }
@@ -39,27 +39,31 @@ pub(crate) struct Ended {
 }
 
 /// A partition by topic and number.
-type Place = (String, i32);
+type PartitionKey = (String, i32);
 
 impl Coordinator {
     /// Ends what earlier processes have left, as far as its outcome is known. What fails now is tried again by
     /// [`Coordinator::tick`], or when the partition is opened again.
     pub(crate) fn recover(&self) -> Result<Vec<Ended>> {
-        self.attempt(Look::Everywhere, || self.end_left(Look::Everywhere))
+        self.attempt(RecoveryScope::Everywhere, || self.end_left(RecoveryScope::Everywhere))
     }
 
     /// Does the same while the store is in use. It first reserves the ids whose states it may write.
-    pub(super) fn recover_again(&self, look: Look<'_>) -> Result<()> {
+    pub(super) fn recover_again(&self, look: RecoveryScope<'_>) -> Result<()> {
         self.attempt(look, || self.reserve_incomplete().and_then(|_| self.end_left(look))).map(drop)
     }
 
     /// Runs a recovery, and notes whether maintenance has to repeat it.
-    fn attempt(&self, look: Look<'_>, recover: impl FnOnce() -> Result<Vec<Ended>>) -> Result<Vec<Ended>> {
+    fn attempt(
+        &self,
+        look: RecoveryScope<'_>,
+        recover: impl FnOnce() -> Result<Vec<Ended>>,
+    ) -> Result<Vec<Ended>> {
         if !self.states.topics.contains(STATE_TOPIC) {
             return Ok(Vec::new());
         }
         self.recoveries.fetch_add(1, Ordering::SeqCst);
-        if matches!(look, Look::Everywhere) {
+        if matches!(look, RecoveryScope::Everywhere) {
             self.has_left.store(false, Ordering::SeqCst);
         }
         let ended = recover();
@@ -71,22 +75,22 @@ impl Coordinator {
         ended
     }
 
-    fn end_left(&self, look: Look<'_>) -> Result<Vec<Ended>> {
-        let outcomes = &self.context.producers.outcomes;
+    fn end_left(&self, look: RecoveryScope<'_>) -> Result<Vec<Ended>> {
+        let outcomes = &self.env.producers.outcomes;
         let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&known);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
-        show_commits(&self.context, commits.map(|state| (state.producer_id, state.epoch)), &[]);
+        show_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
-        let mut logs: BTreeMap<Place, Arc<Log>> = BTreeMap::new();
+        let mut logs: BTreeMap<PartitionKey, Arc<Log>> = BTreeMap::new();
         let mut missing = BTreeSet::new();
         let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
         let named =
             named.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
-        let mut places: BTreeSet<Place> = named.collect();
+        let mut places: BTreeSet<PartitionKey> = named.collect();
         match look {
-            Look::Everywhere => places.extend(self.all_places()),
-            Look::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
+            RecoveryScope::Everywhere => places.extend(self.all_places()),
+            RecoveryScope::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
         }
         let mut failure = None;
         for place in places {
@@ -109,7 +113,7 @@ impl Coordinator {
     }
 
     /// Returns the transactions of earlier processes that can be ended and are not complete.
-    fn unfinished(&self, known: &Known) -> BTreeMap<String, (i32, StateValue)> {
+    fn unfinished(&self, known: &LatestStates) -> BTreeMap<String, (i32, StateValue)> {
         let is_unfinished = |state: &StateValue| match state.status {
             Status::Ongoing => is_for_transactions(state.producer_id) && !known.is_damaged,
             status => status.is_open(),
@@ -121,7 +125,7 @@ impl Coordinator {
         unfinished.map(|(id, state)| (id.clone(), state.clone())).collect()
     }
 
-    fn log_of(&self, (topic, partition): &Place) -> Result<Option<Arc<Log>>> {
+    fn log_of(&self, (topic, partition): &PartitionKey) -> Result<Option<Arc<Log>>> {
         match self.states.topics.known(topic) {
             Ok(topic) => topic.log_as_it_is(*partition).map(Some),
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
@@ -129,7 +133,7 @@ impl Coordinator {
         }
     }
 
-    fn all_places(&self) -> impl Iterator<Item = Place> {
+    fn all_places(&self) -> impl Iterator<Item = PartitionKey> {
         self.states.topics.sorted().into_iter().flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(move |partition| (topic.name.to_string(), partition))
@@ -138,13 +142,13 @@ impl Coordinator {
 
     fn end_all(
         &self,
-        known: &Known,
-        logs: BTreeMap<Place, Arc<Log>>,
-    ) -> (Vec<Ended>, BTreeMap<Place, Error>) {
+        known: &LatestStates,
+        logs: BTreeMap<PartitionKey, Arc<Log>>,
+    ) -> (Vec<Ended>, BTreeMap<PartitionKey, Error>) {
         let states = by_producer(known);
-        let (ended, failed): (Mutex<Vec<Ended>>, Mutex<BTreeMap<Place, Error>>) = Default::default();
+        let (ended, failed): (Mutex<Vec<Ended>>, Mutex<BTreeMap<PartitionKey, Error>>) = Default::default();
         let logs: Vec<_> = logs.into_iter().collect();
-        let end = |(place, log): &(Place, Arc<Log>)| {
+        let end = |(place, log): &(PartitionKey, Arc<Log>)| {
             let verdict = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
                 if self.is_own(id) { None } else { verdict(id, entry, state, place, known.is_damaged) }
@@ -156,7 +160,7 @@ impl Coordinator {
             Ok(())
         };
         // The errors are collected.
-        let _ = in_parallel(self.context.helpers.threads_max(), &logs, end);
+        let _ = in_parallel(self.env.pool.threads_max(), &logs, end);
         let ended = std::mem::take(&mut *ended.lock());
         let failed = std::mem::take(&mut *failed.lock());
         (ended, failed)
@@ -166,10 +170,10 @@ impl Coordinator {
     fn complete(
         &self,
         unfinished: &BTreeMap<String, (i32, StateValue)>,
-        missing: &BTreeSet<Place>,
+        missing: &BTreeSet<PartitionKey>,
     ) -> Result<()> {
         let mut by_partition: BTreeMap<i32, Vec<(&str, StateValue)>> = BTreeMap::new();
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         for (id, (partition, state)) in unfinished {
             if missing.iter().any(|(topic, number)| state.lists(topic, *number)) {
                 continue;
@@ -202,7 +206,7 @@ impl Coordinator {
         let states = by_producer(&known);
         let ids: BTreeMap<i64, &String> =
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         let mut left: BTreeMap<i64, Listed> = BTreeMap::new();
         for (topic, partition) in self.all_places() {
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
@@ -267,7 +271,7 @@ impl Coordinator {
     }
 }
 
-fn by_producer(known: &Known) -> BTreeMap<i64, &StateValue> {
+fn by_producer(known: &LatestStates) -> BTreeMap<i64, &StateValue> {
     known.by_id.values().map(|(_, state)| (state.producer_id, state)).collect()
 }
 
@@ -300,7 +304,7 @@ fn verdict(
     producer_id: i64,
     entry: &ProducerEntry,
     state: Option<&StateValue>,
-    (topic, partition): &Place,
+    (topic, partition): &PartitionKey,
     is_damaged: bool,
 ) -> Option<(ControlType, i16)> {
     let is_ours = is_for_transactions(producer_id);

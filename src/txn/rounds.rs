@@ -1,5 +1,5 @@
 //! Decides transactions in rounds. The first thread of a round leads it: it syncs the partitions of all transactions
-//! of the round ([`Context::sync_together`]), and then decides them with one write and one sync. Meanwhile the next
+//! of the round ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile the next
 //! round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
 //!
 //! Invariants:
@@ -12,23 +12,23 @@
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use super::slot::Slot;
+use super::slot::TxnSlot;
 use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Context, Goal, Log, Markers, show_commits};
+use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
 use crate::record::ControlType;
 use crate::sync::{Arc, Condvar, Mutex};
 use crate::types::Offset;
 
 #[derive(Default)]
-pub(super) struct Rounds {
-    queue: Mutex<Queue>,
+pub(super) struct CommitRounds {
+    queue: Mutex<CommitQueue>,
     /// The leader of the next round waits here.
     synced: Condvar,
 }
 
 #[derive(Default)]
-struct Queue {
+struct CommitQueue {
     /// The transactions of the next round.
     waiting: Vec<Arc<Commit>>,
     /// A leader syncs the partitions of its round.
@@ -37,7 +37,7 @@ struct Queue {
 
 /// A transaction that is to be committed, and the result.
 struct Commit {
-    slot: Arc<Slot>,
+    slot: Arc<TxnSlot>,
     /// Its partitions.
     logs: Vec<Arc<Log>>,
     outcome: Mutex<Option<Result<()>>>,
@@ -52,7 +52,7 @@ enum Progress {
     Deciding(Arc<Log>),
 }
 
-impl Rounds {
+impl CommitRounds {
     /// Adds a transaction to the next round. If it is the first, this waits until the round before has synced its
     /// partitions, and returns the round that the caller has to lead.
     fn join(&self, commit: &Arc<Commit>) -> Option<Vec<Arc<Commit>>> {
@@ -77,7 +77,7 @@ impl Rounds {
 impl Coordinator {
     /// Commits a transaction whose records are written. After an error it is aborted, unless the error is
     /// [`ErrorKind::TransactionInDoubt`].
-    pub(crate) fn commit(&self, slot: &Arc<Slot>) -> Result<()> {
+    pub(crate) fn commit(&self, slot: &Arc<TxnSlot>) -> Result<()> {
         if slot.end_if_empty() {
             return Ok(());
         }
@@ -96,8 +96,8 @@ impl Coordinator {
     /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
     /// that have written to it.
     fn lead(&self, round: &[Arc<Commit>], progress: &mut Progress) {
-        let data = Goal::durable(round.iter().flat_map(|commit| &commit.logs).cloned());
-        self.context.sync_together(&data, None);
+        let data = SyncRequest::durable(round.iter().flat_map(|commit| &commit.logs).cloned());
+        self.env.sync_together(&data, None);
         *progress = Progress::Synced;
         self.rounds.let_next_begin();
         let mut synced = Vec::with_capacity(round.len());
@@ -136,7 +136,7 @@ impl Coordinator {
             Err(error) => return commits.iter().for_each(|commit| commit.fail(error.clone())),
         };
         let _undisturbed = self.decisions.read();
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         let decisions: Vec<(&str, StateValue)> =
             commits.iter().map(|commit| (commit.slot.id.as_str(), commit.slot.decision(now_ms))).collect();
         *progress = Progress::Deciding(Arc::clone(&states));
@@ -154,7 +154,7 @@ impl Coordinator {
             return;
         }
         match states.wait_committed(written.end, None) {
-            Ok(_) => mark(&self.context, decided),
+            Ok(_) => mark(&self.env, decided),
             Err(error) => decided.iter().for_each(|commit| commit.doubt(&states, written.end, &error)),
         }
     }
@@ -164,7 +164,7 @@ impl Coordinator {
 type Producers = Vec<(i64, i16)>;
 
 /// Writes the markers of committed transactions, with one write per partition, and shows the outcomes to readers.
-fn mark(context: &Context, commits: &[&Arc<Commit>]) {
+fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
     let mut parts: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
@@ -179,10 +179,10 @@ fn mark(context: &Context, commits: &[&Arc<Commit>]) {
         .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
-    show_commits(context, producers, &written);
+    show_commits(env, producers, &written);
     let mut ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
-        // A marker that is missing is written by `Slot::advance`.
+        // A marker that is missing is written by `TxnSlot::advance`.
         if let Ok(end) = end {
             ends.insert(log.instance(), *end);
             log.ask_for_sync_within(super::MARKER_SYNC);

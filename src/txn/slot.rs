@@ -16,7 +16,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::codec::{StateValue, Status, by_topic};
-use super::states::{Reread, States};
+use super::states::{StateCache, States};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::{Identity, Log, Markers};
 use crate::record::ControlType;
@@ -28,13 +28,13 @@ use crate::types::Offset;
 const NO_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// A log and the end of a marker in it.
-pub(crate) type Marked = (Arc<Log>, Offset);
+pub(crate) type MarkerEnd = (Arc<Log>, Offset);
 
 /// Is called with the markers when the transaction has ended. Before that it is called with an error if the
 /// outcome is not known, or cannot be written.
-pub(crate) type OnEnd = Arc<dyn Fn(Result<&[Marked]>) + Send + Sync>;
+pub(crate) type OnEnd = Arc<dyn Fn(Result<&[MarkerEnd]>) + Send + Sync>;
 
-pub(crate) struct Slot {
+pub(crate) struct TxnSlot {
     states: Arc<States>,
     pub(crate) id: String,
     pub(crate) identity: Identity,
@@ -45,7 +45,7 @@ pub(crate) struct Slot {
     aborted: OnceLock<Error>,
     /// Nobody will begin another transaction.
     released: AtomicBool,
-    state: Mutex<State>,
+    state: Mutex<SlotState>,
     changed: Condvar,
 }
 
@@ -78,13 +78,13 @@ pub(crate) enum Awaits {
     Nothing,
 }
 
-struct State {
+struct SlotState {
     phase: Phase,
     /// The epoch for the markers.
     epoch: i16,
     /// When the first partition was added, on the monotonic clock and in milliseconds since 1970.
     started: Option<(Duration, i64)>,
-    parts: Vec<Part>,
+    parts: Vec<TxnPartition>,
     /// `PrepareAbort` is written.
     is_prepared: bool,
     /// A thread is writing markers.
@@ -94,28 +94,28 @@ struct State {
 
 /// A partition of the transaction.
 #[derive(Clone)]
-struct Part {
+struct TxnPartition {
     log: Arc<Log>,
     /// The end of its marker, or 0 if it needs none.
     marker: Option<Offset>,
 }
 
 /// What the list of transactions shows.
-pub(super) struct Described {
+pub(super) struct TxnSummary {
     pub(super) state: StateValue,
     /// How long the transaction has been open.
     pub(super) age: Option<Duration>,
 }
 
-impl Slot {
+impl TxnSlot {
     pub(super) fn new(
         states: &Arc<States>,
         id: String,
         identity: Identity,
         owner: Option<(Arc<str>, Identity)>,
         timeout: Duration,
-    ) -> Slot {
-        let state = State {
+    ) -> TxnSlot {
+        let state = SlotState {
             phase: Phase::Free,
             epoch: identity.epoch,
             started: None,
@@ -124,7 +124,7 @@ impl Slot {
             is_busy: false,
             on_end: Vec::new(),
         };
-        Slot {
+        TxnSlot {
             states: Arc::clone(states),
             id,
             identity,
@@ -160,7 +160,7 @@ impl Slot {
 
     // ───────── the owner
 
-    /// Begins a transaction. [`Slot::prepare_next`] has returned [`Awaits::Nothing`].
+    /// Begins a transaction. [`TxnSlot::prepare_next`] has returned [`Awaits::Nothing`].
     pub(crate) fn begin(&self) {
         let mut state = self.state.lock();
         debug_assert_eq!(state.phase, Phase::Free);
@@ -178,7 +178,7 @@ impl Slot {
             return Ok(());
         }
         let states = self.states.log()?;
-        let clock = &self.states.context.clock;
+        let clock = &self.states.env.clock;
         let now = (clock.monotonic(), clock.now_ms());
         let begins = self.change(&states, |state| {
             if !state.takes_records() {
@@ -187,7 +187,7 @@ impl Slot {
             let (known, begins) = (state.parts.len(), state.started.is_none());
             for log in logs {
                 if !state.has(log) {
-                    state.parts.push(Part { log: Arc::clone(log), marker: None });
+                    state.parts.push(TxnPartition { log: Arc::clone(log), marker: None });
                 }
             }
             state.started.get_or_insert(now);
@@ -200,7 +200,7 @@ impl Slot {
             written.map(|_| begins)
         })?;
         if begins {
-            self.states.context.flush.timer.wake_by(now.0, now.0 + self.timeout);
+            self.states.env.flush.timer.wake_by(now.0, now.0 + self.timeout);
         }
         Ok(())
     }
@@ -337,7 +337,7 @@ impl Slot {
         }
         let producer = (self.identity.id, epoch);
         let marked = each(parts.iter_mut().map(|part| part.mark(&self.states.topics, producer, kind)));
-        let markers: Vec<Marked> =
+        let markers: Vec<MarkerEnd> =
             parts.iter().filter_map(|part| Some((Arc::clone(&part.log), part.marker?))).collect();
         // Offsets of an aborted transaction never count, so nobody has to wait for its markers.
         let missing = marked.as_ref().err().filter(|_| kind == ControlType::Commit);
@@ -354,7 +354,7 @@ impl Slot {
 
     fn prepare_abort(&self) -> Result<()> {
         let states = self.states.log()?;
-        let now_ms = self.states.context.clock.now_ms();
+        let now_ms = self.states.env.clock.now_ms();
         self.change(&states, |state| {
             if !state.is_prepared {
                 let value = self.value(state, Status::PrepareAbort, now_ms);
@@ -368,7 +368,7 @@ impl Slot {
     fn complete_abort(&self) -> Result<()> {
         self.prepare_abort()?;
         let states = self.states.log()?;
-        let now_ms = self.states.context.clock.now_ms();
+        let now_ms = self.states.env.clock.now_ms();
         self.change(&states, |state| {
             if state.phase == Phase::Aborted {
                 let value = self.value(state, Status::CompleteAbort, now_ms);
@@ -379,15 +379,15 @@ impl Slot {
         })
     }
 
-    /// Finds out what became of a decision that could not be synced. The caller then calls [`Slot::advance`].
-    pub(super) fn resolve(&self, reread: &mut Reread) -> Result<()> {
+    /// Finds out what became of a decision that could not be synced. The caller then calls [`TxnSlot::advance`].
+    pub(super) fn resolve(&self, cache: &mut StateCache) -> Result<()> {
         let Phase::InDoubt(instance, end) = self.state.lock().phase else { return Ok(()) };
         let log = self.states.log()?;
         let is_committed = if log.instance() == instance {
             log.wait_committed(end, None)?
         } else {
             // The log was opened again. It contains what the device has.
-            let known = reread.since_opening(&log, &self.states)?.by_id.get(&self.id);
+            let known = cache.since_opening(&log, &self.states)?.by_id.get(&self.id);
             known.is_some_and(|(_, state)| {
                 (state.status, state.producer_id, state.epoch)
                     == (Status::PrepareCommit, self.identity.id, self.identity.epoch)
@@ -422,7 +422,9 @@ impl Slot {
                 }
                 // The log was opened again and may have lost the record.
                 Phase::Complete(..) => false,
-                Phase::Committed if !state.is_busy => state.parts.iter().any(Part::is_unsynced_in_old_log),
+                Phase::Committed if !state.is_busy => {
+                    state.parts.iter().any(TxnPartition::is_unsynced_in_old_log)
+                }
                 _ => return Ok(Awaits::Markers),
             }
         };
@@ -436,14 +438,14 @@ impl Slot {
     }
 
     fn complete_commit(&self, states: &Arc<Log>) -> Result<Awaits> {
-        let now_ms = self.states.context.clock.now_ms();
+        let now_ms = self.states.env.clock.now_ms();
         self.change(states, |state| {
             if !state.is_marked_durably() {
                 return Ok(Awaits::Markers);
             }
             let value = self.value(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_quietly(states, &self.id, &value)?;
-            self.states.context.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
+            self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(states.instance(), end);
             state.parts.clear();
             Ok(Awaits::Completion)
@@ -507,7 +509,7 @@ impl Slot {
     }
 
     /// Describes a transaction that has written something and is not complete.
-    pub(super) fn describe(&self, now: Duration, now_ms: i64) -> Option<Described> {
+    pub(super) fn describe(&self, now: Duration, now_ms: i64) -> Option<TxnSummary> {
         let state = self.state.lock();
         let status = match state.phase {
             _ if state.parts.is_empty() => return None,
@@ -518,22 +520,22 @@ impl Slot {
             _ => return None,
         };
         let age = state.started.map(|(started, _)| now.saturating_sub(started));
-        Some(Described { state: self.value(&state, status, now_ms), age })
+        Some(TxnSummary { state: self.value(&state, status, now_ms), age })
     }
 
     /// Runs `work` with the state locked, and tells about its appends to `log` afterwards. No code of the user runs
     /// under the lock: the clock stands still, and hooks wait.
-    fn change<T>(&self, log: &Arc<Log>, work: impl FnOnce(&mut State) -> T) -> T {
-        let hold = callback::Hold::begin();
-        let still = log.hold_clock();
+    fn change<T>(&self, log: &Arc<Log>, work: impl FnOnce(&mut SlotState) -> T) -> T {
+        let hold = callback::DelayedNotifications::begin();
+        let still = log.freeze_clock();
         let done = work(&mut self.state.lock());
         drop(still);
         drop(hold);
-        log.tell_append(true);
+        log.notify_appended(true);
         done
     }
 
-    fn value(&self, state: &State, status: Status, now_ms: i64) -> StateValue {
+    fn value(&self, state: &SlotState, status: Status, now_ms: i64) -> StateValue {
         let parts = if status.is_open() { state.parts.as_slice() } else { &[] };
         StateValue {
             producer_id: self.identity.id,
@@ -549,13 +551,13 @@ impl Slot {
 
     /// Writes that the id is in use, in its new epoch.
     pub(super) fn introduce(&self, states: &Arc<Log>) -> Result<()> {
-        let now_ms = self.states.context.clock.now_ms();
+        let now_ms = self.states.env.clock.now_ms();
         let value = self.value(&self.state.lock(), Status::Empty, now_ms);
         self.states.write(states, &[(&self.id, value)]).outcome
     }
 }
 
-impl State {
+impl SlotState {
     fn takes_records(&self) -> bool {
         matches!(self.phase, Phase::Open | Phase::Committing)
     }
@@ -565,11 +567,11 @@ impl State {
     }
 
     fn may_lack_markers(&self) -> bool {
-        self.parts.iter().any(Part::may_lack_marker)
+        self.parts.iter().any(TxnPartition::may_lack_marker)
     }
 
     fn has_synced_markers(&self) -> bool {
-        !self.is_busy && self.parts.iter().all(Part::is_synced)
+        !self.is_busy && self.parts.iter().all(TxnPartition::is_synced)
     }
 
     /// Returns true if the transaction is committed, and no crash can remove a marker.
@@ -582,7 +584,7 @@ impl State {
     }
 }
 
-impl Part {
+impl TxnPartition {
     fn is_synced(&self) -> bool {
         self.marker.is_some_and(|end| self.log.is_synced(end))
     }
@@ -633,7 +635,7 @@ impl Part {
     }
 }
 
-impl fmt::Debug for Slot {
+impl fmt::Debug for TxnSlot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Slot").field("id", &self.id).field("identity", &self.identity).finish_non_exhaustive()
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Context, Log, ReadOptions};
+use crate::log::{Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sync::Arc;
@@ -27,13 +27,13 @@ const READ_BYTES: usize = 256 * 1024;
 const TOMBSTONES_MAX: usize = 256;
 
 pub(crate) struct States {
-    pub(super) context: Arc<Context>,
+    pub(super) env: Arc<LogEnv>,
     pub(super) topics: Arc<Topics>,
 }
 
 /// The last record of each transactional id.
 #[derive(Debug, Default)]
-pub(super) struct Known {
+pub(super) struct LatestStates {
     pub(super) by_id: BTreeMap<String, (i32, StateValue)>,
     /// Some records could not be read, so the state of an id may be missing or outdated.
     pub(super) is_damaged: bool,
@@ -41,17 +41,17 @@ pub(super) struct Known {
 
 /// Keeps what [`States::read`] has returned, so that many transactions in doubt need only one read.
 #[derive(Default)]
-pub(super) struct Reread(BTreeMap<u64, Result<Known>>);
+pub(super) struct StateCache(BTreeMap<u64, Result<LatestStates>>);
 
-impl Reread {
+impl StateCache {
     /// Returns states that were read after `log` was opened.
-    pub(super) fn since_opening(&mut self, log: &Log, states: &States) -> Result<&Known> {
+    pub(super) fn since_opening(&mut self, log: &Log, states: &States) -> Result<&LatestStates> {
         self.0.entry(log.instance()).or_insert_with(|| states.read()).as_ref().map_err(Error::clone)
     }
 }
 
 /// How far [`States::write`] came.
-pub(super) struct Written {
+pub(super) struct StatesWritten {
     /// The number of records that were appended.
     pub(super) count: usize,
     /// The end of the last one.
@@ -61,14 +61,14 @@ pub(super) struct Written {
 }
 
 impl States {
-    pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>) -> Self {
-        States { context: Arc::clone(context), topics: Arc::clone(topics) }
+    pub(super) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>) -> Self {
+        States { env: Arc::clone(env), topics: Arc::clone(topics) }
     }
 
     /// Wakes the maintenance when it is time to repeat something that has failed.
     pub(super) fn retry_later(&self) {
-        let now = self.context.clock.monotonic();
-        self.context.flush.timer.wake_by(now, now + super::RETRY);
+        let now = self.env.clock.monotonic();
+        self.env.flush.timer.wake_by(now, now + super::RETRY);
     }
 
     fn topic(&self) -> Result<Option<Arc<TopicInner>>> {
@@ -95,7 +95,7 @@ impl States {
     /// Does the same, and creates the topic if it does not exist.
     pub(super) fn log_to_write(&self) -> Result<Arc<Log>> {
         if self.topic()?.is_none() {
-            self.context.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
+            self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
         }
         self.log()
     }
@@ -121,8 +121,8 @@ impl States {
     }
 
     /// Reads the last committed record of every id, in all partitions.
-    pub(super) fn read(&self) -> Result<Known> {
-        let mut known = Known::default();
+    pub(super) fn read(&self) -> Result<LatestStates> {
+        let mut known = LatestStates::default();
         let Some(topic) = self.topic()? else { return Ok(known) };
         for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
             match topic.log_as_it_is(partition) {
@@ -137,13 +137,13 @@ impl States {
     }
 
     /// Appends the new states of some ids. Waits where a sync has to come first, or where space has to be freed.
-    pub(super) fn write(&self, log: &Arc<Log>, states: &[(&str, StateValue)]) -> Written {
-        let mut written = Written { count: 0, end: log.log_end(), outcome: Ok(()) };
-        let now_ms = self.context.clock.now_ms();
+    pub(super) fn write(&self, log: &Arc<Log>, states: &[(&str, StateValue)]) -> StatesWritten {
+        let mut written = StatesWritten { count: 0, end: log.log_end(), outcome: Ok(()) };
+        let now_ms = self.env.clock.now_ms();
         let sealed = states.iter().map(|(id, state)| batch(id, state, now_ms)).collect::<Result<Vec<_>>>();
         let mut batches = match sealed {
             Ok(batches) => batches,
-            Err(error) => return Written { outcome: Err(error), ..written },
+            Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };
         while let Some(rest) = batches.get_mut(written.count..).filter(|rest| !rest.is_empty()) {
             match log.append_making_room(rest, None) {
@@ -151,7 +151,7 @@ impl States {
                     written.count += count;
                     written.end = rest.get(count - 1).map_or(written.end, |last| last.header().next_offset());
                 }
-                Err(error) => return Written { outcome: Err(error), ..written },
+                Err(error) => return StatesWritten { outcome: Err(error), ..written },
             }
         }
         written
@@ -159,7 +159,7 @@ impl States {
 
     /// Appends tombstones for these ids. Waits like [`States::write`].
     pub(super) fn remove(&self, log: &Arc<Log>, ids: &[&str]) -> Result<()> {
-        let now_ms = self.context.clock.now_ms();
+        let now_ms = self.env.clock.now_ms();
         for ids in ids.chunks(TOMBSTONES_MAX) {
             let mut builder = BatchBuilder::new(0);
             for id in ids {
@@ -170,11 +170,11 @@ impl States {
         Ok(())
     }
 
-    /// Appends the new state of an id. For callers that hold a lock: they call [`Log::tell_append`] later. This
+    /// Appends the new state of an id. For callers that hold a lock: they call [`Log::notify_appended`] later. This
     /// may wait for a sync of this log, whose thread takes no lock of a transaction.
     pub(super) fn write_quietly(&self, log: &Arc<Log>, id: &str, state: &StateValue) -> Result<Offset> {
         let mut end = 0;
-        log.append_all_quietly(&mut [batch(id, state, self.context.clock.now_ms())?], &mut end)?;
+        log.append_all_without_notifying(&mut [batch(id, state, self.env.clock.now_ms())?], &mut end)?;
         Ok(end)
     }
 }
@@ -189,7 +189,7 @@ fn batch(id: &str, state: &StateValue, now_ms: i64) -> Result<Sealed> {
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
-impl Known {
+impl LatestStates {
     fn read(&mut self, log: &Arc<Log>) -> Result<()> {
         let mut is_damaged = false;
         let read = read_states(log, log.log_start(), |_, id, state| match state {
@@ -203,7 +203,7 @@ impl Known {
 }
 
 /// The result of [`read_states`].
-pub(super) struct Read {
+pub(super) struct ReadProgress {
     pub(super) next: Offset,
     /// Some records could not be read.
     pub(super) is_damaged: bool,
@@ -214,14 +214,14 @@ pub(super) fn read_states(
     log: &Arc<Log>,
     from: Offset,
     mut take: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
-) -> Result<Read> {
-    let mut read = Read { next: from, is_damaged: false };
+) -> Result<ReadProgress> {
+    let mut read = ReadProgress { next: from, is_damaged: false };
     while read.next < log.high_watermark() {
         let records = match log.read(read.next, ReadOptions::max_bytes(READ_BYTES)) {
             Ok(records) => records,
             Err(error) => {
                 let ErrorKind::Corrupt { resume_at, .. } = error.kind() else { return Err(error) };
-                read = Read { next: (*resume_at).max(read.next + 1), is_damaged: true };
+                read = ReadProgress { next: (*resume_at).max(read.next + 1), is_damaged: true };
                 continue;
             }
         };

@@ -8,14 +8,14 @@ use std::collections::HashMap;
 #[cfg(feature = "encryption")]
 use std::ops::Range;
 
-use super::filter::{Change, Filter, Rules};
+use super::filter::{Change, Filter, FilterRules};
 use super::map::OffsetMap;
 use super::plan::{self, Cleanable, Limits};
 #[cfg(feature = "encryption")]
-use super::source::Source;
+use super::source::BatchReader;
 use super::throttle::Throttle;
-use super::transactions::Walked;
-use super::{CompactOptions, Compactor, Pass, Stopped};
+use super::transactions::TransactionTracker;
+use super::{CompactOptions, CompactionPass, Compactor, Stopped};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
@@ -54,11 +54,11 @@ impl Compactor<'_> {
             })?;
             // This can run user code, so it comes before other threads can wait for the pass.
             self.sync_closed()?;
-            let _still = self.log.context.hold_clock();
+            let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
             match self.change_once(change) {
                 // The segments have changed since they were listed.
-                Err(Stopped::Told | Stopped::Overtaken) => {}
+                Err(Stopped::Cancelled | Stopped::Overtaken) => {}
                 Err(Stopped::Failed(error)) => return Err(error),
                 Ok(()) => return Ok(()),
             }
@@ -76,8 +76,8 @@ impl Compactor<'_> {
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each()?;
         let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
-        let (now_ms, throttle) = (self.log.context.trusted_now().now_ms, Throttle::new(None));
-        let mut pass = Pass {
+        let (now_ms, throttle) = (self.log.env.checked_now().now_ms, Throttle::new(None));
+        let mut pass = CompactionPass {
             log: self.log,
             options: &options,
             config,
@@ -89,7 +89,7 @@ impl Compactor<'_> {
             throttle,
         };
         let no_keys = OffsetMap::new(0, 0);
-        let mut filter = Filter::new(Rules {
+        let mut filter = Filter::new(FilterRules {
             map: &no_keys,
             change: Some(change),
             producers: &producers,
@@ -111,7 +111,7 @@ impl Compactor<'_> {
             }
             // The transaction index of a segment has the transactions whose markers are in it.
             let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
-            let mut walked = Walked::with_kept(markers.copied().collect());
+            let mut walked = TransactionTracker::with_kept(markers.copied().collect());
             let made = pass.rewrite_group(group.clone(), &mut filter, &mut walked, 0);
             // Nothing later replaces what was erased.
             made.and_then(|made| pass.exchange(group, made, 0)).inspect_err(|_| pass.discard(base))?;
@@ -121,18 +121,18 @@ impl Compactor<'_> {
 }
 
 #[cfg(feature = "encryption")]
-impl Pass<'_> {
+impl CompactionPass<'_> {
     /// Returns `true` if a record in these segments would get another key today.
     fn has_old_keys(&mut self, group: Range<usize>, cipher: &LogCipher) -> Result<bool, Stopped> {
         for index in group {
             let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { break };
-            let mut source = Source::open(&segment, self.closed.next_base(index), segment.base())?;
+            let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
                 if cipher.renew(&batch.header, &batch.section)?.is_some() {
                     return Ok(true);
                 }
                 let bytes = batch.bytes.len() as u64;
-                self.go_on(bytes)?;
+                self.check_progress(bytes)?;
             }
         }
         Ok(false)

@@ -12,7 +12,7 @@
 use std::collections::HashMap;
 
 use super::map::OffsetMap;
-use super::transactions::Walked;
+use super::transactions::TransactionTracker;
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::limits::BATCH_HEADER_BYTES;
@@ -37,7 +37,7 @@ pub(super) enum Change<'c> {
 
 /// What a pass uses to filter all of its batches.
 #[derive(Debug)]
-pub(super) struct Rules<'r> {
+pub(super) struct FilterRules<'r> {
     pub(super) map: &'r OffsetMap,
     /// If this is set, nothing is compacted. Instead the records are changed like this.
     #[cfg(any(feature = "events", feature = "encryption"))]
@@ -77,7 +77,7 @@ impl From<Invalid> for Refused {
 
 /// How many records were read, and how many of them remain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Counted {
+pub(super) struct RecordCounts {
     pub(super) read: u64,
     pub(super) kept: u64,
 }
@@ -94,19 +94,19 @@ pub(super) struct Unpacked<'b> {
 /// Filters one batch after the other, and reuses its memory.
 #[derive(Debug)]
 pub(super) struct Filter<'r> {
-    rules: Rules<'r>,
+    rules: FilterRules<'r>,
     builder: BatchBuilder,
     scratch: Vec<u8>,
     /// Which records of the current batch remain.
     stays: Vec<bool>,
-    pub(super) counted: Counted,
+    pub(super) counted: RecordCounts,
     /// When the first of the remaining tombstones can be removed, or `i64::MAX` if none remains.
     pub(super) first_horizon: i64,
 }
 
 impl<'r> Filter<'r> {
-    pub(super) fn new(rules: Rules<'r>) -> Self {
-        let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), Counted::default());
+    pub(super) fn new(rules: FilterRules<'r>) -> Self {
+        let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), RecordCounts::default());
         Filter { rules, builder, scratch: Vec::new(), stays: Vec::new(), counted, first_horizon: i64::MAX }
     }
 
@@ -115,7 +115,11 @@ impl<'r> Filter<'r> {
         self.scratch = sealed.into_buffer();
     }
 
-    pub(super) fn filter(&mut self, batch: Unpacked<'_>, walked: &mut Walked) -> Result<Outcome, Refused> {
+    pub(super) fn filter(
+        &mut self,
+        batch: Unpacked<'_>,
+        walked: &mut TransactionTracker,
+    ) -> Result<Outcome, Refused> {
         let Unpacked { header, section, .. } = batch;
         #[cfg(any(feature = "events", feature = "encryption"))]
         match self.rules.change {

@@ -39,18 +39,18 @@ use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::storage::Open;
 use crate::sync::{Arc, AtomicI64, AtomicUsize, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset};
-use filter::{Filter, Outcome, Refused, Rules, Unpacked};
+use filter::{Filter, FilterRules, Outcome, Refused, Unpacked};
 use map::OffsetMap;
 use output::Output;
 pub(crate) use plan::Cleanable;
-use plan::{Limits, Piece, View};
-use source::Source;
+use plan::{CleanerView, Limits, SegmentInfo};
+use source::BatchReader;
 use swap::Exchange;
 pub(crate) use swap::{
     CLEANED, Cleaned, FILE_NAME, SWAP, Swap, Unsettled, exchange_for, readable, see_exchange, settle,
 };
 use throttle::Throttle;
-use transactions::Walked;
+use transactions::TransactionTracker;
 
 pub(crate) struct CompactOptions<'o> {
     /// The largest size of the map of keys.
@@ -96,7 +96,7 @@ pub struct CompactionReport {
 
 /// What a log remembers about its compactions.
 #[derive(Debug)]
-pub(crate) struct State {
+pub(crate) struct CompactionState {
     running: Mutex<()>,
     /// The number of [`Reservation`]s.
     reservations: AtomicUsize,
@@ -110,9 +110,9 @@ pub(crate) struct State {
     given_up: Mutex<Option<Error>>,
 }
 
-impl State {
-    pub(crate) fn new(cleaned: Cleaned, cleaned_to: Option<Offset>) -> State {
-        let state = State {
+impl CompactionState {
+    pub(crate) fn new(cleaned: Cleaned, cleaned_to: Option<Offset>) -> CompactionState {
+        let state = CompactionState {
             running: Mutex::ranked(Rank::Compaction, ()),
             reservations: AtomicUsize::new(0),
             cleaned: Mutex::default(),
@@ -167,7 +167,7 @@ impl State {
 
 /// Held by a caller that closes the active segment in order to compact it. Closing a segment wakes the cleaner, which
 /// would otherwise do the work, and the caller would have nothing to report.
-pub(crate) struct Reservation<'c>(&'c State);
+pub(crate) struct Reservation<'c>(&'c CompactionState);
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
@@ -176,13 +176,13 @@ impl Drop for Reservation<'_> {
 }
 
 /// The closed segments of a log, and what is needed to decide about them.
-struct Closed {
+struct ClosedSegments {
     segments: Vec<Arc<Segment>>,
-    pieces: Vec<Piece>,
+    pieces: Vec<SegmentInfo>,
     active_base: Offset,
 }
 
-impl Closed {
+impl ClosedSegments {
     fn next_base(&self, index: usize) -> Offset {
         self.segments.get(index + 1).map_or(self.active_base, |next| next.base())
     }
@@ -198,11 +198,11 @@ impl Closed {
 }
 
 /// One pass over a log, after it was planned.
-struct Pass<'p> {
+struct CompactionPass<'p> {
     log: &'p Arc<Log>,
     options: &'p CompactOptions<'p>,
     config: Arc<TopicConfig>,
-    closed: Closed,
+    closed: ClosedSegments,
     what: Cleanable,
     aborted: Vec<AbortedTxn>,
     producers: HashMap<i64, LastOfProducer>,
@@ -212,7 +212,7 @@ struct Pass<'p> {
 
 /// Why a pass has ended early: it was told to, its segments are no longer available, or it failed.
 enum Stopped {
-    Told,
+    Cancelled,
     /// Retention has removed some segments, or the log is being closed.
     Overtaken,
     Failed(Error),
@@ -237,18 +237,18 @@ impl<'l> Compactor<'l> {
     /// Returns what can be compacted, or `None` if the topic is not compacted or the log has failed.
     pub(crate) fn cleanable(&self) -> Result<Option<Cleanable>> {
         let config = self.log.config();
-        if !config.cleanup.compact || self.log.context.is_read_only() || self.log.failure().is_some() {
+        if !config.cleanup.compact || self.log.env.is_read_only() || self.log.failure().is_some() {
             return Ok(None);
         }
         if self.log.compaction.given_up.lock().is_some() {
             return Ok(None);
         }
         let closed = self.closed(&config, false)?;
-        Ok(Some(plan::cleanable(&self.view(&closed)?, &config, self.log.context.trusted_now().now_ms)))
+        Ok(Some(plan::cleanable(&self.view(&closed)?, &config, self.log.env.checked_now().now_ms)))
     }
 
-    fn view<'v>(&self, closed: &'v Closed) -> Result<View<'v>> {
-        Ok(View {
+    fn view<'v>(&self, closed: &'v ClosedSegments) -> Result<CleanerView<'v>> {
+        Ok(CleanerView {
             closed: &closed.pieces,
             active_base: closed.active_base,
             log_start: self.log.log_start(),
@@ -259,14 +259,14 @@ impl<'l> Compactor<'l> {
     }
 
     /// Returns the closed segments. The sizes of their indexes are only set if `with_indexes` is true.
-    fn closed(&self, config: &TopicConfig, with_indexes: bool) -> Result<Closed> {
+    fn closed(&self, config: &TopicConfig, with_indexes: bool) -> Result<ClosedSegments> {
         let mut segments = self.log.segments.all();
         let Some(active) = segments.pop() else {
             return Err(ErrorKind::Closed.into());
         };
         let mut index_bytes: HashMap<String, u64> = HashMap::new();
         if with_indexes {
-            let entries = self.log.context.storage.list(&self.log.dir)?;
+            let entries = self.log.env.storage.list(&self.log.dir)?;
             index_bytes.extend(entries.into_iter().map(|entry| (entry.name, entry.len)));
         }
         let len = |name: String| index_bytes.get(&name).copied().unwrap_or(0);
@@ -287,7 +287,7 @@ impl<'l> Compactor<'l> {
                     .first_timestamp()
                     .map_err(|fault| source::damage(segment, base..base + 1, fault))?,
             };
-            pieces.push(Piece {
+            pieces.push(SegmentInfo {
                 base,
                 bytes,
                 index_bytes: len(name::offset_index(base)),
@@ -296,7 +296,7 @@ impl<'l> Compactor<'l> {
                 first_timestamp,
             });
         }
-        Ok(Closed { segments, pieces, active_base: active.base() })
+        Ok(ClosedSegments { segments, pieces, active_base: active.base() })
     }
 
     /// Compacts what can be compacted. Returns `None` if there is nothing to do, if another pass is running
@@ -314,7 +314,7 @@ impl<'l> Compactor<'l> {
         self.log.check_writable()?;
         // This can run user code, so it comes before other threads can wait for the pass.
         self.sync_closed()?;
-        let _still = self.log.context.hold_clock();
+        let _frozen = self.log.env.freeze_clock();
         let running = match options.wait {
             true => Some(self.log.compaction.running.lock()),
             false => self.log.compaction.running.try_lock(),
@@ -322,7 +322,7 @@ impl<'l> Compactor<'l> {
         let Some(_running) = running else { return Ok(None) };
         match self.compact_once(options) {
             Ok(report) => Ok(report),
-            Err(Stopped::Told | Stopped::Overtaken) => Ok(None),
+            Err(Stopped::Cancelled | Stopped::Overtaken) => Ok(None),
             Err(Stopped::Failed(error)) => {
                 let unreadable = matches!(
                     error.kind(),
@@ -339,7 +339,7 @@ impl<'l> Compactor<'l> {
     fn compact_once(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>, Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
-        let (config, now_ms) = (self.log.config(), self.log.context.trusted_now().now_ms);
+        let (config, now_ms) = (self.log.config(), self.log.env.checked_now().now_ms);
         let mut closed = self.closed(&config, true)?;
         // Checked after the segments were listed, so that none of them was closed under a reservation.
         if !options.wait && self.log.compaction.reservations.load(Ordering::SeqCst) > 0 {
@@ -349,7 +349,7 @@ impl<'l> Compactor<'l> {
         let what = plan::cleanable(&self.view(&closed)?, &config, now_ms);
         if what.reset {
             self.log.compaction.cleaned_to.store(what.first_dirty, Ordering::Release);
-            self.log.context.ask_for_offset_files();
+            self.log.env.ask_for_offset_files();
         }
         if what.cleanable_bytes == 0 && now_ms < self.log.compaction.first_horizon.load(Ordering::Relaxed) {
             return Ok(None);
@@ -358,8 +358,17 @@ impl<'l> Compactor<'l> {
         let aborted = self.log.producers.aborted_in(self.log.log_start()..what.first_uncleanable)?;
         let producers = self.log.producers.last_of_each()?;
         let throttle = Throttle::new(options.bytes_per_second);
-        let mut pass =
-            Pass { log: self.log, options, config, closed, what, aborted, producers, now_ms, throttle };
+        let mut pass = CompactionPass {
+            log: self.log,
+            options,
+            config,
+            closed,
+            what,
+            aborted,
+            producers,
+            now_ms,
+            throttle,
+        };
         let (map, map_was_full) = pass.gather()?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {
@@ -379,7 +388,7 @@ impl<'l> Compactor<'l> {
         };
         pass.rewrite(&map, end, &mut report)?;
         self.log.compaction.cleaned_to.store(end, Ordering::Release);
-        self.log.context.ask_for_offset_files();
+        self.log.env.ask_for_offset_files();
         report.time = began.elapsed();
         Ok(Some(report))
     }
@@ -395,13 +404,13 @@ impl<'l> Compactor<'l> {
     }
 }
 
-impl Pass<'_> {
+impl CompactionPass<'_> {
     /// Counts bytes that were read or written. Returns an error if the pass must end, because it was told to
     /// or because the log is closed or has failed.
-    fn go_on(&mut self, bytes: u64) -> Result<(), Stopped> {
+    fn check_progress(&mut self, bytes: u64) -> Result<(), Stopped> {
         let (log, stop) = (self.log, self.options.stop);
         if stop() {
-            return Err(Stopped::Told);
+            return Err(Stopped::Cancelled);
         }
         log.check_writable()?;
         self.throttle.take(bytes, &|| stop() || log.check_writable().is_err());
@@ -416,13 +425,13 @@ impl Pass<'_> {
         let mut map = OffsetMap::new(self.options.map_bytes, keys);
         map.set_latest(dirty.start - 1);
         let first = self.closed.pieces.partition_point(|piece| piece.base <= dirty.start).saturating_sub(1);
-        let mut walked = Walked::new(&self.aborted);
+        let mut walked = TransactionTracker::new(&self.aborted);
         for index in first..self.closed.segments.len() {
             let Some(segment) = self.closed.segments.get(index).filter(|s| s.base() < dirty.end) else {
                 break;
             };
             let (segment, next_base) = (Arc::clone(segment), self.closed.next_base(index));
-            let mut source = Source::open(&segment, next_base, dirty.start)?;
+            let mut source = BatchReader::open(&segment, next_base, dirty.start)?;
             while let Some(batch) = source.next()? {
                 let (header, size) = (batch.header, batch.bytes.len());
                 let marker = match header.is_control() {
@@ -445,7 +454,7 @@ impl Pass<'_> {
                 if header.last_offset() >= dirty.start {
                     map.set_latest(header.last_offset());
                 }
-                self.go_on(size as u64)?;
+                self.check_progress(size as u64)?;
             }
             // There may be a gap after its last batch.
             map.set_latest(next_base.min(dirty.end) - 1);
@@ -468,7 +477,7 @@ impl Pass<'_> {
         let pieces = self.closed.pieces.get(..count).unwrap_or_default();
         let groups = plan::groups(pieces, limits, self.what.first_uncleanable);
         let producers = std::mem::take(&mut self.producers);
-        let mut filter = Filter::new(Rules {
+        let mut filter = Filter::new(FilterRules {
             map,
             #[cfg(any(feature = "events", feature = "encryption"))]
             change: None,
@@ -479,7 +488,7 @@ impl Pass<'_> {
             high_watermark: self.log.high_watermark(),
         });
         let old_horizon = self.old_horizon()?;
-        let mut walked = Walked::new(&self.aborted);
+        let mut walked = TransactionTracker::new(&self.aborted);
         for group in groups {
             let base = self.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let made = self.rewrite_group(group.clone(), &mut filter, &mut walked, old_horizon);
@@ -502,7 +511,7 @@ impl Pass<'_> {
     fn discard(&self, base: Offset) {
         let _names = self.log.file_names.lock();
         if self.log.failure().is_none() {
-            swap::discard(self.log.context.storage.as_ref(), &self.log.dir, base);
+            swap::discard(self.log.env.storage.as_ref(), &self.log.dir, base);
         }
     }
 
@@ -522,17 +531,17 @@ impl Pass<'_> {
         &mut self,
         group: Range<usize>,
         filter: &mut Filter<'_>,
-        walked: &mut Walked,
+        walked: &mut TransactionTracker,
         old_horizon: i64,
-    ) -> Result<output::Made, Stopped> {
+    ) -> Result<output::NewSegment, Stopped> {
         let log = Arc::clone(self.log);
         let base = self.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
-        let mut output = Output::create(log.context.storage.as_ref(), &log.dir, base, self.segment_config())?;
+        let mut output = Output::create(log.env.storage.as_ref(), &log.dir, base, self.segment_config())?;
         let mut modified_ms = 0;
         for index in group {
             let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { break };
             modified_ms = segment.file(Open::Read)?.modified_ms()?;
-            let mut source = Source::open(&segment, self.closed.next_base(index), segment.base())?;
+            let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             loop {
                 let position = source.position();
                 let Some(batch) = source.next()? else { break };
@@ -568,7 +577,7 @@ impl Pass<'_> {
                     }
                 }
                 let bytes = batch.bytes.len() + written;
-                self.go_on(bytes as u64)?;
+                self.check_progress(bytes as u64)?;
             }
         }
         Ok(output.end(&walked.take_kept(), modified_ms)?)
@@ -588,7 +597,7 @@ impl Pass<'_> {
             if let Some(base) =
                 base.filter(|base| *base >= sparse_below && *base >= log.segments.first_base().unwrap_or(0))
             {
-                Digested::write_without_gaps(log.context.storage.as_ref(), &log.dir, base)?;
+                Digested::write_without_gaps(log.env.storage.as_ref(), &log.dir, base)?;
             }
         }
         Ok(())
@@ -598,7 +607,7 @@ impl Pass<'_> {
     fn exchange(
         &self,
         group: Range<usize>,
-        made: output::Made,
+        made: output::NewSegment,
         needed_to: Offset,
     ) -> Result<Arc<Segment>, Stopped> {
         let log = self.log;
@@ -614,7 +623,7 @@ impl Pass<'_> {
         old.iter().try_for_each(|segment| segment.hold_files())?;
         self.mark_skipped(group.start)?;
         let mut cleaned = log.compaction.cleaned();
-        let exchanged = swap::exchange(log.context.storage.as_ref(), &log.dir, &mut cleaned, swap, needed_to);
+        let exchanged = swap::exchange(log.env.storage.as_ref(), &log.dir, &mut cleaned, swap, needed_to);
         log.compaction.set_cleaned(cleaned);
         match exchanged {
             Ok(()) => {}
@@ -623,7 +632,7 @@ impl Pass<'_> {
             Err(Exchange::Begun(error)) => return Err(log.poison(&error).into()),
         }
         let new = Segment::existing(
-            &log.context.storage,
+            &log.env.storage,
             &log.dir,
             swap.base,
             self.segment_config(),
@@ -631,17 +640,17 @@ impl Pass<'_> {
             first.created_ms,
         );
         new.set_end(made.bytes);
-        new.note_compared(swap.base, None);
+        new.set_compared(swap.base, None);
         new.seal();
         let new = Arc::new(new);
         for gone in old.iter().filter(|old| old.base() != new.base()) {
             log.producers.forget_snapshot(gone.base());
         }
         log.segments.replace(old, &new);
-        let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.context.quota);
+        let (before, quota) = (old.iter().map(|old| old.written()).sum::<u64>(), &log.env.quota);
         match before.checked_sub(made.bytes) {
-            Some(less) => quota.gave_back(less),
-            None => quota.took(made.bytes - before),
+            Some(less) => quota.subtract(less),
+            None => quota.add(made.bytes - before),
         }
         Ok(new)
     }

@@ -35,7 +35,7 @@ pub(super) struct Output<'o> {
 
 /// A segment that was written. `sum` is the CRC-32 of its `.log`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Made {
+pub(super) struct NewSegment {
     pub(super) bytes: u64,
     pub(super) sum: u32,
 }
@@ -97,7 +97,7 @@ impl<'o> Output<'o> {
     }
 
     /// Writes the rest and makes the content of all files durable. Their names are not durable yet.
-    pub(super) fn end(mut self, aborted: &[AbortedTxn], modified_ms: i64) -> Result<Made> {
+    pub(super) fn end(mut self, aborted: &[AbortedTxn], modified_ms: i64) -> Result<NewSegment> {
         self.flush()?;
         let put = |name: String, bytes: &[u8]| {
             let file = self.storage.open(&self.dir.join(name + CLEANED), Open::Truncate)?;
@@ -114,6 +114,6 @@ impl<'o> Output<'o> {
         // Retention uses this time if records have no timestamps. It becomes durable with the content.
         self.file.set_modified_ms(modified_ms)?;
         self.file.sync_data()?;
-        Ok(Made { bytes: self.written, sum: self.sum.finalize() })
+        Ok(NewSegment { bytes: self.written, sum: self.sum.finalize() })
     }
 }

@@ -8,7 +8,7 @@ use crate::types::Offset;
 
 /// What is needed to decide about a closed segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Piece {
+pub(crate) struct SegmentInfo {
     pub(crate) base: Offset,
     pub(crate) bytes: u64,
     pub(crate) index_bytes: u64,
@@ -22,9 +22,9 @@ pub(crate) struct Piece {
 
 /// The state of a log at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct View<'v> {
+pub(crate) struct CleanerView<'v> {
     /// In the order of their bases, without the active one.
-    pub(crate) closed: &'v [Piece],
+    pub(crate) closed: &'v [SegmentInfo],
     pub(crate) active_base: Offset,
     pub(crate) log_start: Offset,
     pub(crate) log_end: Offset,
@@ -63,12 +63,12 @@ impl Cleanable {
 }
 
 /// Returns the segment that contains `offset`, and all later ones.
-fn from_segment(closed: &[Piece], offset: Offset) -> &[Piece] {
+fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
     let first = closed.partition_point(|piece| piece.base <= offset).saturating_sub(1);
     closed.get(first..).unwrap_or_default()
 }
 
-pub(crate) fn cleanable(view: &View<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
+pub(crate) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
     let known = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
     let first_dirty = known.unwrap_or(view.log_start);
     // If the offset is in the active segment, all closed ones were compacted.
@@ -86,7 +86,7 @@ pub(crate) fn cleanable(view: &View<'_>, config: &TopicConfig, now_ms: i64) -> C
     } else {
         from_segment(view.closed, bound).first().map_or(view.active_base, |piece| piece.base)
     };
-    let sum = |pieces: &[Piece]| pieces.iter().map(|piece| piece.bytes).sum();
+    let sum = |pieces: &[SegmentInfo]| pieces.iter().map(|piece| piece.bytes).sum();
     let clean = view.closed.partition_point(|piece| piece.base < first_dirty);
     let cleanable = dirty.partition_point(|piece| piece.base < first_uncleanable.max(first_dirty));
     let max_lag = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
@@ -109,7 +109,7 @@ pub(crate) struct Limits {
 
 /// Returns which segments are merged: as many as fit into one segment and its indexes, with all offsets in
 /// reach of the first base.
-pub(crate) fn groups(closed: &[Piece], limits: Limits, first_uncleanable: Offset) -> Vec<Range<usize>> {
+pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: Offset) -> Vec<Range<usize>> {
     let mut groups = Vec::new();
     let mut rest = 0..closed.len();
     while let Some(first) = rest.next() {
@@ -143,16 +143,16 @@ mod tests {
     use super::*;
     use crate::config::Cleanup;
 
-    fn pieces(bases: &[Offset]) -> Vec<Piece> {
-        bases.iter().map(|base| Piece { base: *base, bytes: 100, ..Piece::default() }).collect()
+    fn pieces(bases: &[Offset]) -> Vec<SegmentInfo> {
+        bases.iter().map(|base| SegmentInfo { base: *base, bytes: 100, ..SegmentInfo::default() }).collect()
     }
 
     fn config() -> TopicConfig {
         TopicConfig::default().cleanup_policy(Cleanup::COMPACT)
     }
 
-    fn view(closed: &[Piece], active_base: Offset) -> View<'_> {
-        View {
+    fn view(closed: &[SegmentInfo], active_base: Offset) -> CleanerView<'_> {
+        CleanerView {
             closed,
             active_base,
             log_start: closed.first().map_or(active_base, |first| first.base),
@@ -181,11 +181,11 @@ mod tests {
     #[test]
     fn an_open_transaction_excludes_everything_from_its_segment_on() {
         let closed = pieces(&[0, 10, 20]);
-        let open = View { stable_end: 3, ..view(&closed, 30) };
+        let open = CleanerView { stable_end: 3, ..view(&closed, 30) };
         let found = cleanable(&open, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (0, 0));
         assert!(!found.is_due(&config()));
-        let found = cleanable(&View { stable_end: 25, ..open }, &config(), 0);
+        let found = cleanable(&CleanerView { stable_end: 25, ..open }, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (20, 200));
     }
 
@@ -193,17 +193,18 @@ mod tests {
     fn with_a_saved_offset_outside_the_log_compaction_begins_at_its_start() {
         let closed = pieces(&[5, 10, 20]);
         for wrong in [200, 4] {
-            let found = cleanable(&View { cleaned_to: Some(wrong), ..view(&closed, 30) }, &config(), 0);
+            let found =
+                cleanable(&CleanerView { cleaned_to: Some(wrong), ..view(&closed, 30) }, &config(), 0);
             assert_eq!((found.first_dirty, found.reset), (5, true), "{wrong}");
         }
-        let found = cleanable(&View { cleaned_to: Some(20), ..view(&closed, 30) }, &config(), 0);
+        let found = cleanable(&CleanerView { cleaned_to: Some(20), ..view(&closed, 30) }, &config(), 0);
         assert_eq!((found.first_dirty, found.reset), (20, false));
         assert_eq!((found.clean_bytes, found.cleanable_bytes), (200, 100));
     }
 
     #[test]
     fn the_active_segment_is_not_compacted() {
-        let found = cleanable(&View { log_start: 33, ..view(&[], 30) }, &config(), 0);
+        let found = cleanable(&CleanerView { log_start: 33, ..view(&[], 30) }, &config(), 0);
         assert_eq!((found.cleanable_bytes, found.ratio()), (0, 0.0));
         assert!(!found.is_due(&config()));
     }
@@ -211,9 +212,9 @@ mod tests {
     #[test]
     fn a_ratio_that_equals_the_threshold_is_not_enough() {
         let closed = pieces(&[0, 10, 20, 30]);
-        let half = View { cleaned_to: Some(20), ..view(&closed, 40) };
+        let half = CleanerView { cleaned_to: Some(20), ..view(&closed, 40) };
         assert!(!cleanable(&half, &config(), 0).is_due(&config()));
-        assert!(cleanable(&View { cleaned_to: Some(10), ..half }, &config(), 0).is_due(&config()));
+        assert!(cleanable(&CleanerView { cleaned_to: Some(10), ..half }, &config(), 0).is_due(&config()));
     }
 
     #[test]
@@ -221,17 +222,17 @@ mod tests {
         let mut closed = pieces(&[0, 10, 20, 30]);
         closed.iter_mut().for_each(|piece| piece.first_timestamp = Some(1_000));
         let config = config().max_compaction_lag_ms(500);
-        let view = View { cleaned_to: Some(30), ..view(&closed, 40) };
+        let view = CleanerView { cleaned_to: Some(30), ..view(&closed, 40) };
         assert!(!cleanable(&view, &config, 1_500).is_due(&config));
         assert!(cleanable(&view, &config, 1_501).is_due(&config));
         // If everything was compacted, nothing can be overdue.
-        assert!(!cleanable(&View { cleaned_to: Some(40), ..view }, &config, 9_999).is_due(&config));
+        assert!(!cleanable(&CleanerView { cleaned_to: Some(40), ..view }, &config, 9_999).is_due(&config));
     }
 
     #[test]
     fn a_bound_within_a_segment_leaves_that_segment_alone() {
         let closed = pieces(&[0, 10, 20]);
-        let found = cleanable(&View { stable_end: 19, ..view(&closed, 30) }, &config(), 0);
+        let found = cleanable(&CleanerView { stable_end: 19, ..view(&closed, 30) }, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (10, 100));
     }
 

@@ -26,7 +26,7 @@ pub(super) struct Batch<'s> {
 }
 
 /// Reads the batches of a segment one after the other.
-pub(super) struct Source<'s> {
+pub(super) struct BatchReader<'s> {
     segment: &'s Segment,
     next_base: Offset,
     position: u64,
@@ -36,9 +36,9 @@ pub(super) struct Source<'s> {
     region_at: u64,
 }
 
-impl<'s> Source<'s> {
+impl<'s> BatchReader<'s> {
     /// Starts with the batch that contains `from`, or the first one after it.
-    pub(super) fn open(segment: &'s Segment, next_base: Offset, from: Offset) -> Result<Source<'s>> {
+    pub(super) fn open(segment: &'s Segment, next_base: Offset, from: Offset) -> Result<BatchReader<'s>> {
         let (position, expected) = if from <= segment.base() {
             (0, segment.base())
         } else {
@@ -49,7 +49,7 @@ impl<'s> Source<'s> {
             }
         };
         let region = Region::heap(Vec::new());
-        Ok(Source { segment, next_base, position, expected, region, region_at: position })
+        Ok(BatchReader { segment, next_base, position, expected, region, region_at: position })
     }
 
     pub(super) fn position(&self) -> u64 {

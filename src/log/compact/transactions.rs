@@ -9,7 +9,7 @@ use crate::types::Offset;
 
 /// What is known at the current offset. Batches are read from low offsets to high ones.
 #[derive(Debug, Default)]
-pub(super) struct Walked {
+pub(super) struct TransactionTracker {
     /// Aborted transactions that begin after the current offset, by their first offset.
     ahead: BTreeMap<(Offset, i64), AbortedTxn>,
     /// Aborted transactions at the current offset, and whether one of their batches was found.
@@ -20,16 +20,16 @@ pub(super) struct Walked {
     kept: Vec<AbortedTxn>,
 }
 
-impl Walked {
-    pub(super) fn new(aborted: &[AbortedTxn]) -> Walked {
+impl TransactionTracker {
+    pub(super) fn new(aborted: &[AbortedTxn]) -> TransactionTracker {
         let ahead = aborted.iter().map(|txn| ((txn.first_offset, txn.producer_id), *txn)).collect();
-        Walked { ahead, ..Walked::default() }
+        TransactionTracker { ahead, ..TransactionTracker::default() }
     }
 
     /// For a pass that removes neither transactions nor markers: `kept` has those whose markers it meets.
     #[cfg(any(feature = "events", feature = "encryption"))]
-    pub(super) fn with_kept(kept: Vec<AbortedTxn>) -> Walked {
-        Walked { kept, ..Walked::default() }
+    pub(super) fn with_kept(kept: Vec<AbortedTxn>) -> TransactionTracker {
+        TransactionTracker { kept, ..TransactionTracker::default() }
     }
 
     /// Returns true if a batch is no longer needed. `marker` is its type if it is a marker.

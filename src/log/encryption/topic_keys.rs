@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use super::{Encryption, TOPIC_KEYS};
 use crate::cipher::{Found, KeyId, LogCipher, key_ids};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Context, Log, LogCore, Moment};
+use crate::log::{Log, LogCore, LogEnv, LogSnapshot};
 use crate::segment::name::SegmentFile;
 use crate::segment::{self, Scan, Step};
 use crate::storage::{Open, Storage, check_sum, read_small, replace_summed};
@@ -30,7 +30,7 @@ const UNKNOWN_MAX: usize = 1_024;
 
 /// What a log knows about the store's keyring.
 #[derive(Debug, Default)]
-pub(super) struct Checked {
+pub(super) struct KeyringCheck {
     is_accepted: AtomicBool,
     is_noted: AtomicBool,
     /// The topic's keys, if the keyring was refused. It may get one of them later.
@@ -46,9 +46,9 @@ impl Encryption {
         }
         cipher.check_keyring()?;
         let before = checked.unknown.lock().clone();
-        let mut search = Search { cipher, unknown: BTreeSet::new() };
+        let mut search = KeySearch { cipher, unknown: BTreeSet::new() };
         let is_known = match before.is_empty() {
-            true => search.topic(&log.context, &log.topic)?,
+            true => search.topic(&log.env, &log.topic)?,
             false => search.any_of(before)?,
         };
         let Some(key) = search.unknown.first().filter(|_| !is_known).map(KeyId::to_string) else {
@@ -60,14 +60,14 @@ impl Encryption {
     }
 
     /// Notes the key of a record that is about to be written, if it is the topic's first since the store was opened.
-    pub(super) fn note_first_key(&self, log: &LogCore, id: Option<KeyId>) {
+    pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
         if let Some(id) = id.filter(|_| !self.checked.is_noted.load(Ordering::Relaxed))
             && log.check_writable().is_ok()
         {
             self.checked.is_noted.store(true, Ordering::Relaxed);
-            if log.context.keyring.is_first_use(log.topic()) {
+            if log.env.keyring.is_first_use(log.topic()) {
                 // If this fails, the records tell the key.
-                let _ = write(&log.context, &log.topic, id);
+                let _ = write(&log.env, &log.topic, id);
             }
         }
     }
@@ -75,10 +75,10 @@ impl Encryption {
 
 /// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
 pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<BTreeSet<KeyId>> {
-    let (moment, mut ids) = (Moment::take(log)?, BTreeSet::new());
-    let _names = moment.keep_file_names()?;
-    let sealed = moment.sealed.iter().map(|segment| (segment, segment.written()));
-    for (segment, len) in sealed.chain([(&moment.last, moment.position)]).filter(|(_, len)| *len > 0) {
+    let (snapshot, mut ids) = (LogSnapshot::take(log)?, BTreeSet::new());
+    let _names = snapshot.keep_file_names()?;
+    let sealed = snapshot.sealed.iter().map(|segment| (segment, segment.written()));
+    for (segment, len) in sealed.chain([(&snapshot.last, snapshot.position)]).filter(|(_, len)| *len > 0) {
         let file = segment.file(Open::Read)?;
         let mut batches = segment.batches(file.as_ref(), 0..len, segment.base(), true)?.reading_ahead();
         loop {
@@ -89,7 +89,7 @@ pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<BTreeSet<KeyId>> {
                 segment::Found::Damage { position, why } => {
                     let path = segment.path();
                     return Err(
-                        moment.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
+                        snapshot.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
                     );
                 }
                 segment::Found::End => break,
@@ -100,24 +100,24 @@ pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<BTreeSet<KeyId>> {
 }
 
 /// Notes the key that new records of a topic get, in place of the one that was noted before.
-pub(crate) fn note_newest(context: &Context, topic: &TopicName) -> Result<()> {
-    write(context, topic, LogCipher::new(&context.keyring, topic, 0).key_for(None)?.id())
+pub(crate) fn record_newest(env: &LogEnv, topic: &TopicName) -> Result<()> {
+    write(env, topic, LogCipher::new(&env.keyring, topic, 0).key_for(None)?.id())
 }
 
-fn path(context: &Context, topic: &TopicName) -> PathBuf {
-    context.root.join(format!("{topic}-0")).join(TOPIC_KEYS)
+fn path(env: &LogEnv, topic: &TopicName) -> PathBuf {
+    env.root.join(format!("{topic}-0")).join(TOPIC_KEYS)
 }
 
-fn write(context: &Context, topic: &TopicName, id: KeyId) -> Result<()> {
-    if read(context, topic)? == Some(id) {
+fn write(env: &LogEnv, topic: &TopicName, id: KeyId) -> Result<()> {
+    if read(env, topic)? == Some(id) {
         return Ok(());
     }
-    replace_summed(context.storage.as_ref(), &path(context, topic), format!("{VERSION_LINE}\n{id}\n"))
+    replace_summed(env.storage.as_ref(), &path(env, topic), format!("{VERSION_LINE}\n{id}\n"))
 }
 
 /// Returns `None` if the file is missing or damaged.
-fn read(context: &Context, topic: &TopicName) -> Result<Option<KeyId>> {
-    let bytes = match read_small(context.storage.as_ref(), &path(context, topic)) {
+fn read(env: &LogEnv, topic: &TopicName) -> Result<Option<KeyId>> {
+    let bytes = match read_small(env.storage.as_ref(), &path(env, topic)) {
         Err(error) if error.is_corrupt() || error.is_unreadable() => None,
         bytes => bytes?,
     };
@@ -128,12 +128,12 @@ fn read(context: &Context, topic: &TopicName) -> Result<Option<KeyId>> {
 }
 
 /// Looks for a key that the keyring knows. The methods return true when they have found one.
-struct Search<'s> {
+struct KeySearch<'s> {
     cipher: &'s LogCipher,
     unknown: BTreeSet<KeyId>,
 }
 
-impl Search<'_> {
+impl KeySearch<'_> {
     fn any_of(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<bool> {
         for id in ids {
             if self.unknown.insert(id) && !matches!(self.cipher.find(id)?, Found::Unknown) {
@@ -145,16 +145,16 @@ impl Search<'_> {
 
     /// Asks for the noted key, and then for those in each partition. It reads their files, because the caller may not
     /// open other logs.
-    fn topic(&mut self, context: &Context, topic: &TopicName) -> Result<bool> {
-        if self.any_of(read(context, topic)?)? {
+    fn topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
+        if self.any_of(read(env, topic)?)? {
             return Ok(true);
         }
-        let storage = context.storage.as_ref();
-        for entry in storage.list(&context.root)? {
+        let storage = env.storage.as_ref();
+        for entry in storage.list(&env.root)? {
             let is_partition =
                 |(name, number): (&str, &str)| name == topic.as_str() && number.parse::<u32>().is_ok();
             if entry.name.rsplit_once('-').is_some_and(is_partition) {
-                match self.partition(storage, &context.root.join(&entry.name)) {
+                match self.partition(storage, &env.root.join(&entry.name)) {
                     // The other partitions can still tell.
                     Err(error) if error.is_not_found() || error.is_corrupt() || error.is_unreadable() => {}
                     Ok(false) => {}

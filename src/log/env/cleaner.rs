@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::log::Log;
-use crate::sync::{AtomicBool, Mutex, Ordering, Wake, Weak};
+use crate::sync::{AtomicBool, Mutex, Ordering, Timer, Weak};
 
 /// Work that can be requested. Requests for the same work count once.
 #[derive(Clone, Copy, Debug)]
@@ -19,7 +19,7 @@ pub(crate) enum CleanerWork {
 
 /// Files of removed segments that will be deleted later.
 #[derive(Debug)]
-pub(crate) struct Doomed {
+pub(crate) struct PendingDelete {
     /// When to delete them, on the monotonic clock.
     pub(crate) due: Duration,
     pub(crate) log: Weak<Log>,
@@ -35,8 +35,8 @@ pub(crate) struct CleanerQueue {
     requested: [AtomicBool; 3],
     /// The partitions with a limit in bytes that have closed a segment since retention last checked them.
     grown: Mutex<BTreeSet<(String, i32)>>,
-    deletes: Mutex<Vec<Doomed>>,
-    pub(crate) wake: Wake,
+    deletes: Mutex<Vec<PendingDelete>>,
+    pub(crate) wake: Timer,
 }
 
 impl CleanerQueue {
@@ -70,13 +70,13 @@ impl CleanerQueue {
         std::mem::take(&mut *self.grown.lock())
     }
 
-    pub(crate) fn add_delete(&self, files: Doomed) {
+    pub(crate) fn add_delete(&self, files: PendingDelete) {
         self.deletes.lock().push(files);
         self.wake.wake();
     }
 
     /// Removes the files that are due from the queue and returns them, or all of them if `all` is set.
-    pub(crate) fn take_deletes(&self, now: Duration, all: bool) -> Vec<Doomed> {
+    pub(crate) fn take_deletes(&self, now: Duration, all: bool) -> Vec<PendingDelete> {
         self.deletes.lock().extract_if(.., |files| all || files.due <= now).collect()
     }
 

@@ -8,22 +8,22 @@ mod quota;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::flush::multi_log::{Goal, Rounds};
+use super::flush::multi_log::{SyncRequest, SyncRounds};
 use super::flush::unsynced::UnsyncedLogs;
-use super::follower::watcher::Lookout;
+use super::follower::watcher::Watcher;
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
-use super::producers::outcomes::{Looked, Outcomes};
+use super::producers::outcomes::{DecisionWindow, Outcomes};
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
-use crate::sync::{Arc, AtomicBool, Helpers, Mutex, OnceLock, Ordering, Wake, Weak, callback};
-use crate::time::{Clock, Steady, Still, Trusted};
+use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, ThreadPool, Timer, Weak, callback};
+use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
 use crate::types::ReadOnly;
 use cleaner::CleanerQueue;
 use hooks::{Need, StoreHooks};
-use opened::Opened;
+use opened::OpenedLogs;
 use quota::Quota;
 
 /// The shortest time between two writes of the offset files.
@@ -31,7 +31,7 @@ pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The environment of the logs of one store.
 #[derive(Debug)]
-pub(crate) struct Context {
+pub(crate) struct LogEnv {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
     pub(crate) keyring: SharedKeyring,
@@ -39,16 +39,16 @@ pub(crate) struct Context {
     /// Set when the store has opened.
     hooks: OnceLock<Weak<dyn StoreHooks>>,
     pub(crate) clock: Arc<dyn Clock>,
-    checked_clock: Steady,
+    checked_clock: CheckedClock,
     /// When the store was opened, in milliseconds since 1970.
     pub(super) opened_ms: i64,
     /// The threads that work for a caller. Maintenance has other threads, so that it cannot delay a caller.
-    pub(crate) helpers: Helpers,
+    pub(crate) pool: ThreadPool,
     pub(crate) flush: FlushScheduler,
     pub(crate) cleaner: CleanerQueue,
     pub(crate) quota: Quota,
     pub(crate) producers: ProducerRegistry,
-    pub(crate) opened: Opened,
+    pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
     pub(super) index_memory: Arc<IndexMemory>,
 }
@@ -64,11 +64,11 @@ pub(crate) enum Mode {
         /// Which records are returned.
         shows: ReadOnly,
         /// Finds new records for waiting readers. Logs that nobody waits for have none.
-        lookout: Option<Arc<Lookout>>,
+        watcher: Option<Arc<Watcher>>,
     },
 }
 
-/// The arguments of [`Context::new`].
+/// The arguments of [`LogEnv::new`].
 pub(crate) struct EnvOptions {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) clock: Arc<dyn Clock>,
@@ -87,13 +87,13 @@ pub(crate) struct EnvOptions {
 /// Knows what has to be synced, and when.
 #[derive(Debug, Default)]
 pub(crate) struct FlushScheduler {
-    pub(super) rounds: Rounds,
+    pub(super) rounds: SyncRounds,
     pub(crate) unsynced: UnsyncedLogs,
     dirty_max: usize,
     /// Set if a recovery point has changed since the offset files were written.
     pub(crate) offset_files_due: AtomicBool,
     /// Wakes the thread that looks for work that is due.
-    pub(crate) timer: Wake,
+    pub(crate) timer: Timer,
 }
 
 /// What a store knows about all its producers.
@@ -104,15 +104,15 @@ pub(crate) struct ProducerRegistry {
     pub(super) expiration_ms: u64,
     pub(crate) outcomes: Outcomes,
     /// The first error that lost records after their producer or writer was dropped. Closing the store returns it.
-    pub(crate) unheard: Mutex<Option<Error>>,
+    pub(crate) unreported: Mutex<Option<Error>>,
 }
 
-impl Context {
-    pub(crate) fn new(options: EnvOptions) -> Context {
+impl LogEnv {
+    pub(crate) fn new(options: EnvOptions) -> LogEnv {
         let EnvOptions { storage, clock, root, keyring, mode, dirty_max, index_memory, .. } = options;
         let (names, expiration_ms) = (options.producer_names, options.producer_id_expiration_ms);
-        let checked_clock = Steady::default();
-        Context {
+        let checked_clock = CheckedClock::default();
+        LogEnv {
             storage,
             root,
             keyring,
@@ -121,12 +121,12 @@ impl Context {
             opened_ms: checked_clock.now(clock.as_ref()).now_ms,
             clock,
             checked_clock,
-            helpers: Helpers::new("logstead-io", options.threads),
+            pool: ThreadPool::new("logstead-io", options.threads),
             flush: FlushScheduler { dirty_max, ..Default::default() },
             cleaner: CleanerQueue::default(),
             quota: Quota::default(),
             producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
-            opened: Opened::default(),
+            opened: OpenedLogs::default(),
             pins: AllPins::default(),
             index_memory,
         }
@@ -134,13 +134,13 @@ impl Context {
 
     /// Returns the environment for logs of the same store that are read from another disk, such as one that does not
     /// change, or that show other records.
-    pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadOnly) -> Context {
-        Context::new(EnvOptions {
+    pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadOnly) -> LogEnv {
+        LogEnv::new(EnvOptions {
             storage,
             clock: Arc::clone(&self.clock),
             root: self.root.clone(),
             keyring: self.keyring.clone(),
-            mode: Mode::Reader { shows, lookout: None },
+            mode: Mode::Reader { shows, watcher: None },
             threads: 1,
             dirty_max: self.flush.dirty_max,
             producer_names: Arc::clone(&self.producers.names),
@@ -165,10 +165,10 @@ impl Context {
         matches!(self.mode, Mode::Reader { shows, .. } if shows == records)
     }
 
-    pub(crate) fn lookout(&self) -> Option<&Arc<Lookout>> {
+    pub(crate) fn watcher(&self) -> Option<&Arc<Watcher>> {
         match &self.mode {
             Mode::Writer { .. } => None,
-            Mode::Reader { lookout, .. } => lookout.as_ref(),
+            Mode::Reader { watcher, .. } => watcher.as_ref(),
         }
     }
 
@@ -196,12 +196,15 @@ impl Context {
 
     /// Calls `read`, which reads the ends of partitions, between two reads of the writer's decisions. In a writable
     /// store this calls nothing and returns `None`.
-    pub(crate) fn decisions_around(&self, read: impl FnOnce() -> Result<()>) -> Result<Option<Looked>> {
+    pub(crate) fn decisions_around(
+        &self,
+        read: impl FnOnce() -> Result<()>,
+    ) -> Result<Option<DecisionWindow>> {
         let Some(store) = self.is_read_only().then(|| self.hooks()).flatten() else { return Ok(None) };
         // If the decisions cannot be read, readers wait for the markers.
         let before = store.decided().unwrap_or_default();
         read()?;
-        Ok(Some(Looked { before, after: store.decided().unwrap_or_default() }))
+        Ok(Some(DecisionWindow { before, after: store.decided().unwrap_or_default() }))
     }
 
     // ───────── space
@@ -242,26 +245,26 @@ impl Context {
     // ───────── time
 
     /// Returns the time that determines the age of records.
-    pub(crate) fn trusted_now(&self) -> Trusted {
+    pub(crate) fn checked_now(&self) -> CheckedTime {
         self.checked_clock.now(self.clock.as_ref())
     }
 
     /// Uses the wall clock from now on, however far it has jumped.
     pub(crate) fn trust_clock(&self) {
-        self.checked_clock.believe(self.clock.as_ref());
+        self.checked_clock.trust_wall_clock(self.clock.as_ref());
     }
 
     /// Keeps this thread from calling the user's clock until the guard is dropped. Called before taking a
     /// lock under which the time is needed.
-    pub(crate) fn hold_clock(&self) -> Still {
-        Still::begin(self.clock.as_ref())
+    pub(crate) fn freeze_clock(&self) -> ClockFreeze {
+        ClockFreeze::begin(self.clock.as_ref())
     }
 
     // ───────── syncs
 
     /// Waits until the records are synced or have failed. Returns false if the time was up first.
-    pub(crate) fn sync_together(&self, goal: &Arc<Goal>, deadline: Option<Instant>) -> bool {
-        self.flush.rounds.sync(&self.helpers, goal, deadline)
+    pub(crate) fn sync_together(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
+        self.flush.rounds.sync(&self.pool, request, deadline)
     }
 
     /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay
@@ -288,10 +291,10 @@ impl Context {
     }
 
     /// Keeps the first error that could not be returned to anyone.
-    pub(crate) fn note_unheard(&self, error: Error) {
+    pub(crate) fn record_unreported(&self, error: Error) {
         // If the topic was deleted, its records are not missed.
         if !matches!(error.kind(), ErrorKind::TopicDeleted { .. }) {
-            self.producers.unheard.lock().get_or_insert(error);
+            self.producers.unreported.lock().get_or_insert(error);
         }
     }
 }

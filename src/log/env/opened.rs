@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The end is noted with the partition locked, before anything can be appended.
-//! - Code that asks a partition for its log first handles what was noted (`Context::check_opened`), with no lock
+//! - Code that asks a partition for its log first handles what was noted (`LogEnv::check_opened`), with no lock
 //!   held.
 
 use std::collections::{BTreeMap, HashMap};
@@ -27,7 +27,7 @@ pub(crate) struct OpenedLog {
 
 /// What was noted and not handled yet, in order.
 #[derive(Debug, Default)]
-struct Fresh {
+struct UncheckedLogs {
     logs: Vec<OpenedLog>,
     /// How many logs were noted before the first one in `logs`.
     before: usize,
@@ -35,13 +35,13 @@ struct Fresh {
 
 /// The logs that a store has opened, and those of them that were not handled yet.
 #[derive(Debug, Default)]
-pub(crate) struct Opened {
+pub(crate) struct OpenedLogs {
     ends: Mutex<HashMap<Arc<str>, BTreeMap<i32, Offset>>>,
-    fresh: Mutex<Fresh>,
+    fresh: Mutex<UncheckedLogs>,
     pending: AtomicBool,
 }
 
-impl Opened {
+impl OpenedLogs {
     pub(crate) fn note(&self, topic: Arc<str>, partition: i32, end: Offset) {
         let before = self.ends.lock().entry(Arc::clone(&topic)).or_default().insert(partition, end);
         let mut fresh = self.fresh.lock();
@@ -54,14 +54,14 @@ impl Opened {
         self.pending.load(Ordering::Acquire)
     }
 
-    /// Returns what was noted and not handled yet, and a number for [`Opened::settled`]. Several threads may
+    /// Returns what was noted and not handled yet, and a number for [`OpenedLogs::settled`]. Several threads may
     /// get the same logs.
     pub(crate) fn fresh(&self) -> (Vec<OpenedLog>, usize) {
         let fresh = self.fresh.lock();
         (fresh.logs.clone(), fresh.before + fresh.logs.len())
     }
 
-    /// Notes that everything is handled that [`Opened::fresh`] has returned with this number.
+    /// Notes that everything is handled that [`OpenedLogs::fresh`] has returned with this number.
     pub(crate) fn settled(&self, up_to: usize) {
         let mut fresh = self.fresh.lock();
         let done = up_to.saturating_sub(fresh.before).min(fresh.logs.len());
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn noted_ends_stay_until_they_are_settled_and_reopening_is_marked() {
-        let opened = Opened::default();
+        let opened = OpenedLogs::default();
         opened.note("t".into(), 0, 5);
         let (first, up_to) = opened.fresh();
         assert_eq!(first, [OpenedLog { topic: "t".into(), partition: 0, end: 5, again: false }]);

@@ -22,7 +22,7 @@ impl Quota {
     pub(crate) fn begin(&self, limit: u64, used: u64) {
         // This is called only once, when the store is opened.
         let _ = self.limit.set(limit);
-        self.took(used);
+        self.add(used);
     }
 
     pub(crate) fn limit(&self) -> Option<u64> {
@@ -39,7 +39,7 @@ impl Quota {
         self.tight.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn took(&self, bytes: u64) {
+    pub(crate) fn add(&self, bytes: u64) {
         if let Some(limit) = self.limit() {
             let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
             if used > limit - limit / 16 {
@@ -48,7 +48,7 @@ impl Quota {
         }
     }
 
-    pub(crate) fn gave_back(&self, bytes: u64) {
+    pub(crate) fn subtract(&self, bytes: u64) {
         if let Some(limit) = self.limit() {
             let less = |used: u64| Some(used.saturating_sub(bytes));
             let before = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).unwrap_or(0);
@@ -78,7 +78,7 @@ impl Quota {
         ErrorKind::StoreFull { max_store_bytes, used_bytes: self.used(), held }.into()
     }
 
-    pub(crate) fn note_held(&self, held: Vec<HeldSpace>) {
+    pub(crate) fn set_held(&self, held: Vec<HeldSpace>) {
         *self.held.lock() = held.into();
     }
 
@@ -101,14 +101,14 @@ mod tests {
     #[test]
     fn a_quota_counts_used_bytes_and_reports_when_little_is_left() {
         let quota = Quota::default();
-        quota.took(1 << 60);
+        quota.add(1 << 60);
         quota.admit(1 << 60).unwrap();
         assert!(!quota.is_tight(), "without a limit nothing is full");
         let quota = Quota::default();
         quota.begin(1_600, 1_000);
-        quota.took(400);
+        quota.add(400);
         assert!(!quota.is_tight());
-        quota.took(101);
+        quota.add(101);
         assert!(quota.is_tight());
         quota.admit(99).unwrap();
         let error = quota.admit(100).unwrap_err();
@@ -117,11 +117,11 @@ mod tests {
             error.kind(),
             ErrorKind::StoreFull { max_store_bytes: 1_600, used_bytes: 1_501, .. }
         ));
-        quota.took(99);
-        quota.gave_back(1_500);
+        quota.add(99);
+        quota.subtract(1_500);
         assert!(!quota.is_tight());
         assert_eq!(quota.used(), 100);
-        quota.gave_back(1_000);
+        quota.subtract(1_000);
         assert_eq!(quota.used(), 0);
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Committed {
 
 /// What the file tells a reader in another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Slot {
+pub(crate) enum FileContent {
     Absent,
     /// All zeros: the writer publishes no committed end.
     Empty,
@@ -45,21 +45,21 @@ pub(crate) enum Slot {
 /// How often the file is read if its checksum is wrong, because a writer may be changing it.
 const ATTEMPTS: usize = 100;
 
-impl Slot {
-    pub(crate) fn read(file: &dyn File) -> Result<Slot> {
+impl FileContent {
+    pub(crate) fn read(file: &dyn File) -> Result<FileContent> {
         let mut bytes = [0; Committed::BYTES];
         for _ in 0..ATTEMPTS {
             let read = file.read_at(&mut bytes, 0)?;
             let bytes = bytes.get(..read).unwrap_or_default();
             if bytes.iter().all(|byte| *byte == 0) {
-                return Ok(Slot::Empty);
+                return Ok(FileContent::Empty);
             }
             if let Some(committed) = Committed::decode(bytes) {
-                return Ok(Slot::At(committed));
+                return Ok(FileContent::At(committed));
             }
             std::hint::spin_loop();
         }
-        Ok(Slot::Unreadable)
+        Ok(FileContent::Unreadable)
     }
 }
 
@@ -93,9 +93,9 @@ impl Committed {
     /// Reads the committed end from a partition's directory. Returns `None` if the file proves nothing.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Committed>> {
         match storage.open(&dir.join(FILE_NAME), Open::Read) {
-            Ok(file) => match Slot::read(file.as_ref())? {
-                Slot::At(committed) => Ok(Some(committed)),
-                Slot::Absent | Slot::Empty | Slot::Unreadable => Ok(None),
+            Ok(file) => match FileContent::read(file.as_ref())? {
+                FileContent::At(committed) => Ok(Some(committed)),
+                FileContent::Absent | FileContent::Empty | FileContent::Unreadable => Ok(None),
             },
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
@@ -240,8 +240,8 @@ impl CommittedFile {
     /// a log from opening.
     pub(in crate::log) fn open(&self, log: &LogCore) {
         let path = log.dir.join(FILE_NAME);
-        let file = match log.context.storage.open(&path, Open::Write) {
-            Err(error) if error.is_not_found() => log.context.storage.open(&path, Open::New),
+        let file = match log.env.storage.open(&path, Open::Write) {
+            Err(error) if error.is_not_found() => log.env.storage.open(&path, Open::New),
             other => other,
         };
         if let Ok(file) = file {

@@ -14,18 +14,18 @@ pub(crate) trait Completion: std::fmt::Debug + Send + Sync {
 
 #[derive(Debug, Default)]
 pub(super) struct Completions {
-    queue: Mutex<Queue>,
+    queue: Mutex<CompletionQueue>,
     len: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
+struct CompletionQueue {
     waiting: VecDeque<(Offset, Arc<dyn Completion>)>,
     /// Whether a thread is calling completions.
     running: bool,
 }
 
-impl Queue {
+impl CompletionQueue {
     /// Removes and returns the first completion, if the outcome for its records is known.
     fn next(&mut self, log: &Log) -> Option<(Arc<dyn Completion>, Result<Durability>)> {
         let end = self.waiting.front()?.0;
@@ -52,13 +52,13 @@ impl Log {
         self.run_completions();
     }
 
-    /// Calls the completions whose outcome is known. If this thread has a [`callback::Hold`], this happens
+    /// Calls the completions whose outcome is known. If this thread has a [`callback::DelayedNotifications`], this happens
     /// when it ends.
     pub(crate) fn run_completions(self: &Arc<Self>) {
         // No completion is missed: the high watermark was moved before this, and a thread that adds a
         // completion reads it afterwards.
         if self.flush.completions.len.load(Ordering::SeqCst) > 0 {
-            callback::tell(Arc::clone(self) as Arc<dyn callback::Listener>);
+            callback::notify(Arc::clone(self) as Arc<dyn callback::Listener>);
         }
     }
 }

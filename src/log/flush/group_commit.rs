@@ -2,7 +2,7 @@
 //! no lock that an append needs.
 //!
 //! The leader notes the end of the log, syncs, moves the high watermark to that end and wakes the other
-//! threads. One of them leads next. It waits a moment for the others to append again ([`Lead::gather`]), so
+//! threads. One of them leads next. It waits a moment for the others to append again ([`LeaderGuard::gather`]), so
 //! its sync covers all of them.
 
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 /// Whether a thread leads a sync, and who waits for it.
 #[derive(Debug, Default)]
-pub(super) struct Flush {
+pub(super) struct SyncLeader {
     leading: AtomicBool,
     /// How often a thread has become the leader.
     leads: AtomicU64,
@@ -30,7 +30,7 @@ pub(super) struct Flush {
     done: Condvar,
 }
 
-impl Flush {
+impl SyncLeader {
     fn try_lead(&self) -> bool {
         let leads = !self.leading.swap(true, Ordering::SeqCst);
         self.leads.fetch_add(leads.into(), Ordering::Relaxed);
@@ -54,7 +54,7 @@ impl Flush {
         self.done.notify_all();
     }
 
-    /// Waits until the leader is done or [`Flush::wake_all`] is called. Returns at once if there is no
+    /// Waits until the leader is done or [`SyncLeader::wake_all`] is called. Returns at once if there is no
     /// leader, and false if the time was up.
     fn wait(&self, deadline: Option<Instant>) -> bool {
         let mut waiting = self.waiting.lock();
@@ -67,19 +67,19 @@ impl Flush {
 
 /// The right to sync a log, which one thread has at a time. Dropping it lets another thread have it.
 #[derive(Debug)]
-pub(crate) struct Lead<'l> {
+pub(crate) struct LeaderGuard<'l> {
     log: &'l Arc<Log>,
     _busy: callback::Busy,
 }
 
-impl Drop for Lead<'_> {
+impl Drop for LeaderGuard<'_> {
     fn drop(&mut self) {
         self.log.flush.leader.end_lead();
         self.log.run_completions();
     }
 }
 
-impl Lead<'_> {
+impl LeaderGuard<'_> {
     /// Gives the threads that the last leader has woken time to append again, so that the next sync covers
     /// all of them and not only the first.
     pub(crate) fn gather(&self) {
@@ -99,11 +99,11 @@ impl Lead<'_> {
 
 impl Log {
     /// Makes this thread the leader, unless there is one.
-    pub(crate) fn try_lead(self: &Arc<Self>) -> Option<Lead<'_>> {
-        self.flush.leader.try_lead().then(|| Lead { log: self, _busy: callback::Busy::begin() })
+    pub(crate) fn try_lead(self: &Arc<Self>) -> Option<LeaderGuard<'_>> {
+        self.flush.leader.try_lead().then(|| LeaderGuard { log: self, _busy: callback::Busy::begin() })
     }
 
-    pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Lead<'_>> {
+    pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<LeaderGuard<'_>> {
         loop {
             match self.try_lead() {
                 Some(lead) => return Some(lead),
@@ -145,7 +145,7 @@ impl Log {
 
     /// Called when an append finds too many unsynced bytes. Leads a sync, or waits for the thread that leads
     /// one. The caller must hold nothing that a leader waits for. Returns false if the time was up.
-    pub(crate) fn let_sync_go_first(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
+    pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         // Another thread may have synced in the meantime, so that there is room again.
@@ -162,12 +162,12 @@ impl Log {
     /// Does the sync that is due in a `Disk` topic after `flush.ms`, and in a `PageCache` topic after a
     /// segment was sealed. Does nothing if another thread syncs.
     pub(crate) fn sync_due(self: &Arc<Self>) -> Result<()> {
-        self.try_lead().map_or(Ok(()), Lead::commit)
+        self.try_lead().map_or(Ok(()), LeaderGuard::commit)
     }
 
     /// Syncs everything, also in a `PageCache` topic. No other thread can sync before the returned value is
     /// dropped.
-    pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<Lead<'_>> {
+    pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<LeaderGuard<'_>> {
         let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.sync(true)?;
         Ok(lead)
@@ -222,7 +222,7 @@ impl Log {
         // of its records.
         let proven = if active_too { end } else { active.base() };
         if self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel) < proven {
-            self.context.ask_for_offset_files();
+            self.env.ask_for_offset_files();
         }
         self.flush.unsynced.end();
         if commits {
@@ -231,7 +231,7 @@ impl Log {
             }
             active.show(position);
             self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
-            self.bells.ring();
+            self.waiters.notify();
         }
         Ok((active, position, end))
     }
@@ -251,13 +251,13 @@ impl Log {
                 let _ = segment.cut_uncommitted();
             }
         }
-        self.tell_failure();
+        self.notify_failure();
         poisoned
     }
 
     /// Syncs and writes `logstead-committed`. From now on that file tells readers in other processes what is
     /// committed.
-    pub(in crate::log) fn begin_to_tell(self: &Arc<Self>) {
+    pub(in crate::log) fn start_committed_file(self: &Arc<Self>) {
         let Some(_lead) = self.lead_until(None) else { return };
         // If the sync fails, the next append returns the error.
         if let Ok((active, position, end)) = self.sync(true) {
@@ -266,7 +266,7 @@ impl Log {
     }
 
     /// Clears `logstead-committed`. From now on readers in other processes return everything that is written.
-    pub(in crate::log) fn cease_to_tell(self: &Arc<Self>) {
+    pub(in crate::log) fn clear_committed_file(self: &Arc<Self>) {
         // Waits for the current leader, because it may be about to write the file.
         let Some(_lead) = self.lead_until(None) else { return };
         self.flush.committed_file.clear();

@@ -10,13 +10,13 @@ pub(super) mod unsynced;
 use crate::metrics::SyncCounter;
 use committed_file::CommittedFile;
 use completions::Completions;
-use group_commit::Flush;
+use group_commit::SyncLeader;
 use unsynced::Unsynced;
 
 /// The state of the syncs of one log.
 #[derive(Debug, Default)]
 pub(super) struct LogFlush {
-    leader: Flush,
+    leader: SyncLeader,
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,

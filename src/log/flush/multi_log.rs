@@ -11,18 +11,18 @@ use std::time::{Duration, Instant};
 use super::gather::gather;
 use crate::error::{Error, Result};
 use crate::log::Log;
-use crate::sync::{Arc, Condvar, Helpers, Mutex, OnceLock};
+use crate::sync::{Arc, Condvar, Mutex, OnceLock, ThreadPool};
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
-pub(crate) struct Rounds {
-    queue: Mutex<Queue>,
+pub(crate) struct SyncRounds {
+    queue: Mutex<RoundQueue>,
     moved: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct Queue {
-    waiting: Vec<Arc<Goal>>,
+struct RoundQueue {
+    waiting: Vec<Arc<SyncRequest>>,
     /// A thread syncs the logs of its round.
     is_syncing: bool,
     /// How many threads the next round can have: those that have waited for the end of the last one, and those that
@@ -34,15 +34,15 @@ struct Queue {
 
 /// The records for which a thread waits.
 #[derive(Debug)]
-pub(crate) struct Goal {
-    parts: Vec<Part>,
+pub(crate) struct SyncRequest {
+    parts: Vec<SyncTarget>,
     /// Set once the goal is reached, or has failed.
-    failed: OnceLock<Arc<Failed>>,
+    failed: OnceLock<Arc<SyncErrors>>,
 }
 
 /// The records of a log up to an offset.
 #[derive(Clone, Debug)]
-struct Part {
+struct SyncTarget {
     log: Arc<Log>,
     end: Offset,
     /// They must be synced even if their topic does not require it.
@@ -50,26 +50,28 @@ struct Part {
 }
 
 /// The errors of logs that could not be synced, by the number of the log.
-type Failed = BTreeMap<u64, Error>;
+type SyncErrors = BTreeMap<u64, Error>;
 
-impl Goal {
+impl SyncRequest {
     /// Everything that was written to these logs before the call is synced, whatever the durability of the topics.
-    pub(crate) fn durable(logs: impl IntoIterator<Item = Arc<Log>>) -> Arc<Goal> {
-        Goal::new(logs.into_iter().map(|log| Part { end: log.log_end(), log, durable: true }).collect())
+    pub(crate) fn durable(logs: impl IntoIterator<Item = Arc<Log>>) -> Arc<SyncRequest> {
+        SyncRequest::new(
+            logs.into_iter().map(|log| SyncTarget { end: log.log_end(), log, durable: true }).collect(),
+        )
     }
 
     /// Each log is committed up to its end here.
-    pub(crate) fn committed(ends: impl IntoIterator<Item = (Arc<Log>, Offset)>) -> Arc<Goal> {
-        Goal::new(ends.into_iter().map(|(log, end)| Part { log, end, durable: false }).collect())
+    pub(crate) fn committed(ends: impl IntoIterator<Item = (Arc<Log>, Offset)>) -> Arc<SyncRequest> {
+        SyncRequest::new(ends.into_iter().map(|(log, end)| SyncTarget { log, end, durable: false }).collect())
     }
 
-    fn new(parts: Vec<Part>) -> Arc<Goal> {
-        Arc::new(Goal { parts, failed: OnceLock::new() })
+    fn new(parts: Vec<SyncTarget>) -> Arc<SyncRequest> {
+        Arc::new(SyncRequest { parts, failed: OnceLock::new() })
     }
 
     /// Returns true if nothing is left to wait for. This does not change any more.
     pub(in crate::log) fn is_over(&self) -> bool {
-        if self.failed.get().is_none() && self.parts.iter().all(Part::is_reached) {
+        if self.failed.get().is_none() && self.parts.iter().all(SyncTarget::is_reached) {
             let _ = self.failed.set(Arc::default());
         }
         self.failed.get().is_some()
@@ -81,7 +83,7 @@ impl Goal {
     }
 }
 
-impl Part {
+impl SyncTarget {
     fn is_reached(&self) -> bool {
         match self.durable {
             true => self.log.is_synced(self.end) && self.log.failure().is_none(),
@@ -101,40 +103,40 @@ impl Part {
         }
     }
 
-    fn include(&mut self, other: &Part) {
+    fn include(&mut self, other: &SyncTarget) {
         self.end = self.end.max(other.end);
         self.durable |= other.durable;
     }
 }
 
-impl Rounds {
+impl SyncRounds {
     /// Waits until the goal is reached or has failed, and syncs for other threads too if no other thread does.
     /// Returns false if the time was up first.
     pub(in crate::log) fn sync(
         &self,
-        helpers: &Helpers,
-        goal: &Arc<Goal>,
+        pool: &ThreadPool,
+        request: &Arc<SyncRequest>,
         deadline: Option<Instant>,
     ) -> bool {
-        if goal.is_over() {
+        if request.is_over() {
             return true;
         }
-        if let [part] = goal.parts.as_slice()
+        if let [part] = request.parts.as_slice()
             && !part.durable
         {
             return part.log.wait_committed(part.end, deadline).unwrap_or_else(|error| {
                 let failed = BTreeMap::from([(part.log.instance(), error)]);
-                goal.failed.set(Arc::new(failed)).is_ok()
+                request.failed.set(Arc::new(failed)).is_ok()
             });
         }
         let mut queue = self.queue.lock();
-        queue.waiting.push(Arc::clone(goal));
+        queue.waiting.push(Arc::clone(request));
         while queue.is_syncing {
             let in_time = self.moved.wait_until(&mut queue, deadline);
             // The round that has just ended may have included this goal, or synced the same records.
-            let is_over = goal.is_over();
+            let is_over = request.is_over();
             if is_over || !in_time {
-                queue.waiting.retain(|other| !Arc::ptr_eq(other, goal));
+                queue.waiting.retain(|other| !Arc::ptr_eq(other, request));
                 return is_over;
             }
         }
@@ -142,12 +144,12 @@ impl Rounds {
         let (expected, last_round) = (queue.expected, queue.took);
         drop(queue);
         gather(last_round, || self.queue.lock().waiting.len() >= expected);
-        let goals = std::mem::take(&mut self.queue.lock().waiting);
-        let round = Round { rounds: self, leader: goal, goals, began: Instant::now() };
-        let failed = Arc::new(sync_all_of(helpers, &round.goals));
-        for goal in &round.goals {
+        let requests = std::mem::take(&mut self.queue.lock().waiting);
+        let round = Round { rounds: self, leader: request, requests, began: Instant::now() };
+        let failed = Arc::new(sync_all_of(pool, &round.requests));
+        for request in &round.requests {
             // If the goal was reached already, this is ignored.
-            let _ = goal.failed.set(Arc::clone(&failed));
+            let _ = request.failed.set(Arc::clone(&failed));
         }
         true
     }
@@ -155,9 +157,9 @@ impl Rounds {
 
 /// A round that is being synced. Dropping it lets the next one begin.
 struct Round<'r> {
-    rounds: &'r Rounds,
-    leader: &'r Arc<Goal>,
-    goals: Vec<Arc<Goal>>,
+    rounds: &'r SyncRounds,
+    leader: &'r Arc<SyncRequest>,
+    requests: Vec<Arc<SyncRequest>>,
     began: Instant,
 }
 
@@ -165,36 +167,38 @@ impl Drop for Round<'_> {
     fn drop(&mut self) {
         // The thread of a transaction has something else to sync first.
         let may_come_again =
-            self.goals.iter().filter(|goal| !goal.parts.iter().any(|part| part.durable)).count();
+            self.requests.iter().filter(|request| !request.parts.iter().any(|part| part.durable)).count();
         let mut queue = self.rounds.queue.lock();
         queue.is_syncing = false;
         queue.expected = may_come_again + queue.waiting.len();
         queue.took = self.began.elapsed();
         // If the leader has panicked, one of the others leads them again.
-        let is_left = |goal: &&Arc<Goal>| goal.failed.get().is_none() && !Arc::ptr_eq(goal, self.leader);
-        queue.waiting.extend(self.goals.iter().filter(is_left).cloned());
+        let is_left = |request: &&Arc<SyncRequest>| {
+            request.failed.get().is_none() && !Arc::ptr_eq(request, self.leader)
+        };
+        queue.waiting.extend(self.requests.iter().filter(is_left).cloned());
         self.rounds.moved.notify_all();
     }
 }
 
 /// Syncs the logs of these goals, each log once.
-fn sync_all_of(helpers: &Helpers, round: &[Arc<Goal>]) -> Failed {
-    let mut parts: BTreeMap<u64, Part> = BTreeMap::new();
-    for part in round.iter().flat_map(|goal| &goal.parts).filter(|part| !part.is_reached()) {
+fn sync_all_of(pool: &ThreadPool, round: &[Arc<SyncRequest>]) -> SyncErrors {
+    let mut parts: BTreeMap<u64, SyncTarget> = BTreeMap::new();
+    for part in round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached()) {
         let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
         known.include(part);
     }
-    let failed: Arc<Mutex<Failed>> = Arc::default();
+    let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);
     // The errors are collected by log.
-    let _ = helpers.for_each(parts.into_values().collect(), move |part: &Part| {
+    let _ = pool.for_each(parts.into_values().collect(), move |part: &SyncTarget| {
         part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
     });
     std::mem::take(&mut *failed.lock())
 }
 
 #[cfg(test)]
-impl Rounds {
+impl SyncRounds {
     pub(in crate::log) fn is_syncing(&self) -> bool {
         self.queue.lock().is_syncing
     }

@@ -151,14 +151,13 @@ impl Log {
 
     /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` in a `Disk` topic, and at
     /// once if a segment of a `PageCache` topic was sealed.
-    pub(in crate::log) fn note_unsynced(self: &Arc<Self>) {
+    pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
         let is_due = self.settings.on_disk() || self.flush.unsynced.sealed_len() > 0;
-        let is_new =
-            !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.context.flush.unsynced.add(self);
+        let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
         if !is_due {
             return;
         }
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
         let since_ms = &self.flush.unsynced.since_ms;
         let is_first = since_ms.load(Ordering::SeqCst) == 0
@@ -166,14 +165,14 @@ impl Log {
         if (is_new || is_first)
             && let Some(due) = self.sync_due_at()
         {
-            self.context.flush.timer.wake_by(now, due);
+            self.env.flush.timer.wake_by(now, due);
         }
     }
 
     /// Has the maintenance threads sync the log at once. To be called after an append.
     pub(crate) fn ask_for_sync(&self) {
         self.flush.unsynced.since_ms.store(AT_ONCE, Ordering::SeqCst);
-        self.context.flush.timer.wake();
+        self.env.flush.timer.wake();
     }
 
     /// Has the maintenance threads sync the log after this time, unless another sync comes first. To be called
@@ -182,12 +181,12 @@ impl Log {
         if !self.settings.on_disk() {
             return;
         }
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
         let is_later = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
-            self.context.flush.timer.wake_by(now, now + wait);
+            self.env.flush.timer.wake_by(now, now + wait);
         }
     }
 
@@ -212,7 +211,7 @@ impl Log {
         if sealed > SEALED_MAX || self.flush.unsynced.bytes() > self.config().flush_bytes {
             self.ask_for_sync();
         }
-        self.context.bound_dirty();
+        self.env.bound_dirty();
         Ok(())
     }
 
@@ -228,7 +227,7 @@ impl Log {
                 self.sync_all()?;
             }
         }
-        self.context.bound_dirty();
+        self.env.bound_dirty();
         Ok(())
     }
 }

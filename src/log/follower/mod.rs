@@ -24,11 +24,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use super::flush::committed_file::{Committed, FILE_NAME, Slot};
+use super::flush::committed_file::{Committed, FILE_NAME, FileContent};
 use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs, read_offsets};
 use super::recovery::open::Opening;
 use super::recovery::start::confirmed;
-use super::{Context, Log, OpenHints, checkpoint, compact};
+use super::{Log, LogEnv, OpenHints, checkpoint, compact};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::BatchHeader;
@@ -55,18 +55,18 @@ const INDEXES_MAX: usize = 8;
 
 /// What a log needs to follow its writer.
 #[derive(Debug)]
-pub(super) struct Follow {
-    state: Mutex<State>,
-    /// Whether the [`Lookout`](watcher::Lookout) knows that readers wait for this log.
+pub(super) struct FollowerState {
+    state: Mutex<FollowerProgress>,
+    /// Whether the [`Watcher`](watcher::Watcher) knows that readers wait for this log.
     announced: AtomicBool,
     /// The closed segments that were read last, whose indexes may be in memory.
     recent: Mutex<VecDeque<Arc<Segment>>>,
 }
 
-impl Default for Follow {
+impl Default for FollowerState {
     fn default() -> Self {
-        Follow {
-            state: Mutex::ranked(Rank::Follow, State::default()),
+        FollowerState {
+            state: Mutex::ranked(Rank::Follow, FollowerProgress::default()),
             announced: AtomicBool::new(false),
             recent: Mutex::ranked(Rank::RecentSegments, VecDeque::new()),
         }
@@ -74,12 +74,12 @@ impl Default for Follow {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct FollowerProgress {
     slot: Option<Arc<dyn File>>,
     /// Whether a committed end was published at the last check.
-    told: bool,
+    has_committed_end: bool,
     /// Whether there are records but no committed end, although there should be one.
-    unsure: bool,
+    lacks_committed_end: bool,
     /// The position and the header of the last batch, if no committed end is published.
     last: Option<(u64, [u8; BATCH_HEADER_BYTES])>,
     /// When the names in the directory were last compared, on the monotonic clock.
@@ -97,7 +97,7 @@ struct State {
 }
 
 /// How far new batches were read.
-struct Noted {
+struct NewBatches {
     end: u64,
     next_offset: Offset,
     /// The position of the last new batch.
@@ -118,21 +118,21 @@ enum Reload {
 /// Keeps a log up to date with the process that writes it.
 pub(crate) struct Follower<'l> {
     log: &'l Log,
-    follow: &'l Follow,
+    follow: &'l FollowerState,
 }
 
 impl<'l> Follower<'l> {
-    pub(super) fn of(log: &'l Log, follow: &'l Follow) -> Self {
+    pub(super) fn of(log: &'l Log, follow: &'l FollowerState) -> Self {
         Follower { log, follow }
     }
 
     /// Prepares a log that was just opened.
     pub(super) fn begin(&self) -> Result<()> {
-        let context = &self.log.context;
-        let _still = context.hold_clock();
+        let env = &self.log.env;
+        let _frozen = env.freeze_clock();
         let mut state = self.follow.state.lock();
-        state.compared_at = context.clock.monotonic();
-        state.is_copy = checkpoint::is_finished(context.storage.as_ref(), &context.root)?.is_some();
+        state.compared_at = env.clock.monotonic();
+        state.is_copy = checkpoint::is_finished(env.storage.as_ref(), &env.root)?.is_some();
         state.identity = self.identity()?;
         // The start that the store read when it was opened may be outdated.
         self.take_start()?;
@@ -143,25 +143,25 @@ impl<'l> Follower<'l> {
     /// or cut files meanwhile. If a checkpoint is being refreshed, this waits for a moment.
     #[cold]
     pub(super) fn reload_after(&self, error: &Error, is_last_attempt: bool) -> Result<bool> {
-        let context = &self.log.context;
+        let env = &self.log.env;
         if !error.is_moved() && !matches!(error.kind(), ErrorKind::Corrupt { .. }) {
             return Ok(false);
         }
-        let _still = context.hold_clock();
+        let _frozen = env.freeze_clock();
         let mut state = self.follow.state.lock();
         let reloads = state.reloads;
         match error.is_moved() {
             true => self.reload(&mut state, Reload::Moved)?,
-            false => self.look_with(&mut state, Duration::ZERO)?,
+            false => self.refresh_locked(&mut state, Duration::ZERO)?,
         }
         if state.reloads != reloads {
             return Ok(true);
         }
-        if !(error.is_moved() && state.is_copy && checkpoint::is_unfinished(context)) {
+        if !(error.is_moved() && state.is_copy && checkpoint::is_unfinished(env)) {
             return Ok(false);
         }
         if is_last_attempt {
-            return Err(checkpoint::unfinished(&context.root));
+            return Err(checkpoint::unfinished(&env.root));
         }
         drop(state);
         std::thread::sleep(PAUSE);
@@ -169,39 +169,39 @@ impl<'l> Follower<'l> {
     }
 
     /// Takes over what the writer has done since the last check.
-    pub(super) fn look(&self) -> Result<()> {
-        self.look_closely(NAMES_AGE)
+    pub(super) fn refresh(&self) -> Result<()> {
+        self.refresh_within(NAMES_AGE)
     }
 
-    /// Like [`Follower::look`]. Compares the names in the directory if the last comparison is `names_age` old.
-    fn look_closely(&self, names_age: Duration) -> Result<()> {
+    /// Like [`Follower::refresh`]. Compares the names in the directory if the last comparison is `names_age` old.
+    fn refresh_within(&self, names_age: Duration) -> Result<()> {
         let before = self.log.high_watermark();
         let looked = {
-            let _still = self.log.context.hold_clock();
-            self.look_with(&mut self.follow.state.lock(), names_age)
+            let _frozen = self.log.env.freeze_clock();
+            self.refresh_locked(&mut self.follow.state.lock(), names_age)
         };
         if self.log.high_watermark() != before || looked.is_err() {
-            self.log.bells.ring();
+            self.log.waiters.notify();
         }
         looked
     }
 
     /// Returns true if there are records after the known end but no committed end, although these settings
     /// require one. The settings may have changed.
-    pub(crate) fn is_unsure(&self) -> bool {
-        self.follow.state.lock().unsure
+    pub(crate) fn lacks_committed_end(&self) -> bool {
+        self.follow.state.lock().lacks_committed_end
     }
 
-    fn look_with(&self, state: &mut State, names_age: Duration) -> Result<()> {
+    fn refresh_locked(&self, state: &mut FollowerProgress, names_age: Duration) -> Result<()> {
         if state.gone {
             return Err(self.deleted());
         }
-        let compares = self.log.context.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
+        let compares = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
         if compares || state.is_copy {
             // The name may now lead to another file.
             state.slot = None;
         }
-        let reload = match self.take_news(state) {
+        let reload = match self.take_new_batches(state) {
             Ok(None) if compares => self.compare_names(state),
             other => other,
         };
@@ -214,43 +214,44 @@ impl<'l> Follower<'l> {
     }
 
     /// Adds what comes after the known end, or returns why the files must be opened again.
-    fn take_news(&self, state: &mut State) -> Result<Option<Reload>> {
-        (state.told, state.unsure) = (false, false);
-        if !self.log.contiguous || self.log.context.shows(ReadOnly::Written) {
+    fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
+        (state.has_committed_end, state.lacks_committed_end) = (false, false);
+        if !self.log.contiguous || self.log.env.shows(ReadOnly::Written) {
             return self.take_written(state);
         }
         let slot = self.read_slot(state)?;
-        state.told = matches!(slot, Slot::At(_));
+        state.has_committed_end = matches!(slot, FileContent::At(_));
         match slot {
-            Slot::At(committed) => self.take_committed(state, committed),
-            Slot::Absent if self.log.config().durability == Durability::Disk => {
+            FileContent::At(committed) => self.take_committed(state, committed),
+            FileContent::Absent if self.log.config().durability == Durability::Disk => {
                 // The writer creates this file before the first record, unless that failed.
                 let active = self.log.segments.last();
-                state.unsure = active.is_some_and(|active| active.is_outgrown().unwrap_or(false));
+                state.lacks_committed_end =
+                    active.is_some_and(|active| active.is_outgrown().unwrap_or(false));
                 Ok(None)
             }
-            Slot::Unreadable => Ok(None),
-            Slot::Absent | Slot::Empty => self.take_written(state),
+            FileContent::Unreadable => Ok(None),
+            FileContent::Absent | FileContent::Empty => self.take_written(state),
         }
     }
 
-    fn read_slot(&self, state: &mut State) -> Result<Slot> {
+    fn read_slot(&self, state: &mut FollowerProgress) -> Result<FileContent> {
         let file = match &state.slot {
             Some(file) => file,
-            None => match self.log.context.storage.open(&self.log.dir.join(FILE_NAME), Open::Read) {
+            None => match self.log.env.storage.open(&self.log.dir.join(FILE_NAME), Open::Read) {
                 Ok(file) => state.slot.insert(file),
-                Err(error) if error.is_not_found() => return Ok(Slot::Absent),
+                Err(error) if error.is_not_found() => return Ok(FileContent::Absent),
                 Err(error) => return Err(error),
             },
         };
-        let slot = Slot::read(file.as_ref());
+        let slot = FileContent::read(file.as_ref());
         if slot.is_err() {
             state.slot = None;
         }
         slot
     }
 
-    fn take_committed(&self, state: &mut State, committed: Committed) -> Result<Option<Reload>> {
+    fn take_committed(&self, state: &mut FollowerProgress, committed: Committed) -> Result<Option<Reload>> {
         if committed.end_offset <= self.log.high_watermark() {
             return Ok(None);
         }
@@ -265,10 +266,10 @@ impl<'l> Follower<'l> {
             self.check_identity(state)?;
         }
         // Checksums are not verified here, because every read verifies them.
-        let noted = self.note_batches(&active, from..to, false)?;
+        let noted = self.add_batches(&active, from..to, false)?;
         if (noted.end, noted.next_offset) != (to, committed.end_offset) {
             // These batches are committed but damaged. Reads report them and continue after them.
-            active.note_damage();
+            active.set_damaged();
         }
         active.set_end(to);
         active.ends_before(committed.end_offset);
@@ -276,7 +277,7 @@ impl<'l> Follower<'l> {
         Ok(None)
     }
 
-    fn take_written(&self, state: &mut State) -> Result<Option<Reload>> {
+    fn take_written(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
         let file = match active.file(Open::Read) {
             // If there is no file, nothing was ever written.
@@ -284,7 +285,7 @@ impl<'l> Follower<'l> {
             file => file?,
         };
         let (from, len) = (active.written(), file.len()?);
-        if len < from || (len > from && !still_there(file.as_ref(), state.last)?) {
+        if len < from || (len > from && !has_last_batch(file.as_ref(), state.last)?) {
             return Ok(Some(Reload::Cut));
         }
         if len > from {
@@ -292,7 +293,7 @@ impl<'l> Follower<'l> {
                 // The file may have been opened only now.
                 self.check_identity(state)?;
             }
-            let noted = self.note_batches(&active, from..len, true)?;
+            let noted = self.add_batches(&active, from..len, true)?;
             if let Some(last) = noted.last {
                 state.last = header_at(file.as_ref(), last)?;
                 active.set_end(noted.end);
@@ -308,7 +309,7 @@ impl<'l> Follower<'l> {
             return Ok(None);
         }
         // The next segment begins where this one ends.
-        match self.log.context.storage.open(&self.log.dir.join(name::log(end)), Open::Read) {
+        match self.log.env.storage.open(&self.log.dir.join(name::log(end)), Open::Read) {
             Ok(_) => Ok(Some(Reload::Names)),
             Err(error) if error.is_not_found() => Ok(None),
             Err(error) => Err(error),
@@ -317,18 +318,18 @@ impl<'l> Follower<'l> {
 
     /// Returns true if the name of a segment leads to a longer file than the open one.
     fn is_longer_by_name(&self, segment: &Segment, len: u64) -> Result<bool> {
-        Ok(self.log.context.storage.open(&segment.path(), Open::Read)?.len()? > len)
+        Ok(self.log.env.storage.open(&segment.path(), Open::Read)?.len()? > len)
     }
 
     /// Counts the batches in `bytes`, up to the first one that is not whole or not in its place.
-    fn note_batches(&self, active: &Segment, bytes: Range<u64>, checked: bool) -> Result<Noted> {
-        let mut noted = Noted { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
+    fn add_batches(&self, active: &Segment, bytes: Range<u64>, checked: bool) -> Result<NewBatches> {
+        let mut noted = NewBatches { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
         let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
             match scan.next(checked)? {
                 Step::Batch { position, header } if self.follows(active, &header, noted.next_offset) => {
                     active.note(position, &header);
-                    noted = Noted {
+                    noted = NewBatches {
                         end: scan.position(),
                         next_offset: header.next_offset(),
                         last: Some(position),
@@ -347,7 +348,7 @@ impl<'l> Follower<'l> {
     }
 
     /// Remembers the last batch, to detect later if the log was cut.
-    fn remember_last(&self, state: &mut State) -> Result<()> {
+    fn remember_last(&self, state: &mut FollowerProgress) -> Result<()> {
         let Some(active) = self.log.segments.last().filter(|active| active.written() > 0) else {
             state.last = None;
             return Ok(());
@@ -366,18 +367,16 @@ impl<'l> Follower<'l> {
     }
 
     /// Checks whether the directory has other segments than the known ones.
-    fn compare_names(&self, state: &mut State) -> Result<Option<Reload>> {
-        state.compared_at = self.log.context.clock.monotonic();
-        let (now, known) = (
-            compact::readable(self.log.context.storage.as_ref(), &self.log.dir)?,
-            self.log.compaction.cleaned(),
-        );
+    fn compare_names(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
+        state.compared_at = self.log.env.clock.monotonic();
+        let (now, known) =
+            (compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?, self.log.compaction.cleaned());
         // The other fields are not known if the file is lost.
         if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
             return Ok(Some(Reload::Moved));
         }
         self.check_identity(state)?;
-        let entries = match self.log.context.storage.list(&self.log.dir) {
+        let entries = match self.log.env.storage.list(&self.log.dir) {
             Err(error) if error.is_not_found() => {
                 state.gone = true;
                 return Err(self.deleted());
@@ -400,7 +399,7 @@ impl<'l> Follower<'l> {
         let known = self.log.segments.all();
         let last = known.last().map_or(-1, |last| last.base());
         // If a committed end is published, later segments do not count yet.
-        let is_longer = !state.told && listed.last().is_some_and(|(base, _)| *base > last);
+        let is_longer = !state.has_committed_end && listed.last().is_some_and(|(base, _)| *base > last);
         for segment in &known {
             let found = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
             let is_as_known = match found.and_then(|found| listed.get(found)) {
@@ -422,40 +421,40 @@ impl<'l> Follower<'l> {
     /// may be changing them.
     fn take_start(&self) -> Result<bool> {
         let epochs = unreadable_is_none(
-            read_epochs(self.log.context.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
+            read_epochs(self.log.env.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
         )?;
         let first = epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
         if first <= self.log.log_start() {
             return Ok(true);
         }
-        let told = self.told(LOG_STARTS)?;
+        let saved = self.saved_offset(LOG_STARTS)?;
         let start = match self.log.contiguous {
             true => {
                 let segments = self.log.segments.all();
-                confirmed(told, epochs.as_deref(), segments.iter().map(|segment| segment.base()))
+                confirmed(saved, epochs.as_deref(), segments.iter().map(|segment| segment.base()))
             }
-            false => told,
+            false => saved,
         };
         let start = start.unwrap_or(0);
         // The new start may be after the last record that is known here.
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
-        Ok(self.log.log_start() >= start && told.unwrap_or(0) >= first)
+        Ok(self.log.log_start() >= start && saved.unwrap_or(0) >= first)
     }
 
     /// Returns what one of the store's offset files says about this partition.
-    fn told(&self, file: &str) -> Result<Option<Offset>> {
-        let offsets = read_offsets(self.log.context.storage.as_ref(), &self.log.context.root.join(file));
+    fn saved_offset(&self, file: &str) -> Result<Option<Offset>> {
+        let offsets = read_offsets(self.log.env.storage.as_ref(), &self.log.env.root.join(file));
         let key = (self.log.topic.to_string(), self.log.partition);
         unreadable_is_none(offsets.map(|offsets| offsets.get(&key).copied()))
     }
 
     fn identity(&self) -> Result<Option<Vec<u8>>> {
-        read_small(self.log.context.storage.as_ref(), &self.log.dir.join("partition.metadata"))
+        read_small(self.log.env.storage.as_ref(), &self.log.dir.join("partition.metadata"))
     }
 
     /// Returns an error if the directory belongs to another topic with the same name. Must be called after
     /// opening files by name, and before using their content.
-    fn check_identity(&self, state: &mut State) -> Result<()> {
+    fn check_identity(&self, state: &mut FollowerProgress) -> Result<()> {
         if state.identity.is_none() || state.identity == self.identity()? {
             return Ok(());
         }
@@ -474,14 +473,14 @@ impl<'l> Follower<'l> {
 
     /// Opens the files again and continues with their content. While another process moves them, nothing
     /// changes here, and the next check comes soon.
-    fn reload(&self, state: &mut State, why: Reload) -> Result<()> {
+    fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            if state.is_copy && checkpoint::is_unfinished(&self.log.context) {
+            if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
                 return Ok(());
             }
             let (hints, config) = (self.hints(why)?, self.log.config());
             let found = Opening::new(
-                &self.log.context,
+                &self.log.env,
                 &self.log.topic,
                 self.log.partition,
                 &config,
@@ -506,7 +505,7 @@ impl<'l> Follower<'l> {
             if opening.is_limited() && next < self.log.high_watermark() {
                 return Ok(());
             }
-            if state.is_copy && checkpoint::is_unfinished(&self.log.context) {
+            if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
                 // A refresh has started meanwhile, so the segments that were found may be incomplete.
                 return Ok(());
             }
@@ -519,7 +518,7 @@ impl<'l> Follower<'l> {
             }
             // A segment may have the same length as the one that it has replaced.
             let is_exchanged = opening.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
-            self.go_on_with(segments, why == Reload::Names && !is_exchanged);
+            self.replace_segments(segments, why == Reload::Names && !is_exchanged);
             self.log.compaction.set_cleaned(opening.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(next);
@@ -532,7 +531,7 @@ impl<'l> Follower<'l> {
     }
 
     fn is_there(&self) -> bool {
-        self.log.context.storage.list(&self.log.dir).is_ok()
+        self.log.env.storage.list(&self.log.dir).is_ok()
     }
 
     /// What is known already: all that was read so far or, after a cut, what the offset files prove.
@@ -541,16 +540,16 @@ impl<'l> Follower<'l> {
             recovery_point: match why {
                 // Up to the last record and not after it, so that the end of its segment is checked again.
                 Reload::Names | Reload::Moved => Some(self.log.high_watermark().saturating_sub(1)),
-                Reload::Cut => self.told(RECOVERY_POINTS)?,
+                Reload::Cut => self.saved_offset(RECOVERY_POINTS)?,
             },
-            log_start: self.told(LOG_STARTS)?,
+            log_start: self.saved_offset(LOG_STARTS)?,
             clean: false,
             contiguous: self.log.contiguous,
             cleaned_to: self.log.compaction.cleaned_to(),
         })
     }
 
-    fn go_on_with(&self, segments: Vec<Arc<Segment>>, keeps_known: bool) {
+    fn replace_segments(&self, segments: Vec<Arc<Segment>>, keeps_known: bool) {
         if let Some(last) = segments.last() {
             self.log.writer.set_active(last);
             // These segments would keep removed files open.
@@ -561,7 +560,7 @@ impl<'l> Follower<'l> {
 
     /// Notes that a segment is read. If indexes cannot be mapped, that of the segment which was not read for
     /// longest is dropped from memory.
-    pub(super) fn note_read(&self, segment: &Arc<Segment>) {
+    pub(super) fn record_read(&self, segment: &Arc<Segment>) {
         if !segment.is_sealed() || segment.maps() {
             return;
         }
@@ -579,22 +578,22 @@ impl<'l> Follower<'l> {
 }
 
 /// Opens a log. In a read-only store, this is repeated while a writer in another process moves the files.
-pub(super) fn while_moving<T>(context: &Context, open: impl Fn() -> Result<T>) -> Result<T> {
-    if !context.is_read_only() {
+pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Result<T> {
+    if !env.is_read_only() {
         return open();
     }
     let mut left = ATTEMPTS;
     loop {
         left -= 1;
-        let was_unfinished = checkpoint::is_unfinished(context);
+        let was_unfinished = checkpoint::is_unfinished(env);
         let opened = open();
         // Checked again afterwards: if a refresh has started meanwhile, the log may be incomplete.
-        let is_unfinished = was_unfinished || checkpoint::is_unfinished(context);
+        let is_unfinished = was_unfinished || checkpoint::is_unfinished(env);
         if !is_unfinished && !opened.as_ref().is_err_and(Error::is_moved) {
             return opened;
         }
         if left == 0 {
-            return if is_unfinished { Err(checkpoint::unfinished(&context.root)) } else { opened };
+            return if is_unfinished { Err(checkpoint::unfinished(&env.root)) } else { opened };
         }
         std::thread::sleep(PAUSE);
     }
@@ -615,7 +614,7 @@ fn header_at(file: &dyn File, position: u64) -> Result<Option<(u64, [u8; BATCH_H
 }
 
 /// Returns true if the file still contains the last batch that was read.
-fn still_there(file: &dyn File, last: Option<(u64, [u8; BATCH_HEADER_BYTES])>) -> Result<bool> {
+fn has_last_batch(file: &dyn File, last: Option<(u64, [u8; BATCH_HEADER_BYTES])>) -> Result<bool> {
     match last {
         None => Ok(true),
         Some((position, _)) => Ok(header_at(file, position)? == last),

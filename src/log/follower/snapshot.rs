@@ -21,9 +21,11 @@ use crate::key_index::range_of;
 use crate::limits::SMALL_FILE_BYTES_MAX;
 use crate::log::compact::{self, Cleaned, Swap};
 use crate::log::flush::committed_file::{self, Committed};
-use crate::log::{Context, Log, OpenHints, checkpoint};
+use crate::log::{Log, LogEnv, OpenHints, checkpoint};
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{Entry, EntryKind, File, Frozen, FrozenFile, Kept, Open, Storage, read_small, with_sum};
+use crate::storage::{
+    Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small, with_sum,
+};
 use crate::sync::Arc;
 use crate::types::{Offset, ReadOnly, TopicName};
 
@@ -35,23 +37,24 @@ const QUICK_ATTEMPTS: usize = 20;
 
 /// Opens a partition as it is now. Keeps up to `room` of its files open, and subtracts their number. A later read
 /// of another file can fail with [`ErrorKind::BadFile`] because the writer has replaced it.
-pub(crate) fn open_still(
-    context: &Context,
+pub(crate) fn open_snapshot(
+    env: &LogEnv,
     topic: &TopicName,
     partition: i32,
     config: Arc<TopicConfig>,
     hints: &OpenHints,
     room: &mut usize,
 ) -> Result<Arc<Log>> {
-    let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
-    let storage = &context.storage;
-    let mut taking = Taking { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
+    let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
+    let storage = &env.storage;
+    let mut directory =
+        DirectorySnapshot { storage, dir: &dir, room: *room, open: HashMap::new(), read: HashMap::new() };
     let mut last = None;
     for attempt in 0..ATTEMPTS {
         if attempt >= QUICK_ATTEMPTS {
             std::thread::sleep(PAUSE);
         }
-        let files = match taking.take() {
+        let files = match directory.take() {
             Ok(Some(files)) => files,
             Ok(None) => continue,
             Err(error) if error.is_moved() && storage.list(&dir).is_ok() => {
@@ -60,17 +63,19 @@ pub(crate) fn open_still(
             }
             Err(error) => return Err(error),
         };
-        let still =
-            Arc::new(context.with_storage(Arc::new(Frozen::new(storage, &dir, files)), ReadOnly::Committed));
+        let env_of_snapshot = Arc::new(
+            env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), ReadOnly::Committed),
+        );
         let hints = OpenHints { clean: false, ..hints.clone() };
-        let opened = Log::open_once(&still, topic, partition, &config, hints.clone(), Arc::default());
-        if checkpoint::is_unfinished(context) {
-            return Err(checkpoint::unfinished(&context.root));
+        let opened =
+            Log::open_once(&env_of_snapshot, topic, partition, &config, hints.clone(), Arc::default());
+        if checkpoint::is_unfinished(env) {
+            return Err(checkpoint::unfinished(&env.root));
         }
         match opened {
             Ok((log, _)) => {
                 sync_unproven(&log, hints.recovery_point.unwrap_or(0))?;
-                *room -= taking.open.len();
+                *room -= directory.open.len();
                 return Ok(log);
             }
             Err(error) if error.is_moved() => last = Some(error),
@@ -85,12 +90,12 @@ pub(crate) fn open_still(
 /// Opens a partition with everything that its writer has written, whether it was committed or not. The writer must
 /// not exist any more. Everything is durable when this returns.
 pub(crate) fn open_written(
-    context: &Context,
+    env: &LogEnv,
     topic: &TopicName,
     partition: i32,
     config: Arc<TopicConfig>,
 ) -> Result<Arc<Log>> {
-    let all = Arc::new(context.with_storage(Arc::clone(&context.storage), ReadOnly::Written));
+    let all = Arc::new(env.with_storage(Arc::clone(&env.storage), ReadOnly::Written));
     let hints = OpenHints { contiguous: true, ..OpenHints::default() };
     let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
     sync_unproven(&log, 0)?;
@@ -100,7 +105,7 @@ pub(crate) fn open_written(
 /// Syncs what the writer may not have synced yet. Otherwise a power cut could remove records that a copy
 /// already has, and other records would get their offsets.
 fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
-    let storage = log.context.storage.as_ref();
+    let storage = log.env.storage.as_ref();
     if Committed::read(storage, &log.dir)?.is_some_and(|told| told.end_offset >= log.high_watermark()) {
         return Ok(());
     }
@@ -113,7 +118,7 @@ fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
 }
 
 /// Takes the files of a directory as they are at one moment.
-struct Taking<'t> {
+struct DirectorySnapshot<'t> {
     storage: &'t Arc<dyn Storage>,
     dir: &'t Path,
     /// How many files may stay open.
@@ -125,9 +130,9 @@ struct Taking<'t> {
     read: HashMap<String, Arc<[u8]>>,
 }
 
-impl Taking<'_> {
+impl DirectorySnapshot<'_> {
     /// Returns `None` if the directory has changed meanwhile.
-    fn take(&mut self) -> Result<Option<Vec<FrozenFile>>> {
+    fn take(&mut self) -> Result<Option<Vec<SnapshotFile>>> {
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
@@ -157,7 +162,7 @@ impl Taking<'_> {
                 None => continue,
             };
             let name = entry.name.clone();
-            files.push(FrozenFile { entry: Entry { name: shown, ..entry }, name, kept });
+            files.push(SnapshotFile { entry: Entry { name: shown, ..entry }, name, kept });
         }
         let is_compacted = cleaned != Cleaned::default();
         let cleaned = with_sum(Cleaned { swap: None, ..cleaned }.text()).into_bytes();
@@ -262,8 +267,8 @@ fn is_aside(name: &str) -> bool {
     name.starts_with(name::QUARANTINE_PREFIX) || name.ends_with(".tmp")
 }
 
-fn small_file(name: &str, bytes: Vec<u8>, modified_ms: i64) -> FrozenFile {
+fn small_file(name: &str, bytes: Vec<u8>, modified_ms: i64) -> SnapshotFile {
     let (len, name) = (bytes.len() as u64, name.to_owned());
     let entry = Entry { name: name.clone(), kind: EntryKind::File, len, file: (0, 0), links: 1, modified_ms };
-    FrozenFile { entry, name, kept: Kept::Bytes(bytes.into()) }
+    SnapshotFile { entry, name, kept: Kept::Bytes(bytes.into()) }
 }

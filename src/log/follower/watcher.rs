@@ -33,31 +33,31 @@ const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shared by the logs of a read-only store and the readers that wait for them.
 #[derive(Debug)]
-pub(crate) struct Lookout {
+pub(crate) struct Watcher {
     storage: Arc<dyn Storage>,
     /// Created when a reader first waits.
     watch: OnceLock<Box<dyn Watch>>,
-    state: Mutex<State>,
+    state: Mutex<WatchedLogs>,
     /// Whether there is no thread, so that waiting readers must check for themselves.
-    by_hand: AtomicBool,
+    has_no_thread: AtomicBool,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct WatchedLogs {
     /// The watched logs, by the number of their watch.
     watched: HashMap<i32, Weak<Log>>,
     /// The logs that are checked regularly.
     others: Vec<Weak<Log>>,
     /// Whether the thread sleeps without a timeout, because no reader was waiting at its last check.
-    rests: bool,
+    is_idle: bool,
     thread: Option<JoinHandle<()>>,
     stopped: bool,
 }
 
-impl State {
+impl WatchedLogs {
     /// Returns how long the thread may wait for a report.
     fn timeout(&self) -> Option<Duration> {
-        match (self.others.is_empty(), self.rests) {
+        match (self.others.is_empty(), self.is_idle) {
             (false, _) => Some(FOLLOW_INTERVAL),
             (true, false) => Some(UNREPORTED_INTERVAL),
             (true, true) => None,
@@ -78,13 +78,13 @@ impl State {
     }
 }
 
-impl Lookout {
-    pub(crate) fn new(storage: &Arc<dyn Storage>, own_thread: bool) -> Arc<Lookout> {
-        Arc::new(Lookout {
+impl Watcher {
+    pub(crate) fn new(storage: &Arc<dyn Storage>, own_thread: bool) -> Arc<Watcher> {
+        Arc::new(Watcher {
             storage: Arc::clone(storage),
             watch: OnceLock::new(),
-            state: Mutex::ranked(Rank::Lookout, State::default()),
-            by_hand: AtomicBool::new(!own_thread),
+            state: Mutex::ranked(Rank::Watcher, WatchedLogs::default()),
+            has_no_thread: AtomicBool::new(!own_thread),
         })
     }
 
@@ -93,8 +93,8 @@ impl Lookout {
     }
 
     /// Returns true if waiting readers must check for themselves every [`FOLLOW_INTERVAL`].
-    pub(crate) fn is_by_hand(&self) -> bool {
-        self.by_hand.load(Ordering::Acquire)
+    pub(crate) fn has_no_thread(&self) -> bool {
+        self.has_no_thread.load(Ordering::Acquire)
     }
 
     /// A reader that is about to wait must call this before it checks the log for the last time.
@@ -102,29 +102,29 @@ impl Lookout {
         let Some(follow) = &log.follow else { return };
         if !follow.announced.swap(true, Ordering::SeqCst) {
             self.start();
-            if !self.take_on(log, &log.dir) {
+            if !self.add(log, &log.dir) {
                 // If the directory was removed, nothing would be reported. The error wakes the reader.
-                let _ = Follower::of(log, follow).look_closely(Duration::ZERO);
+                let _ = Follower::of(log, follow).refresh_within(Duration::ZERO);
             }
         }
     }
 
     /// Watches a log. Returns `false` if it must be checked regularly instead.
-    fn take_on(&self, log: &Arc<Log>, dir: &Path) -> bool {
+    fn add(&self, log: &Arc<Log>, dir: &Path) -> bool {
         // The state is locked first, so that an immediate report finds the log.
         let mut state = self.state.lock();
-        let number = if self.is_by_hand() { None } else { self.watch().watch(dir) };
+        let number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
         match number {
             Some(number) => {
                 state.watched.insert(number, Arc::downgrade(log));
-                if std::mem::take(&mut state.rests) {
+                if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();
                 }
                 true
             }
             None => {
                 state.others.push(Arc::downgrade(log));
-                if state.others.len() == 1 && !self.is_by_hand() {
+                if state.others.len() == 1 && !self.has_no_thread() {
                     self.watch().wake();
                 }
                 false
@@ -134,19 +134,19 @@ impl Lookout {
 
     fn start(self: &Arc<Self>) {
         let mut state = self.state.lock();
-        if state.thread.is_some() || state.stopped || self.is_by_hand() {
+        if state.thread.is_some() || state.stopped || self.has_no_thread() {
             return;
         }
-        let lookout = Arc::clone(self);
-        match Builder::new().name("logstead-follow".to_owned()).spawn(move || lookout.run()) {
+        let watcher = Arc::clone(self);
+        match Builder::new().name("logstead-follow".to_owned()).spawn(move || watcher.run()) {
             Ok(thread) => state.thread = Some(thread),
             // If no thread can be started, waiting readers check for themselves.
-            Err(_) => self.by_hand.store(true, Ordering::Release),
+            Err(_) => self.has_no_thread.store(true, Ordering::Release),
         }
     }
 
     fn run(&self) {
-        let mut looked_at = Instant::now();
+        let mut checked_at = Instant::now();
         loop {
             let timeout = self.state.lock().timeout();
             let changes = self.watch().wait(timeout);
@@ -158,41 +158,41 @@ impl Lookout {
                 state.take(changes)
             };
             for (log, names) in reported.iter().filter_map(|(log, names)| Some((log.upgrade()?, *names))) {
-                self.look_again(&log, names);
+                self.check_reported(&log, names);
             }
-            self.look_at_others();
-            if looked_at.elapsed() >= UNREPORTED_INTERVAL {
-                self.look_at_watched();
-                looked_at = Instant::now();
+            self.check_unwatched();
+            if checked_at.elapsed() >= UNREPORTED_INTERVAL {
+                self.check_watched();
+                checked_at = Instant::now();
             }
         }
     }
 
     /// Checks a log after a change was reported, and watches it again if readers are still waiting.
-    fn look_again(&self, log: &Arc<Log>, names: bool) {
+    fn check_reported(&self, log: &Arc<Log>, names: bool) {
         let Some(follow) = &log.follow else { return };
         follow.announced.store(false, Ordering::SeqCst);
-        let wanted = log.bells.have_sleepers() && !follow.announced.swap(true, Ordering::SeqCst);
-        let unwatched = wanted && !self.take_on(log, &log.dir);
-        look_for_sleepers(log, if names || unwatched { Duration::ZERO } else { NAMES_AGE });
+        let wanted = log.waiters.are_waiting() && !follow.announced.swap(true, Ordering::SeqCst);
+        let unwatched = wanted && !self.add(log, &log.dir);
+        check_for_waiters(log, if names || unwatched { Duration::ZERO } else { NAMES_AGE });
     }
 
     /// Checks the logs that are not watched and have waiting readers.
-    pub(crate) fn look_at_others(&self) {
-        let mut slept_on = Vec::new();
-        self.state.lock().others.retain(|log| keep_if_slept_on(log, &mut slept_on));
-        slept_on.iter().for_each(|log| look_for_sleepers(log, NAMES_AGE));
+    pub(crate) fn check_unwatched(&self) {
+        let mut awaited = Vec::new();
+        self.state.lock().others.retain(|log| keep_if_awaited(log, &mut awaited));
+        awaited.iter().for_each(|log| check_for_waiters(log, NAMES_AGE));
     }
 
     /// Checks the watched logs that have waiting readers.
-    fn look_at_watched(&self) {
-        let mut slept_on = Vec::new();
+    fn check_watched(&self) {
+        let mut awaited = Vec::new();
         {
             let mut state = self.state.lock();
-            state.watched.retain(|_, log| keep_if_slept_on(log, &mut slept_on));
-            state.rests = state.watched.is_empty();
+            state.watched.retain(|_, log| keep_if_awaited(log, &mut awaited));
+            state.is_idle = state.watched.is_empty();
         }
-        slept_on.iter().for_each(|log| look_for_sleepers(log, NAMES_AGE_ASLEEP));
+        awaited.iter().for_each(|log| check_for_waiters(log, NAMES_AGE_ASLEEP));
     }
 
     pub(crate) fn stop(&self) {
@@ -216,28 +216,28 @@ impl Lookout {
     }
 }
 
-/// Adds a log to `slept_on` and returns true if it has waiting readers. Otherwise the next reader must
+/// Adds a log to `awaited` and returns true if it has waiting readers. Otherwise the next reader must
 /// announce it again.
-fn keep_if_slept_on(log: &Weak<Log>, slept_on: &mut Vec<Arc<Log>>) -> bool {
+fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
     let Some(log) = log.upgrade() else { return false };
-    if let Some(follow) = log.follow.as_ref().filter(|_| !log.bells.have_sleepers()) {
+    if let Some(follow) = log.follow.as_ref().filter(|_| !log.waiters.are_waiting()) {
         follow.announced.store(false, Ordering::SeqCst);
         // A reader that has just seen it announced relies on this list.
-        if !log.bells.have_sleepers() || follow.announced.swap(true, Ordering::SeqCst) {
+        if !log.waiters.are_waiting() || follow.announced.swap(true, Ordering::SeqCst) {
             return false;
         }
     }
-    slept_on.push(log);
+    awaited.push(log);
     true
 }
 
 /// Checks a log for its waiting readers. They are also woken after an error or if settings may have changed,
 /// so that they find out themselves. This must not wake readers that check for themselves, or they would
 /// never sleep.
-fn look_for_sleepers(log: &Log, names_age: Duration) {
+fn check_for_waiters(log: &Log, names_age: Duration) {
     let Some(follower) = log.follower() else { return };
-    let _ = follower.look_closely(names_age);
-    if follower.is_unsure() {
-        log.bells.ring();
+    let _ = follower.refresh_within(names_age);
+    if follower.lacks_committed_end() {
+        log.waiters.notify();
     }
 }

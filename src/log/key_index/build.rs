@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use super::Plan;
+use super::IndexSpec;
 use super::unread::behind_damage;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Entry, Mark};
-use crate::log::{Log, Place, ReadOptions, RecordRef};
+use crate::log::{Log, ReadCursor, ReadOptions, RecordRef};
 use crate::types::Offset;
 
 /// How many bytes are read at once.
@@ -17,9 +17,9 @@ const PIECE: usize = 1024;
 
 /// Receives entries, the offset below which there are no others, and a batch that contains the last record or
 /// a later one.
-pub(super) type Take<'t> = dyn FnMut(&mut Vec<Entry>, Offset, Mark) -> Result<()> + 't;
+pub(super) type EntrySink<'t> = dyn FnMut(&mut Vec<Entry>, Offset, Mark) -> Result<()> + 't;
 
-impl Plan {
+impl IndexSpec {
     fn add(&self, record: &RecordRef<'_>, position: u32, entries: &mut Vec<Entry>) {
         let offset = record.offset();
         if let Some(key) = record.key().filter(|_| self.by.keys) {
@@ -42,29 +42,29 @@ impl Plan {
 /// together with the last of these, but not to `limit`.
 pub(super) fn index_records(
     log: &Log,
-    plan: &Plan,
-    place: &mut Option<Place>,
+    spec: &IndexSpec,
+    cursor: &mut Option<ReadCursor>,
     offsets: Range<Offset>,
     limit: Offset,
-    take: &mut Take<'_>,
+    take: &mut EntrySink<'_>,
 ) -> Result<()> {
-    let piece = log.context.index_memory.run_entries.min(PIECE);
+    let piece = log.env.index_memory.run_entries.min(PIECE);
     let mut entries = Vec::new();
     // Keys are not encrypted.
-    let options = match plan.by.headers.is_empty() {
+    let options = match spec.by.headers.is_empty() {
         true => ReadOptions::without_values(READ_BYTES),
         false => ReadOptions::max_bytes(READ_BYTES),
     };
     let (mut at, mut mark) = (offsets.start, Mark::NONE);
     while at < offsets.end {
-        if !log.context.is_read_only() && log.is_closed() {
+        if !log.env.is_read_only() && log.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
-        let records = match log.read_on(place, at, options) {
+        let records = match log.read_on(cursor, at, options) {
             Ok(records) => records,
             Err(error) => {
                 at = match (behind_damage(&error, at), error.kind()) {
-                    (Some(next), _) => plan.add_unread(at..next.min(limit), &mut entries),
+                    (Some(next), _) => spec.add_unread(at..next.min(limit), &mut entries),
                     // They were deleted in the meantime.
                     (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
                         valid.start.min(limit)
@@ -81,7 +81,7 @@ pub(super) fn index_records(
                 continue;
             }
             for record in batch.records().take_while(|record| record.offset() < limit) {
-                plan.add(&record, batch.position(), &mut entries);
+                spec.add(&record, batch.position(), &mut entries);
                 if entries.len() >= piece {
                     take(&mut entries, record.offset() + 1, mark)?;
                 }

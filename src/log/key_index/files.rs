@@ -1,7 +1,7 @@
 //! Writes, compares and removes the files of an index.
 
-use super::Plan;
-use super::tail::Tail;
+use super::IndexSpec;
+use super::tail::RecentEntries;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key_index::{Entry, Head, Mark, Run};
 use crate::log::{BatchRef, Log, ReadOptions};
@@ -10,11 +10,11 @@ use crate::types::Offset;
 
 /// Whether files of the index may be written and removed.
 pub(super) fn may_write_index(log: &Log) -> bool {
-    !log.context.is_read_only() && log.is_in_use()
+    !log.env.is_read_only() && log.is_in_use()
 }
 
 /// Returns whether the log still has the records that a run was made of.
-pub(super) fn still_has(log: &Log, run: &Run) -> bool {
+pub(super) fn matches_log(log: &Log, run: &Run) -> bool {
     let Head { to, last, .. } = run.head;
     // A crash can take the last records of a `PageCache` topic, and others can get their offsets.
     if to > log.high_watermark().min(log.key_index.durable_when_opened) || last == Mark::NONE {
@@ -26,8 +26,8 @@ pub(super) fn still_has(log: &Log, run: &Run) -> bool {
     found.is_ok_and(|records| records.batches().next().is_some_and(is_same))
 }
 
-pub(super) fn write_run(log: &Log, plan: &Plan, tail: &Tail) -> Result<Run> {
-    write_entries(log, tail.head(plan), tail.recent.entries())
+pub(super) fn write_run(log: &Log, spec: &IndexSpec, tail: &RecentEntries) -> Result<Run> {
+    write_entries(log, tail.head(spec), tail.recent.entries())
 }
 
 /// Creates a run, in a file if that is possible.
@@ -36,9 +36,9 @@ pub(super) fn write_entries(
     head: Head,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
 ) -> Result<Run> {
-    let storage = (may_write_index(log) && head.last != Mark::NONE).then_some(log.context.storage.as_ref());
+    let storage = (may_write_index(log) && head.last != Mark::NONE).then_some(log.env.storage.as_ref());
     let run = Run::write(storage.map(|storage| (storage, &*log.dir)), head, entries)?;
-    if run.memory_bytes() > 0 && log.context.index_memory.is_full() {
+    if run.memory_bytes() > 0 && log.env.index_memory.is_full() {
         return Err(index_is_behind(log, head.from));
     }
     Ok(run)
@@ -50,14 +50,14 @@ pub(super) fn merge_runs(log: &Log, runs: &[Arc<Run>], sync: bool) -> Option<Arc
         return None;
     }
     let stop = || !log.is_in_use();
-    Run::merge(log.context.storage.as_ref(), &log.dir, runs, sync, &stop).ok().map(Arc::new)
+    Run::merge(log.env.storage.as_ref(), &log.dir, runs, sync, &stop).ok().map(Arc::new)
 }
 
 /// Removes the files of runs. Searches that use them can continue.
 pub(super) fn remove_runs(log: &Log, runs: &[Arc<Run>]) {
     for run in runs.iter().filter(|run| run.memory_bytes() == 0 && may_write_index(log)) {
         // If this fails, the next open removes the file.
-        let _ = log.context.storage.remove_file(&log.dir.join(run.head.name()));
+        let _ = log.env.storage.remove_file(&log.dir.join(run.head.name()));
     }
 }
 

@@ -5,7 +5,7 @@ use std::iter::FusedIterator;
 use std::ops::Range;
 
 use super::unread::search_unread;
-use super::{KeyIndex, State, Wanted};
+use super::{IndexState, KeyIndex, SearchTerm};
 use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
@@ -19,32 +19,32 @@ use crate::types::Offset;
 const REPAIRS_MAX: usize = 10;
 
 /// Where a record may be: its offset, and the position of its batch.
-type Place = (Offset, u32);
+type RecordLocation = (Offset, u32);
 
 /// The places of a hash in an index, in order. They can be taken from both ends. A run is only searched when it is
 /// its turn.
 #[derive(Debug)]
-struct Places {
+struct Locations {
     hash: u64,
     /// The offsets that were not returned yet.
     offsets: Range<Offset>,
     runs: Arc<Vec<Arc<Run>>>,
     /// The runs that were not searched yet.
     left: Range<usize>,
-    front: Option<Found>,
-    back: Option<Found>,
-    recent: VecDeque<Place>,
+    front: Option<RunMatches>,
+    back: Option<RunMatches>,
+    recent: VecDeque<RecordLocation>,
 }
 
 /// The entries that were found in a run and not returned yet.
 #[derive(Debug)]
-struct Found {
+struct RunMatches {
     run: Arc<Run>,
     entries: Range<usize>,
 }
 
-impl Found {
-    fn take(&mut self, from_back: bool) -> Result<Option<Place>, Arc<Run>> {
+impl RunMatches {
+    fn take(&mut self, from_back: bool) -> Result<Option<RecordLocation>, Arc<Run>> {
         let index = if from_back { self.entries.next_back() } else { self.entries.next() };
         let entry = index.map(|index| self.run.entry(index)).transpose();
         let entry = entry.map_err(|_| Arc::clone(&self.run))?;
@@ -52,15 +52,15 @@ impl Found {
     }
 }
 
-impl Places {
-    fn search(&self, run: usize) -> Result<Option<Found>, Arc<Run>> {
+impl Locations {
+    fn search(&self, run: usize) -> Result<Option<RunMatches>, Arc<Run>> {
         let Some(run) = self.runs.get(run) else { return Ok(None) };
         let entries = run.find(self.hash, &self.offsets).map_err(|_| Arc::clone(run))?;
-        Ok(Some(Found { run: Arc::clone(run), entries }))
+        Ok(Some(RunMatches { run: Arc::clone(run), entries }))
     }
 
     /// Returns the next place. The error is a run that is damaged.
-    fn take(&mut self, from_back: bool) -> Result<Option<Place>, Arc<Run>> {
+    fn take(&mut self, from_back: bool) -> Result<Option<RecordLocation>, Arc<Run>> {
         while !self.offsets.is_empty() {
             let place = if from_back { self.take_last()? } else { self.take_first()? };
             let Some(place) = place else { break };
@@ -76,7 +76,7 @@ impl Places {
         Ok(None)
     }
 
-    fn take_first(&mut self) -> Result<Option<Place>, Arc<Run>> {
+    fn take_first(&mut self) -> Result<Option<RecordLocation>, Arc<Run>> {
         loop {
             if let Some(found) = &mut self.front
                 && let Some(place) = found.take(false)?
@@ -92,7 +92,7 @@ impl Places {
         Ok(last.or_else(|| self.recent.pop_front()))
     }
 
-    fn take_last(&mut self) -> Result<Option<Place>, Arc<Run>> {
+    fn take_last(&mut self) -> Result<Option<RecordLocation>, Arc<Run>> {
         if let Some(place) = self.recent.pop_back() {
             return Ok(Some(place));
         }
@@ -115,7 +115,7 @@ impl KeyIndex<'_> {
     /// Returns the last committed record with this value.
     pub(crate) fn last_of(
         &self,
-        wanted: Wanted,
+        wanted: SearchTerm,
         isolation_level: IsolationLevel,
     ) -> Result<Option<SharedRecord>> {
         self.check_indexed(&wanted)?;
@@ -125,15 +125,16 @@ impl KeyIndex<'_> {
             return Ok(Some(record));
         }
         let latest = {
-            let state = self.keys_up_to_date()?;
-            state.plan.as_ref().and_then(|plan| {
-                let latest = state.tail.recent.back(wanted.hash(plan)).next()?;
-                plan.unread.within(&(latest.offset..Offset::MAX)).is_empty().then_some(latest)
+            let state = self.up_to_date()?;
+            state.spec.as_ref().and_then(|spec| {
+                let latest = state.tail.recent.back(wanted.hash(spec)).next()?;
+                spec.unread.within(&(latest.offset..Offset::MAX)).is_empty().then_some(latest)
             })
         };
         // Usually the latest entry leads to the record, and the others need not be collected.
         if let Some(latest) = latest
-            && let Some(records) = read_place(self.log, (latest.offset, latest.position), isolation_level)?
+            && let Some(records) =
+                read_at_location(self.log, (latest.offset, latest.position), isolation_level)?
             && let Some(record) = records.iter().next().filter(|record| record.offset() == latest.offset)
             && wanted.is_in(&record)
         {
@@ -144,7 +145,7 @@ impl KeyIndex<'_> {
 
     /// Returns the last committed record with this value after the start of an open transaction. Reads end there, but a
     /// program must find what it has committed, whatever other transactions do.
-    fn last_behind_open(&self, wanted: &Wanted) -> Result<Option<SharedRecord>> {
+    fn last_behind_open(&self, wanted: &SearchTerm) -> Result<Option<SharedRecord>> {
         let stable = self.log.stable_end()?;
         if stable >= self.log.high_watermark() {
             return Ok(None);
@@ -173,25 +174,25 @@ impl KeyIndex<'_> {
     /// Returns the committed records with this value.
     pub(crate) fn find(
         &self,
-        wanted: Wanted,
+        wanted: SearchTerm,
         offsets: Range<Offset>,
         isolation_level: IsolationLevel,
     ) -> Result<OfKey> {
         self.check_indexed(&wanted)?;
         let offsets = offsets.start.max(self.log.log_start())..offsets.end;
-        let state = self.keys_up_to_date()?;
+        let state = self.up_to_date()?;
         let search = |offsets: Range<Offset>, is_indexed: bool| Search {
             log: Arc::clone(self.log),
             wanted: wanted.clone(),
             isolation_level,
-            places: state.places(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
+            locations: state.locations(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
             unread: if is_indexed { 0..0 } else { offsets },
             found: VecDeque::new(),
             batch: None,
             repairs: 0,
         };
         let (mut searches, mut next) = (VecDeque::new(), offsets.start);
-        for unread in state.plan.iter().flat_map(|plan| plan.unread.within(&offsets)) {
+        for unread in state.spec.iter().flat_map(|spec| spec.unread.within(&offsets)) {
             searches.extend([search(next..unread.start, true), search(unread.clone(), false)]);
             next = unread.end;
         }
@@ -199,20 +200,24 @@ impl KeyIndex<'_> {
         Ok(OfKey { searches })
     }
 
-    fn check_indexed(&self, wanted: &Wanted) -> Result<()> {
+    fn check_indexed(&self, wanted: &SearchTerm) -> Result<()> {
         if wanted.is_indexed(&self.log.config().index) {
             return Ok(());
         }
         let by = match wanted {
-            Wanted::Key(_) => "key".to_owned(),
-            Wanted::Header(name, _) => format!("the header {name:?}"),
+            SearchTerm::Key(_) => "key".to_owned(),
+            SearchTerm::Header(name, _) => format!("the header {name:?}"),
         };
         Err(ErrorKind::NotIndexed { topic: self.log.topic.to_string(), by }.into())
     }
 }
 
 /// Reads the record at a place and those after it in its batch. Returns `None` if it was deleted.
-fn read_place(log: &Log, (offset, position): Place, level: IsolationLevel) -> Result<Option<Records>> {
+fn read_at_location(
+    log: &Log,
+    (offset, position): RecordLocation,
+    level: IsolationLevel,
+) -> Result<Option<Records>> {
     match log.read_near(offset, position, level) {
         Ok(records) => Ok(Some(records)),
         Err(error) => match error.kind() {
@@ -222,9 +227,9 @@ fn read_place(log: &Log, (offset, position): Place, level: IsolationLevel) -> Re
     }
 }
 
-impl State {
-    fn places(&self, wanted: &Wanted, offsets: Range<Offset>) -> Places {
-        let hash = self.plan.as_ref().map_or(0, |plan| wanted.hash(plan));
+impl IndexState {
+    fn locations(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Locations {
+        let hash = self.spec.as_ref().map_or(0, |spec| wanted.hash(spec));
         let mut recent = VecDeque::new();
         if self.tail.recent.to() > offsets.start && !offsets.is_empty() {
             let back = self.tail.recent.back(hash).skip_while(|entry| entry.offset >= offsets.end);
@@ -235,13 +240,13 @@ impl State {
         let runs = Arc::clone(&self.runs);
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
         let end = runs.partition_point(|run| run.head.from < offsets.end);
-        Places { hash, offsets, runs, left: first..end.max(first), front: None, back: None, recent }
+        Locations { hash, offsets, runs, left: first..end.max(first), front: None, back: None, recent }
     }
 }
 
 /// The batch that was read last.
 #[derive(Debug)]
-struct Batch {
+struct LastBatch {
     offsets: Range<Offset>,
     /// All records that were searched for, once a second one is needed.
     found: Option<Option<Picked>>,
@@ -251,14 +256,14 @@ struct Batch {
 #[derive(Debug)]
 struct Search {
     log: Arc<Log>,
-    wanted: Wanted,
+    wanted: SearchTerm,
     isolation_level: IsolationLevel,
-    places: Places,
+    locations: Locations,
     /// Offsets that the index lacks, until they are read.
     unread: Range<Offset>,
-    /// Results that were found without `places`.
+    /// Results that were found without `locations`.
     found: VecDeque<Result<SharedRecord>>,
-    batch: Option<Batch>,
+    batch: Option<LastBatch>,
     repairs: usize,
 }
 
@@ -269,7 +274,7 @@ impl Search {
             self.found = search_unread(&self.log, &self.wanted, unread, self.isolation_level);
         }
         loop {
-            let place = match self.places.take(from_back) {
+            let place = match self.locations.take(from_back) {
                 Ok(Some(place)) => place,
                 Ok(None) if from_back => return self.found.pop_back().transpose(),
                 Ok(None) => return self.found.pop_front().transpose(),
@@ -293,28 +298,28 @@ impl Search {
         if let Some(keys) = self.log.key_index.loaded.get() {
             keys.drop_run(&self.log, damaged);
         }
-        let offsets = self.places.offsets.start.max(self.log.log_start())..self.places.offsets.end;
-        let state = self.log.key_index().keys_up_to_date()?;
-        if state.plan.as_ref().is_some_and(|plan| !plan.unread.within(&offsets).is_empty()) {
+        let offsets = self.locations.offsets.start.max(self.log.log_start())..self.locations.offsets.end;
+        let state = self.log.key_index().up_to_date()?;
+        if state.spec.as_ref().is_some_and(|spec| !spec.unread.within(&offsets).is_empty()) {
             // The records are damaged too, so the rest of the range is searched without the index.
-            self.places = state.places(&self.wanted, 0..0);
+            self.locations = state.locations(&self.wanted, 0..0);
             drop(state);
             self.found = search_unread(&self.log, &self.wanted, offsets, self.isolation_level);
         } else {
-            self.places = state.places(&self.wanted, offsets);
+            self.locations = state.locations(&self.wanted, offsets);
         }
         Ok(())
     }
 
     /// Returns the record at a place, if it is one that is searched for.
-    fn read(&mut self, place: Place) -> Result<Option<SharedRecord>> {
+    fn read(&mut self, place: RecordLocation) -> Result<Option<SharedRecord>> {
         let (offset, level) = (place.0, self.isolation_level);
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
             let found = match &batch.found {
                 Some(found) => found,
                 None => {
                     let first = batch.offsets.start.max(self.log.log_start());
-                    let records = match read_place(&self.log, (first, place.1), level) {
+                    let records = match read_at_location(&self.log, (first, place.1), level) {
                         Err(_) if self.log.encryption.is_some() => None,
                         records => records?,
                     };
@@ -334,10 +339,10 @@ impl Search {
                 return Ok(record);
             }
         }
-        let Some(records) = read_place(&self.log, place, level)? else { return Ok(None) };
+        let Some(records) = read_at_location(&self.log, place, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
-        self.batch =
-            batch.map(|batch| Batch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });
+        self.batch = batch
+            .map(|batch| LastBatch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });
         let record = records.iter().next().filter(|record| record.offset() == offset);
         Ok(record.filter(|record| self.wanted.is_in(record)).map(|record| record.share()))
     }

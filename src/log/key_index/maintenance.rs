@@ -7,7 +7,7 @@
 //! - The file of a merged run is synced before its parts are removed. Others can be indexed again quickly.
 
 use super::files::{may_write_index, merge_runs, remove_runs};
-use super::{KeyIndex, Keys};
+use super::{KeyIndex, LoadedIndex};
 use crate::error::Result;
 use crate::key_index::{Run, range_of};
 use crate::log::Log;
@@ -23,7 +23,7 @@ const RUNS_MAX: usize = 64;
 
 /// What [`KeyIndex::maintain`] found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Tended {
+pub(crate) struct MaintenanceResult {
     /// Records were committed since the last call.
     pub(crate) has_grown: bool,
     /// More work is due now.
@@ -32,21 +32,21 @@ pub(crate) struct Tended {
 
 impl KeyIndex<'_> {
     /// Does a part of the work that is due. For one maintenance thread at a time.
-    pub(crate) fn maintain(&self) -> Result<Tended> {
+    pub(crate) fn maintain(&self) -> Result<MaintenanceResult> {
         let config = self.log.config();
         if !may_write_index(self.log) {
-            return Ok(Tended::default());
+            return Ok(MaintenanceResult::default());
         }
         if !config.index.is_on() {
             self.log.key_index.loaded.get().into_iter().for_each(|keys| keys.discard(self.log));
-            return Ok(Tended::default());
+            return Ok(MaintenanceResult::default());
         }
         let keys = self.keys();
         let end = self.log.high_watermark();
         // A search may have to wait for one step. An index that lags behind by less than half a file is left to it.
         let run_entries = keys.memory.run_entries as Offset;
         let (behind_min, step) = (run_entries / 2, run_entries * 4);
-        let has_grown = keys.tended_to.swap(end, Ordering::Relaxed) != end;
+        let has_grown = keys.maintained_to.swap(end, Ordering::Relaxed) != end;
         let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
         let is_behind = indexed.is_none_or(|to| end - to >= behind_min);
         if is_behind {
@@ -58,13 +58,13 @@ impl KeyIndex<'_> {
         }
         let _merging = keys.merging.lock();
         if !may_write_index(self.log) {
-            return Ok(Tended::default());
+            return Ok(MaintenanceResult::default());
         }
         keys.remove_deleted(self.log);
         let behind = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
         let may_merge = behind < behind_min || keys.state.read().runs.len() > RUNS_MAX;
         let has_worked = keys.rebuild_compacted(self.log)? || may_merge && keys.merge(self.log);
-        Ok(Tended { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
+        Ok(MaintenanceResult { has_grown, has_more: has_worked || is_behind && behind >= behind_min })
     }
 
     /// Whether the log has an index, or had one that was switched off.
@@ -78,7 +78,7 @@ impl KeyIndex<'_> {
             .key_index
             .loaded
             .get()
-            .is_some_and(|keys| keys.tended_to.load(Ordering::Relaxed) != self.log.high_watermark())
+            .is_some_and(|keys| keys.maintained_to.load(Ordering::Relaxed) != self.log.high_watermark())
     }
 
     /// Has a maintenance thread remove the index after it was switched off.
@@ -89,12 +89,12 @@ impl KeyIndex<'_> {
             self.keys();
         }
         if was_on || is_on {
-            self.log.context.cleaner.request(CleanerWork::Index);
+            self.log.env.cleaner.request(CleanerWork::Index);
         }
     }
 }
 
-impl Keys {
+impl LoadedIndex {
     /// Removes the runs of records that retention has deleted.
     fn remove_deleted(&self, log: &Log) {
         let start = log.log_start();
@@ -123,8 +123,8 @@ impl Keys {
         let old = runs.get(..end.min(self.settled(&runs))).unwrap_or_default();
         if let (Some(first), Some(last)) = (old.first(), old.last()) {
             let offsets = first.head.from.max(log.log_start())..last.head.to;
-            let plan = self.plan()?;
-            let new = self.build(log, &plan, offsets)?;
+            let spec = self.spec()?;
+            let new = self.build(log, &spec, offsets)?;
             self.replace(log, old, new);
         }
         self.exchanges.store(cleaned.exchanges, Ordering::Relaxed);
@@ -188,7 +188,7 @@ impl Keys {
         }
         *place = None;
         self.forget();
-        let storage = log.context.storage.as_ref();
+        let storage = log.env.storage.as_ref();
         let files = storage.list(&log.dir).unwrap_or_default();
         for file in files.iter().filter(|file| range_of(&file.name).is_some()) {
             // What remains is removed or used again when the index is switched on.

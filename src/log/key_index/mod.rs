@@ -25,7 +25,7 @@ mod unread;
 
 use std::ops::{Deref, Range};
 
-use super::{Log, Place, RecordRef};
+use super::{Log, ReadCursor, RecordRef};
 use crate::config::IndexedBy;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Hasher, Run, range_of};
@@ -34,10 +34,10 @@ use crate::sync::{
 };
 use crate::types::Offset;
 use build::index_records;
-use files::{may_write_index, merge_runs, remove_runs, still_has, write_entries, write_run};
+use files::{matches_log, may_write_index, merge_runs, remove_runs, write_entries, write_run};
 use memory::BUILDERS;
-use tail::Tail;
-use unread::Unread;
+use tail::RecentEntries;
+use unread::UnreadRanges;
 
 pub use find::OfKey;
 pub(crate) use memory::IndexMemory;
@@ -52,12 +52,12 @@ const BEHIND_MAX: Offset = 1 << 18;
 const RECORD_BYTES_MIN: u64 = 8;
 
 #[derive(Debug)]
-struct Keys {
+struct LoadedIndex {
     /// Locked by the thread that changes the index, with the place where it continues to read the log.
-    work: Mutex<Option<Place>>,
+    work: Mutex<Option<ReadCursor>>,
     /// Locked by the thread that replaces runs by others with the same records.
     merging: Mutex<()>,
-    state: RwLock<State>,
+    state: RwLock<IndexState>,
     /// Set if the log was cut, so that the index has to be loaded again.
     stale: AtomicBool,
     memory: Arc<IndexMemory>,
@@ -68,32 +68,32 @@ struct Keys {
     /// How many exchanges of compacted segments the index has followed.
     exchanges: AtomicU64,
     /// The high watermark when a maintenance thread last looked, or -1 if none did.
-    tended_to: AtomicI64,
+    maintained_to: AtomicI64,
     /// Set if the files were removed because the index was switched off.
     is_discarded: AtomicBool,
     /// In a read-only store, when to look for newer files of the writer.
     listed_to: AtomicI64,
 }
 
-impl Drop for Keys {
+impl Drop for LoadedIndex {
     fn drop(&mut self) {
         self.memory.count(self.counted.load(Ordering::Relaxed), 0);
     }
 }
 
-impl Keys {
+impl LoadedIndex {
     fn new(memory: &Arc<IndexMemory>) -> Self {
-        Keys {
+        LoadedIndex {
             memory: Arc::clone(memory),
             work: Mutex::ranked(Rank::KeyIndex, None),
             merging: Mutex::ranked(Rank::KeyMerge, ()),
             state: RwLock::ranked(
                 Rank::KeyEntries,
-                State {
-                    plan: None,
+                IndexState {
+                    spec: None,
                     runs: Arc::default(),
                     is_whole: false,
-                    tail: Tail::new(0, memory.run_entries),
+                    tail: RecentEntries::new(0, memory.run_entries),
                 },
             ),
             stale: AtomicBool::new(false),
@@ -101,7 +101,7 @@ impl Keys {
             entries: AtomicU64::new(0),
             file_bytes: AtomicU64::new(0),
             exchanges: AtomicU64::new(0),
-            tended_to: AtomicI64::new(-1),
+            maintained_to: AtomicI64::new(-1),
             is_discarded: AtomicBool::new(false),
             listed_to: AtomicI64::new(0),
         }
@@ -110,7 +110,7 @@ impl Keys {
 
 /// The size of an index, for the metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct KeyFigures {
+pub(crate) struct KeyIndexStats {
     pub(crate) entries: u64,
     /// The size of the files.
     pub(crate) bytes: u64,
@@ -118,35 +118,35 @@ pub(crate) struct KeyFigures {
 }
 
 #[derive(Debug)]
-struct State {
+struct IndexState {
     /// `None` until the index is loaded.
-    plan: Option<Arc<Plan>>,
+    spec: Option<Arc<IndexSpec>>,
     /// In the order of their offsets.
     runs: Arc<Vec<Arc<Run>>>,
     /// Whether the runs have no gap between them.
     is_whole: bool,
-    tail: Tail,
+    tail: RecentEntries,
 }
 
 /// The value that records are searched by.
 #[derive(Clone, Debug)]
-pub(crate) enum Wanted {
+pub(crate) enum SearchTerm {
     Key(Vec<u8>),
     Header(String, Vec<u8>),
 }
 
-impl Wanted {
-    fn hash(&self, plan: &Plan) -> u64 {
+impl SearchTerm {
+    fn hash(&self, spec: &IndexSpec) -> u64 {
         match self {
-            Wanted::Key(key) => plan.hasher.key(key),
-            Wanted::Header(name, value) => plan.hasher.header(name.as_bytes(), value),
+            SearchTerm::Key(key) => spec.hasher.key(key),
+            SearchTerm::Header(name, value) => spec.hasher.header(name.as_bytes(), value),
         }
     }
 
     fn is_in(&self, record: &RecordRef<'_>) -> bool {
         match self {
-            Wanted::Key(key) => record.key() == Some(key),
-            Wanted::Header(name, value) => {
+            SearchTerm::Key(key) => record.key() == Some(key),
+            SearchTerm::Header(name, value) => {
                 let mut headers = record.headers().iter_bytes();
                 headers.any(|(other, found)| other == name.as_bytes() && found == Some(value))
             }
@@ -155,22 +155,22 @@ impl Wanted {
 
     fn is_indexed(&self, by: &IndexedBy) -> bool {
         match self {
-            Wanted::Key(_) => by.keys,
-            Wanted::Header(name, _) => by.headers.contains(name),
+            SearchTerm::Key(_) => by.keys,
+            SearchTerm::Header(name, _) => by.headers.contains(name),
         }
     }
 }
 
 /// What is indexed, and how it is hashed.
 #[derive(Debug)]
-struct Plan {
+struct IndexSpec {
     by: IndexedBy,
     checksum: u32,
     hasher: Hasher,
-    unread: Unread,
+    unread: UnreadRanges,
 }
 
-impl State {
+impl IndexState {
     /// Returns the first offsets that neither a run nor the recent entries cover.
     fn gap(&self, log_start: Offset) -> Option<Range<Offset>> {
         let mut next = log_start;
@@ -195,13 +195,13 @@ impl State {
     }
 
     fn is_for(&self, by: &IndexedBy) -> bool {
-        self.plan.as_ref().is_some_and(|plan| (plan.by.keys, &plan.by.headers) == (by.keys, &by.headers))
+        self.spec.as_ref().is_some_and(|spec| (spec.by.keys, &spec.by.headers) == (by.keys, &by.headers))
     }
 
-    fn figures(&self) -> KeyFigures {
+    fn figures(&self) -> KeyIndexStats {
         let in_files = self.runs.iter().map(|run| u64::from(run.head.count)).sum::<u64>();
         let files = self.runs.iter().filter(|run| run.memory_bytes() == 0);
-        KeyFigures {
+        KeyIndexStats {
             entries: in_files + self.tail.recent.len() as u64,
             bytes: files.map(|run| run.file_bytes()).sum(),
             memory_bytes: 0,
@@ -213,28 +213,28 @@ impl State {
     }
 }
 
-impl Keys {
+impl LoadedIndex {
     /// Indexes everything that is committed and below `end`. `by` are the current settings.
     fn update(&self, log: &Arc<Log>, by: &IndexedBy, end: Offset) -> Result<()> {
         if !self.stale.load(Ordering::Acquire) && self.state.read().is_ready(by, end) {
             return Ok(());
         }
         // The user's clock may be called while the log is read, but not while a lock is held.
-        let _still = log.context.hold_clock();
-        let mut place = self.work.lock();
+        let _frozen = log.env.freeze_clock();
+        let mut cursor = self.work.lock();
         // In a read-only store the log can end earlier than before.
         let is_cut = self.stale.swap(false, Ordering::AcqRel)
             || self.state.read().tail.recent.to() > log.high_watermark();
-        if (is_cut && log.context.is_read_only()) || !self.state.read().is_for(by) {
-            *place = None;
+        if (is_cut && log.env.is_read_only()) || !self.state.read().is_for(by) {
+            *cursor = None;
             self.load(log, by)?;
         }
-        if log.context.is_read_only() && self.has_newer_files(log)? {
-            *place = None;
+        if log.env.is_read_only() && self.has_newer_files(log)? {
+            *cursor = None;
             self.load(log, by)?;
         }
         self.fill_gaps(log)?;
-        self.follow(log, &mut place, end)
+        self.follow(log, &mut cursor, end)
     }
 
     /// In a read-only store, returns whether the writer has made files for many records whose entries are in
@@ -253,7 +253,7 @@ impl Keys {
             return Ok(false);
         }
         self.listed_to.store(to + step as Offset, Ordering::Relaxed);
-        let files = log.context.storage.list(&log.dir)?;
+        let files = log.env.storage.list(&log.dir)?;
         let ends = files.iter().filter_map(|file| range_of(&file.name)).map(|range| range.end);
         Ok(ends.filter(|end| *end <= to).max().is_some_and(|end| end > covered))
     }
@@ -268,14 +268,14 @@ impl Keys {
     fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
         self.is_discarded.store(false, Ordering::Relaxed);
         self.exchanges.store(log.compaction.cleaned().exchanges, Ordering::Relaxed);
-        let (storage, log_start) = (log.context.storage.as_ref(), log.log_start());
+        let (storage, log_start) = (log.env.storage.as_ref(), log.log_start());
         let checksum = by.checksum();
         let entries = storage.list(&log.dir)?;
         let mut files: Vec<_> =
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
         files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
-        let (mut runs, unread): (Vec<Arc<Run>>, Unread) = Default::default();
+        let (mut runs, unread): (Vec<Arc<Run>>, UnreadRanges) = Default::default();
         for (range, name) in files {
             let covered = runs.last().map_or(log_start, |run| run.head.to);
             let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
@@ -285,7 +285,7 @@ impl Keys {
                 follows.then(|| Run::open(storage, &log.dir, &name).ok().flatten()).flatten().filter(|run| {
                     run.head.settings == checksum
                         && secret.is_none_or(|secret| secret == run.head.secret)
-                        && still_has(log, run)
+                        && matches_log(log, run)
                         && unread.take_over(log, run)
                 });
             match run {
@@ -296,9 +296,9 @@ impl Keys {
         }
         let hasher = runs.first().map_or_else(Hasher::random, |run| Hasher::new(run.head.secret));
         let end = runs.last().map_or(log_start, |run| run.head.to);
-        let plan = Some(Arc::new(Plan { by: by.clone(), checksum, hasher, unread }));
-        let tail = Tail::new(end, self.memory.run_entries);
-        let new = State { plan, runs: Arc::new(runs), is_whole: false, tail };
+        let spec = Some(Arc::new(IndexSpec { by: by.clone(), checksum, hasher, unread }));
+        let tail = RecentEntries::new(end, self.memory.run_entries);
+        let new = IndexState { spec, runs: Arc::new(runs), is_whole: false, tail };
         let old = std::mem::replace(&mut *self.state.write(), new);
         drop(old);
         self.count();
@@ -307,15 +307,15 @@ impl Keys {
 
     /// Unloads the index. The files are not changed.
     fn forget(&self) {
-        let tail = Tail::new(0, self.memory.run_entries);
-        let new = State { plan: None, runs: Arc::default(), is_whole: false, tail };
+        let tail = RecentEntries::new(0, self.memory.run_entries);
+        let new = IndexState { spec: None, runs: Arc::default(), is_whole: false, tail };
         let old = std::mem::replace(&mut *self.state.write(), new);
         drop(old);
         self.count();
     }
 
-    fn plan(&self) -> Result<Arc<Plan>> {
-        self.state.read().plan.clone().ok_or_else(|| ErrorKind::Closed.into())
+    fn spec(&self) -> Result<Arc<IndexSpec>> {
+        self.state.read().spec.clone().ok_or_else(|| ErrorKind::Closed.into())
     }
 
     /// Indexes the ranges again whose files were lost or damaged.
@@ -323,10 +323,10 @@ impl Keys {
         if self.state.read().is_whole {
             return Ok(());
         }
-        let plan = self.plan()?;
+        let spec = self.spec()?;
         loop {
             let Some(gap) = self.state.read().gap(log.log_start()) else { break };
-            let new = self.build(log, &plan, gap)?;
+            let new = self.build(log, &spec, gap)?;
             self.state.write().add_runs(new);
         }
         self.state.write().is_whole = true;
@@ -334,33 +334,33 @@ impl Keys {
     }
 
     /// Returns new runs for a range of offsets.
-    fn build(&self, log: &Arc<Log>, plan: &Plan, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
-        let mut tail = Tail::new(offsets.start, self.memory.backlog_entries);
+    fn build(&self, log: &Arc<Log>, spec: &IndexSpec, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
+        let mut tail = RecentEntries::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
-        index_records(log, plan, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
+        index_records(log, spec, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
             while tail.add(entries, to, mark) {
-                runs.push(Arc::new(write_run(log, plan, &tail)?));
+                runs.push(Arc::new(write_run(log, spec, &tail)?));
                 tail.restart();
             }
             Ok(())
         })?;
         tail.recent.cover(offsets.end);
         if !tail.is_empty() {
-            runs.push(Arc::new(write_run(log, plan, &tail)?));
+            runs.push(Arc::new(write_run(log, spec, &tail)?));
         }
         Ok(runs)
     }
 
     /// Indexes the records up to `end`, and those that are read together with them.
-    fn follow(&self, log: &Arc<Log>, place: &mut Option<Place>, end: Offset) -> Result<()> {
-        let plan = self.plan()?;
-        while self.catch_up(log, &plan, end)? {
-            *place = None;
+    fn follow(&self, log: &Arc<Log>, cursor: &mut Option<ReadCursor>, end: Offset) -> Result<()> {
+        let spec = self.spec()?;
+        while self.catch_up(log, &spec, end)? {
+            *cursor = None;
         }
         let from = self.state.read().tail.recent.to().max(log.log_start());
-        index_records(log, &plan, place, from..end, Offset::MAX, &mut |entries, to, mark| {
+        index_records(log, &spec, cursor, from..end, Offset::MAX, &mut |entries, to, mark| {
             while self.state.write().tail.add(entries, to, mark) {
-                self.write_tail(log, &plan)?;
+                self.write_tail(log, &spec)?;
             }
             self.count();
             self.memory.bound(log);
@@ -373,7 +373,7 @@ impl Keys {
 
     /// If many records are to be indexed, makes files for the first of them, on several threads. Returns `false` if
     /// there are few.
-    fn catch_up(&self, log: &Arc<Log>, plan: &Plan, end: Offset) -> Result<bool> {
+    fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
         let run = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
         let behind = end.saturating_sub(from);
@@ -381,14 +381,14 @@ impl Keys {
         if behind < (run / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < behind as u64 {
             return Ok(false);
         }
-        self.write_tail(log, plan)?;
-        let threads = log.context.helpers.threads_max().clamp(1, BUILDERS);
+        self.write_tail(log, spec)?;
+        let threads = log.env.pool.threads_max().clamp(1, BUILDERS);
         let parts = ((behind - 1) / run + 1).min(threads as Offset);
         let step = ((behind - 1) / parts + 1).min(run);
         let parts = (0..parts).map(|part| from + part * step..(from + (part + 1) * step).min(end));
         let new = Mutex::new(Vec::new());
         in_parallel(threads, &parts.collect::<Vec<_>>(), |offsets| {
-            let mut runs = self.build(log, plan, offsets.clone())?;
+            let mut runs = self.build(log, spec, offsets.clone())?;
             new.lock().append(&mut runs);
             Ok(())
         })?;
@@ -405,13 +405,13 @@ impl Keys {
 
     /// Writes the recent entries to a file, together with those of the last file if both are small. The caller
     /// has locked `work`.
-    fn write_tail(&self, log: &Log, plan: &Plan) -> Result<()> {
+    fn write_tail(&self, log: &Log, spec: &IndexSpec) -> Result<()> {
         let new = {
             let state = self.state.read();
             if state.tail.is_empty() {
                 return Ok(());
             }
-            let head = state.tail.head(plan);
+            let head = state.tail.head(spec);
             (head, state.tail.recent.entries().collect::<Vec<_>>())
         };
         let run = Arc::new(write_entries(log, new.0, new.1.iter().copied())?);
@@ -477,10 +477,10 @@ impl Keys {
 
     /// The caller has locked `work`.
     fn release_tail(&self, log: &Log) {
-        let written = self.plan().and_then(|plan| self.write_tail(log, &plan));
+        let written = self.spec().and_then(|spec| self.write_tail(log, &spec));
         if written.is_ok() {
             let mut state = self.state.write();
-            state.tail = Tail::new(state.tail.recent.to(), self.memory.run_entries);
+            state.tail = RecentEntries::new(state.tail.recent.to(), self.memory.run_entries);
         }
         self.count();
     }
@@ -502,7 +502,7 @@ impl Keys {
 #[derive(Debug)]
 pub(super) struct LazyKeyIndex {
     /// A store may have ten thousand logs without an index, so it is boxed.
-    loaded: OnceLock<Box<Keys>>,
+    loaded: OnceLock<Box<LoadedIndex>>,
     /// Up to this offset no crash can have replaced records before the log was opened.
     durable_when_opened: Offset,
 }
@@ -513,9 +513,9 @@ impl LazyKeyIndex {
     }
 
     /// Returns the size of the index, without waiting for a thread that works on it.
-    pub(super) fn figures(&self) -> KeyFigures {
-        let Some(keys) = self.loaded.get() else { return KeyFigures::default() };
-        KeyFigures {
+    pub(super) fn figures(&self) -> KeyIndexStats {
+        let Some(keys) = self.loaded.get() else { return KeyIndexStats::default() };
+        KeyIndexStats {
             entries: keys.entries.load(Ordering::Relaxed),
             bytes: keys.file_bytes.load(Ordering::Relaxed),
             memory_bytes: keys.counted.load(Ordering::Relaxed) as u64,
@@ -548,12 +548,12 @@ impl<'l> KeyIndex<'l> {
         KeyIndex { log }
     }
 
-    fn keys(&self) -> &'l Keys {
-        self.log.key_index.loaded.get_or_init(|| Box::new(Keys::new(&self.log.context.index_memory)))
+    fn keys(&self) -> &'l LoadedIndex {
+        self.log.key_index.loaded.get_or_init(|| Box::new(LoadedIndex::new(&self.log.env.index_memory)))
     }
 
     /// Brings the index up to date, and returns its state.
-    fn keys_up_to_date(&self) -> Result<impl Deref<Target = State> + use<'l>> {
+    fn up_to_date(&self) -> Result<impl Deref<Target = IndexState> + use<'l>> {
         let (keys, config) = (self.keys(), self.log.config());
         loop {
             keys.update(self.log, &config.index, self.log.high_watermark())?;
@@ -576,7 +576,7 @@ impl<'l> KeyIndex<'l> {
         if behind <= BEHIND_MAX && self.log.sync_all().is_ok() {
             let _ = keys.update(self.log, &config.index, self.log.high_watermark());
         }
-        let _still = self.log.context.hold_clock();
+        let _frozen = self.log.env.freeze_clock();
         let _work = keys.work.lock();
         keys.release_tail(self.log);
     }

@@ -1,12 +1,12 @@
 //! The latest entries of an index, which are in no file yet.
 
-use super::Plan;
+use super::IndexSpec;
 use crate::key_index::{Entry, Head, Mark, Recent};
 use crate::types::Offset;
 
 /// Entries that will become a run.
 #[derive(Debug)]
-pub(super) struct Tail {
+pub(super) struct RecentEntries {
     pub(super) recent: Recent,
     /// A batch that contains the last of these records, or a later one.
     mark: Mark,
@@ -14,9 +14,9 @@ pub(super) struct Tail {
     entries_max: usize,
 }
 
-impl Tail {
-    pub(super) fn new(from: Offset, entries_max: usize) -> Tail {
-        Tail { recent: Recent::new(from), mark: Mark::NONE, entries_max }
+impl RecentEntries {
+    pub(super) fn new(from: Offset, entries_max: usize) -> RecentEntries {
+        RecentEntries { recent: Recent::new(from), mark: Mark::NONE, entries_max }
     }
 
     /// Takes entries out of the list, up to the end of the range that a run can have. The records below `to`
@@ -46,14 +46,14 @@ impl Tail {
         self.mark = Mark::NONE;
     }
 
-    pub(super) fn head(&self, plan: &Plan) -> Head {
+    pub(super) fn head(&self, spec: &IndexSpec) -> Head {
         Head {
             from: self.recent.from(),
             to: self.recent.to(),
             count: 0,
             last: self.mark,
-            secret: plan.hasher.secret,
-            settings: plan.checksum,
+            secret: spec.hasher.secret,
+            settings: spec.checksum,
         }
     }
 }

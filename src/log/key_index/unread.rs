@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::{Plan, Wanted};
+use super::{IndexSpec, SearchTerm};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::key_index::{Entry, Hasher, Run};
@@ -19,9 +19,9 @@ const READ_BYTES: usize = 256 * 1024;
 
 /// The ranges in order. They do not overlap.
 #[derive(Debug, Default)]
-pub(super) struct Unread(RwLock<Vec<Range<Offset>>>);
+pub(super) struct UnreadRanges(RwLock<Vec<Range<Offset>>>);
 
-impl Unread {
+impl UnreadRanges {
     fn add(&self, mut new: Range<Offset>) {
         let mut ranges = self.0.write();
         let first = ranges.partition_point(|range| range.end < new.start);
@@ -54,7 +54,7 @@ impl Unread {
     }
 }
 
-impl Plan {
+impl IndexSpec {
     /// Notes that these offsets, or as many as an entry can stand for, cannot be read. Returns their end.
     pub(super) fn add_unread(&self, offsets: Range<Offset>, entries: &mut Vec<Entry>) -> Offset {
         let count = u32::try_from(offsets.end - offsets.start).unwrap_or(u32::MAX);
@@ -78,14 +78,14 @@ pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
 #[cold]
 pub(super) fn search_unread(
     log: &Log,
-    wanted: &Wanted,
+    wanted: &SearchTerm,
     offsets: Range<Offset>,
     isolation_level: IsolationLevel,
 ) -> VecDeque<Result<SharedRecord>> {
     // Keys are not encrypted, so a changed value of another key is no reason to fail.
     let options = match wanted {
-        Wanted::Key(_) => ReadOptions::without_values(READ_BYTES),
-        Wanted::Header(..) => ReadOptions::max_bytes(READ_BYTES),
+        SearchTerm::Key(_) => ReadOptions::without_values(READ_BYTES),
+        SearchTerm::Header(..) => ReadOptions::max_bytes(READ_BYTES),
     };
     let options = ReadOptions { isolation_level, up_to: offsets.end, ..options };
     let (mut found, mut at) = (VecDeque::new(), offsets.start.max(log.log_start()));

@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::segments::Chosen;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::txn_index::{Doubt, Findings};
-use crate::segment::{AbortedTxn, Fault, Found, Landing, Segment};
+use crate::segment::{AbortedTxn, Fault, Found, FoundBatch, Segment};
 use crate::storage::Open;
 use crate::types::Offset;
 
@@ -54,7 +54,7 @@ fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
 
 /// What the batches of one segment say about its transactions.
 #[derive(Debug, Default)]
-pub(super) struct Walked {
+pub(super) struct SegmentTransactions {
     aborted: Vec<AbortedTxn>,
     doubts: Vec<Doubt>,
     /// The entries of the segment's file, once they were needed.
@@ -63,7 +63,7 @@ pub(super) struct Walked {
     markers: HashMap<i64, Offset>,
 }
 
-impl Walked {
+impl SegmentTransactions {
     fn listed(&mut self, segment: &Segment) -> Result<&[AbortedTxn]> {
         if self.listed.is_none() {
             self.listed = Some(segment.aborted()?);
@@ -169,7 +169,7 @@ impl Producers {
                 break;
             }
         }
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             let presumed = self.presumed.lock();
             ends.aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
         }
@@ -180,7 +180,7 @@ impl Producers {
     /// Reads a segment, and corrects its entries and its file.
     #[cold]
     fn compare(&self, chosen: &Chosen) -> Result<()> {
-        let (segment, mut walked) = (&chosen.segment, Walked::default());
+        let (segment, mut walked) = (&chosen.segment, SegmentTransactions::default());
         let mut state = self.open_at(segment.base())?;
         let is_closed = chosen.next_base != Offset::MAX;
         self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
@@ -191,7 +191,7 @@ impl Producers {
         }
         segment.set_aborted(&walked.aborted)?;
         let open = is_closed.then(|| open_in(&state));
-        segment.note_compared(segment.base(), Some(Findings { open, doubts: walked.doubts }));
+        segment.set_compared(segment.base(), Some(Findings { open, doubts: walked.doubts }));
         drop(appends);
         self.store_aborted(chosen);
         Ok(())
@@ -221,7 +221,8 @@ impl Producers {
         let (segment, from) = (&chosen.segment, state.end());
         let continues = from > segment.base();
         let doubts = segment.findings().filter(|_| continues).map(|findings| findings.doubts.clone());
-        let mut walked = Walked { doubts: doubts.unwrap_or_default(), ..Walked::default() };
+        let mut walked =
+            SegmentTransactions { doubts: doubts.unwrap_or_default(), ..SegmentTransactions::default() };
         self.walk_batches(chosen, state, end, &mut walked)?;
         if !continues || !walked.aborted.is_empty() {
             let mut aborted = if continues { segment.aborted()? } else { Vec::new() };
@@ -231,13 +232,13 @@ impl Producers {
             self.store_aborted(chosen);
         }
         let findings = (!walked.doubts.is_empty()).then_some(Findings { open: None, doubts: walked.doubts });
-        segment.note_compared(from, findings);
+        segment.set_compared(from, findings);
         Ok(())
     }
 
     /// Writes the entries of a closed segment, which is not synced again later. If this fails, they stay in memory.
     fn store_aborted(&self, Chosen { segment, .. }: &Chosen) {
-        if !self.context.is_read_only()
+        if !self.env.is_read_only()
             && segment.is_sealed()
             && self.segments.hold(std::slice::from_ref(segment))
         {
@@ -251,7 +252,7 @@ impl Producers {
         Chosen { segment, next_base }: &Chosen,
         state: &mut ProducerState,
         end: Offset,
-        walked: &mut Walked,
+        walked: &mut SegmentTransactions,
     ) -> Result<()> {
         let from = state.end().max(segment.base());
         let (bytes, end) = (segment.written(), end.min(*next_base));
@@ -259,10 +260,10 @@ impl Producers {
         let (position, next_offset, follows) = match from > segment.base() {
             false => first,
             true => match segment.find(from) {
-                Ok(Some(Landing { position, expected_base: Some(expected), .. })) => {
+                Ok(Some(FoundBatch { position, expected_base: Some(expected), .. })) => {
                     (position, expected, true)
                 }
-                Ok(Some(Landing { position, header, .. })) => (position, header.base_offset, false),
+                Ok(Some(FoundBatch { position, header, .. })) => (position, header.base_offset, false),
                 // Batches that are not committed yet cannot be found.
                 Ok(None) => (segment.visible().min(bytes), from, false),
                 Err(Fault::Bytes { .. }) => first,

@@ -1,7 +1,7 @@
 //! The producers of a log for a copy of it.
 
 use super::state::ProducerState;
-use super::{Producers, Walked, snapshot};
+use super::{Producers, SegmentTransactions, snapshot};
 use crate::error::Result;
 use crate::log::segments::Chosen;
 use crate::segment::Segment;
@@ -27,7 +27,7 @@ impl Producers {
             if state.end() < end {
                 let next_base = segments.get(i + 1).map_or(Offset::MAX, |next| next.base());
                 let chosen = Chosen { segment: Arc::clone(segment), next_base };
-                self.walk_batches(&chosen, &mut state, end, &mut Walked::default())?;
+                self.walk_batches(&chosen, &mut state, end, &mut SegmentTransactions::default())?;
             }
         }
         state.set_end(end);

@@ -1,7 +1,7 @@
 //! Writes the markers that end transactions.
 
 use crate::error::{Error, Result};
-use crate::log::{Context, Log};
+use crate::log::{Log, LogEnv};
 use crate::record::{BatchBuilder, BatchFields, Compression, ControlType, Sealed};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -42,11 +42,11 @@ impl Markers {
         kind: ControlType,
         coordinator_epoch: i32,
     ) -> Result<Markers> {
-        let now_ms = log.context.clock.now_ms();
+        let now_ms = log.env.clock.now_ms();
         let marker = |producer: &(i64, i16)| marker(*producer, kind, coordinator_epoch, now_ms);
         let mut markers = producers.iter().map(marker).collect::<Result<Vec<_>>>()?;
         let mut end = 0;
-        let appended = log.append_all_quietly(&mut markers, &mut end);
+        let appended = log.append_all_without_notifying(&mut markers, &mut end);
         let offsets = markers.iter().map(|marker| marker.header().base_offset).filter(|at| *at < end);
         Ok(Markers { log: Arc::clone(log), offsets: offsets.collect(), end: appended.map(|()| end) })
     }
@@ -74,20 +74,20 @@ fn marker(
 /// The outcomes must be final, although a crash may still remove the markers.
 pub(crate) fn show(markers: &[Markers]) {
     if let Some(first) = markers.first() {
-        show_commits(&first.log.context, [], markers);
+        show_commits(&first.log.env, [], markers);
     }
 }
 
 /// Does the same, and shows the transactions of these producers (ids and epochs) as committed in all their partitions.
 pub(crate) fn show_commits(
-    context: &Context,
+    env: &LogEnv,
     producers: impl IntoIterator<Item = (i64, i16)>,
     markers: &[Markers],
 ) {
     {
-        let _still = context.hold_clock();
+        let _frozen = env.freeze_clock();
         let show_markers = || markers.iter().for_each(|markers| markers.log.producers.show(&markers.offsets));
-        context.producers.outcomes.show(producers, show_markers);
+        env.producers.outcomes.show(producers, show_markers);
     }
-    markers.iter().for_each(|markers| markers.log.tell_append(!markers.offsets.is_empty()));
+    markers.iter().for_each(|markers| markers.log.notify_appended(!markers.offsets.is_empty()));
 }

@@ -24,7 +24,7 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::path::Path;
 use std::time::Duration;
 
-use super::Context;
+use super::LogEnv;
 use super::ends::Ends;
 use super::segments::{Chosen, Segments};
 use crate::error::{Error, ErrorKind, Result};
@@ -33,21 +33,21 @@ use crate::segment::{AbortedTxn, Segment, name};
 use crate::storage::{Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
+use aborted::SegmentTransactions;
 pub(super) use aborted::TxnEnds;
-use aborted::Walked;
 
-use state::{Checked, LastOfProducer, ProducerEntry, ProducerState, Refused};
+use state::{LastOfProducer, ProducerEntry, ProducerState, Refused, SequenceCheck};
 
 /// The producers of one partition.
 #[derive(Debug)]
 pub(crate) struct Producers {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     dir: Arc<Path>,
     /// Whether this crate has created the log.
     contiguous: bool,
     segments: Arc<Segments>,
     ends: Arc<Ends>,
-    known: Mutex<Known>,
+    known: Mutex<ProducerCache>,
     /// The aborted transactions without markers: see [`Producers::presume_aborted`].
     presumed: Mutex<Vec<AbortedTxn>>,
     /// Whether the state was loaded. Never set in a read-only store, where the state is updated whenever it
@@ -59,7 +59,7 @@ pub(crate) struct Producers {
 
 /// What is known about a log's producers.
 #[derive(Debug)]
-pub(super) struct Known {
+pub(super) struct ProducerCache {
     /// The state at the end of the log, or `None` if it was not loaded yet.
     state: Option<ProducerState>,
     /// The offsets of the snapshots in the directory.
@@ -74,15 +74,15 @@ pub(super) struct Known {
     ends: VecDeque<(Duration, Offset)>,
 }
 
-impl Known {
+impl ProducerCache {
     /// Creates the state of a log that was just opened.
     pub(super) fn new(snapshots: BTreeSet<Offset>, unproven: Offset, clean: bool) -> Self {
-        Known { state: None, snapshots, unproven, clean, ends: VecDeque::new() }
+        ProducerCache { state: None, snapshots, unproven, clean, ends: VecDeque::new() }
     }
 }
 
 /// What an append does with its first batch.
-pub(super) enum First {
+pub(super) enum FirstBatch {
     Append,
     /// The log already contains it, from this offset on.
     Duplicate {
@@ -93,15 +93,15 @@ pub(super) enum First {
 
 impl Producers {
     pub(super) fn new(
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         dir: &Arc<Path>,
         contiguous: bool,
         segments: &Arc<Segments>,
         ends: &Arc<Ends>,
-        known: Known,
+        known: ProducerCache,
     ) -> Self {
         Producers {
-            context: Arc::clone(context),
+            env: Arc::clone(env),
             dir: Arc::clone(dir),
             contiguous,
             segments: Arc::clone(segments),
@@ -114,7 +114,7 @@ impl Producers {
     }
 
     /// Replaces the state, in a read-only store whose files were opened again.
-    pub(super) fn replace(&self, known: Known) {
+    pub(super) fn replace(&self, known: ProducerCache) {
         *self.known.lock() = known;
     }
 
@@ -157,15 +157,15 @@ impl Producers {
     }
 
     fn with<T>(&self, ask: impl FnOnce(&mut ProducerState) -> T) -> Result<T> {
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         let mut known = self.known.lock();
         Ok(ask(self.up_to_date(&mut known)?))
     }
 
-    fn up_to_date<'k>(&self, known: &'k mut Known) -> Result<&'k mut ProducerState> {
+    fn up_to_date<'k>(&self, known: &'k mut ProducerCache) -> Result<&'k mut ProducerState> {
         // In a read-only store, the state follows the writer when it is needed. If the writer has cut its
         // log, the state is loaded again.
-        let end = match self.context.is_read_only() {
+        let end = match self.env.is_read_only() {
             true => self.ends.high_watermark(),
             false => known.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end),
         };
@@ -181,18 +181,18 @@ impl Producers {
             }
             _ => {
                 let state = self.read(known, end)?;
-                if !self.context.is_read_only() {
+                if !self.env.is_read_only() {
                     // Appends add to these entries.
                     self.segments.last().map_or(Ok(()), |active| active.load_aborted(end))?;
                 }
                 known.state = Some(state);
-                self.ready.store(!self.context.is_read_only(), Ordering::Release);
+                self.ready.store(!self.env.is_read_only(), Ordering::Release);
             }
         }
         Ok(known.state.get_or_insert_default())
     }
 
-    fn read(&self, known: &mut Known, end: Offset) -> Result<ProducerState> {
+    fn read(&self, known: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
         let from = end.min(known.unproven);
         let candidates = known.snapshots.range(..=from).rev().copied().collect();
         let (snapshot, bad) = self.newest_snapshot(candidates)?;
@@ -208,8 +208,8 @@ impl Producers {
             // In a broker's log, compaction depends on which producers are known. They expire after the
             // replay: a transaction that is open in the snapshot keeps its producer, but may have ended
             // since.
-            let (now_ms, context) = (self.context.clock.now_ms(), &self.context);
-            state.expire(now_ms, context.producers.expiration_ms, |id| context.producers.names.is_in_use(id));
+            let (now_ms, env) = (self.env.clock.now_ms(), &self.env);
+            state.expire(now_ms, env.producers.expiration_ms, |id| env.producers.names.is_in_use(id));
         }
         Ok(state)
     }
@@ -220,7 +220,7 @@ impl Producers {
         let mut bad = Vec::new();
         for at in candidates {
             let path = self.dir.join(name::snapshot(at));
-            let bytes = match read_small(self.context.storage.as_ref(), &path) {
+            let bytes = match read_small(self.env.storage.as_ref(), &path) {
                 Err(error) if error.is_corrupt() || error.is_unreadable() => None,
                 bytes => bytes?,
             };
@@ -228,9 +228,9 @@ impl Producers {
                 return Ok((Some(state), bad));
             }
             bad.push(at);
-            if !self.context.is_read_only() {
+            if !self.env.is_read_only() {
                 // If this fails, the file is only read once more.
-                let _ = self.context.storage.remove_file(&path);
+                let _ = self.env.storage.remove_file(&path);
             }
         }
         Ok((None, bad))
@@ -243,7 +243,7 @@ impl Producers {
         };
         let mut found = ProducerState::new(last.base(), []);
         let last = Chosen { segment: Arc::clone(last), next_base: Offset::MAX };
-        self.walk_batches(&last, &mut found, Offset::MAX, &mut Walked::default())?;
+        self.walk_batches(&last, &mut found, Offset::MAX, &mut SegmentTransactions::default())?;
         Ok(found.entries().len() > 0)
     }
 
@@ -267,7 +267,7 @@ impl Producers {
         let start = self.segments.first_base().unwrap_or(0);
         let mut state = known.unwrap_or_else(|| ProducerState::new(start, []));
         for chosen in &self.segments.overlapping(state.end()..end, |_| true) {
-            self.walk_batches(chosen, &mut state, end, &mut Walked::default())?;
+            self.walk_batches(chosen, &mut state, end, &mut SegmentTransactions::default())?;
         }
         state.set_end(end);
         Ok(state)
@@ -282,8 +282,8 @@ impl Producers {
 
     /// Limits the memory for producers that were opened, used and closed.
     fn bound(&self, state: &mut ProducerState) {
-        if state.is_crowded() {
-            state.forget_closed(|id| self.context.producers.names.may_write(id));
+        if state.has_too_many() {
+            state.forget_closed(|id| self.env.producers.names.may_write(id));
         }
     }
 
@@ -397,19 +397,19 @@ impl Producers {
     /// jumps of the wall clock have no effect, even between two runs.
     pub(crate) fn expire(&self) {
         // This is the user's clock, so it is called with no lock held.
-        let now = self.context.clock.steady();
-        let long_ago = now.checked_sub(Duration::from_millis(self.context.producers.expiration_ms));
+        let now = self.env.clock.steady();
+        let long_ago = now.checked_sub(Duration::from_millis(self.env.producers.expiration_ms));
         let mut known = self.known.lock();
-        let Known { state: Some(state), ends, .. } = &mut *known else { return };
+        let ProducerCache { state: Some(state), ends, .. } = &mut *known else { return };
         if ends.back().is_none_or(|(_, end)| *end < state.end()) {
             ends.push_back((now, state.end()));
         }
         let old = ends.partition_point(|(at, _)| Some(*at) <= long_ago);
         ends.drain(..old.saturating_sub(1));
         if let (Some((_, end)), true) = (ends.front(), old > 0) {
-            state.expire_below(*end, |id| self.context.producers.names.is_in_use(id));
+            state.expire_below(*end, |id| self.env.producers.names.is_in_use(id));
         }
-        state.forget_closed(|id| self.context.producers.names.may_write(id));
+        state.forget_closed(|id| self.env.producers.names.may_write(id));
     }
 
     // ───────── snapshots
@@ -419,19 +419,19 @@ impl Producers {
     pub(super) fn take_snapshot(&self, sync: bool) -> Result<()> {
         let (at, bytes) = {
             let mut known = self.known.lock();
-            let Known { state: Some(state), snapshots, .. } = &mut *known else { return Ok(()) };
+            let ProducerCache { state: Some(state), snapshots, .. } = &mut *known else { return Ok(()) };
             let newest = snapshots.last().copied().unwrap_or(0).max(self.ends.log_start());
             if state.end() <= newest {
                 return Ok(());
             }
-            state.forget_closed(|id| self.context.producers.names.may_write(id));
+            state.forget_closed(|id| self.env.producers.names.may_write(id));
             (state.end(), snapshot::encode(state))
         };
         self.write_snapshot(at, &bytes, sync)
     }
 
     fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
-        let (storage, path) = (&self.context.storage, self.dir.join(name::snapshot(at)));
+        let (storage, path) = (&self.env.storage, self.dir.join(name::snapshot(at)));
         let written = storage.open(&path, Open::Truncate).and_then(|file| match sync {
             true => {
                 file.write_at(bytes, 0)?;
@@ -466,7 +466,7 @@ impl Producers {
     fn would_miss_snapshot(&self) -> bool {
         let known = self.known.lock();
         let would_miss = |(id, entry): (i64, &ProducerEntry)| {
-            entry.txn_first.is_some() || !self.contiguous || self.context.producers.names.is_named(id)
+            entry.txn_first.is_some() || !self.contiguous || self.env.producers.names.is_named(id)
         };
         known.state.as_ref().is_some_and(|state| state.entries().any(would_miss))
     }
@@ -513,33 +513,33 @@ impl Producers {
 /// The producers of a partition while a thread appends to it.
 pub(super) struct Appending<'p> {
     producers: &'p Producers,
-    known: MutexGuard<'p, Known>,
+    known: MutexGuard<'p, ProducerCache>,
 }
 
 impl Appending<'_> {
     /// Returns what to do with the first of the batches to append.
-    pub(super) fn check(&self, batch: &Sealed) -> Result<First, Refused> {
+    pub(super) fn check(&self, batch: &Sealed) -> Result<FirstBatch, Refused> {
         let header = batch.header();
         let Some(state) = self.known.state.as_ref().filter(|_| header.producer_id >= 0) else {
-            return Ok(First::Append);
+            return Ok(FirstBatch::Append);
         };
         let marker = header.is_control().then(|| EndMarker::of(header, batch.bytes())).flatten();
         Ok(match state.check(header, marker.as_ref())? {
-            Checked::Append => First::Append,
-            Checked::Duplicate(original) => {
-                First::Duplicate { base_offset: original.first_offset(), timestamp: original.timestamp }
+            SequenceCheck::Append => FirstBatch::Append,
+            SequenceCheck::Duplicate(original) => {
+                FirstBatch::Duplicate { base_offset: original.first_offset(), timestamp: original.timestamp }
             }
         })
     }
 
     /// Adds batches that were written to the active segment and are not published yet.
-    pub(super) fn take_in(&mut self, active: &Segment, batches: &[Sealed]) {
+    pub(super) fn apply(&mut self, active: &Segment, batches: &[Sealed]) {
         let Some(state) = &mut self.known.state else { return };
         for batch in batches {
             let header = batch.header();
             let marker = header.is_control().then(|| EndMarker::of(header, batch.bytes())).flatten();
             if let Some(aborted) = state.apply(header, marker.as_ref(), false) {
-                active.note_aborted(&aborted);
+                active.add_aborted(&aborted);
             }
         }
         self.producers.bound(state);

@@ -120,7 +120,7 @@ impl Drop for OpenId {
 pub(crate) struct ProducerNames {
     /// Locked by code that changes the files.
     files: Mutex<Files>,
-    known: Mutex<Known>,
+    known: Mutex<NameEntry>,
     open: OpenIds,
 }
 
@@ -138,13 +138,13 @@ struct Files {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Known {
+struct NameEntry {
     by_name: BTreeMap<String, Identity>,
     /// The name of each id, including earlier ids.
     by_id: HashMap<i64, String>,
 }
 
-impl Known {
+impl NameEntry {
     fn insert(&mut self, name: &str, identity: Identity) {
         // An id belongs to its name until the name is removed.
         self.by_id.extend(identity.ids().into_iter().map(|id| (id, name.to_owned())));
@@ -309,13 +309,13 @@ impl ProducerNames {
 }
 
 /// Reads one of the files. Returns `None` if it does not exist.
-fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Result<Option<Known>> {
+fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Result<Option<NameEntry>> {
     let path = root.join(name);
     let Some(text) = file.read(storage, &path)? else { return Ok(None) };
     parse(&text).map(Some).map_err(|why| ErrorKind::BadFile { file: path, why }.into())
 }
 
-fn text(known: &Known) -> String {
+fn text(known: &NameEntry) -> String {
     let lines = known.by_name.iter().map(|(name, identity)| line(name, Some(identity)));
     format!("{VERSION_LINE}\n") + &lines.collect::<String>()
 }
@@ -333,12 +333,12 @@ fn line(name: &str, identity: Option<&Identity>) -> String {
     line
 }
 
-fn parse(text: &str) -> Result<Known, String> {
+fn parse(text: &str) -> Result<NameEntry, String> {
     let mut lines = text.lines();
     if lines.next() != Some(VERSION_LINE) {
         return Err("it was written by a newer version of logstead".to_owned());
     }
-    let mut known = Known::default();
+    let mut known = NameEntry::default();
     for line in lines {
         match line.split_once(' ') {
             Some((name, GONE)) => drop(known.remove(name)),

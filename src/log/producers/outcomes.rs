@@ -68,7 +68,7 @@ impl Decision {
 /// before, all its records are below these ends. An open transaction in one of the partitions is the decided one, and
 /// not a later one of the same producer, if it begins at the same offset. It also is if the decision is still the last
 /// one of its producer afterwards.
-pub(crate) struct Looked {
+pub(crate) struct DecisionWindow {
     pub(in crate::log) before: Arc<Decided>,
     pub(in crate::log) after: Arc<Decided>,
 }
@@ -128,7 +128,7 @@ pub(super) enum Outcome {
     Aborted,
 }
 
-impl Looked {
+impl DecisionWindow {
     /// Returns true if the open transaction of this producer in a log is committed.
     pub(crate) fn is_committed(&self, log: &LogCore, producer_id: i64, epoch: i16) -> bool {
         self.outcome(log, producer_id, epoch, None) == Outcome::Committed

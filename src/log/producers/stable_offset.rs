@@ -11,30 +11,29 @@
 //! looked at is shown in all of them, and everything that was decided later in none.
 
 use crate::error::{Result, each};
-use crate::log::producers::outcomes::{Looked, Outcome};
-use crate::log::{Context, Log};
+use crate::log::producers::outcomes::{DecisionWindow, Outcome};
+use crate::log::{Log, LogEnv};
 use crate::sync::Arc;
 use crate::types::Offset;
 
 /// Returns where readers of committed records stop in these logs, at one moment: a transaction that is shown in one of
 /// them is shown in all. `None`: this is not known, and a read returns the reason.
-pub(crate) fn stable_ends(context: &Context, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
+pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
     let known = || logs.iter().flatten();
-    let ends = |looked: Option<&Looked>| {
+    let ends = |looked: Option<&DecisionWindow>| {
         logs.iter().map(|log| log.as_ref()?.stable_end_after(looked).ok()).collect::<Vec<_>>()
     };
-    if !context.is_read_only() {
+    if !env.is_read_only() {
         // Loading the state of the producers can take long. Nobody must wait for that.
         known().for_each(|log| drop(log.producers.prepare()));
-        let _still = context.hold_clock();
-        return context.producers.outcomes.at_one_moment(|| ends(None));
+        let _frozen = env.freeze_clock();
+        return env.producers.outcomes.at_one_moment(|| ends(None));
     }
-    let looked = context.decisions_around(|| each(known().map(|log| log.look())));
+    let looked = env.decisions_around(|| each(known().map(|log| log.refresh())));
     let Ok(Some(looked)) = looked else { return vec![None; logs.len()] };
     let mut ends = ends(Some(&looked));
     // Only some of the partitions may have the markers of what was decided meanwhile.
-    let later =
-        context.hooks().and_then(|store| store.decided_after(&looked.before).ok()).unwrap_or_default();
+    let later = env.hooks().and_then(|store| store.decided_after(&looked.before).ok()).unwrap_or_default();
     for (log, end) in logs.iter().zip(&mut ends) {
         if let (Some(log), Some(end)) = (log, end) {
             *end = later.iter().filter_map(|decision| decision.first_in(log)).fold(*end, Offset::min);
@@ -47,10 +46,10 @@ impl Log {
     /// Returns where readers of committed records stop.
     pub(in crate::log) fn stable_end(&self) -> Result<Offset> {
         let end = self.stable_end_after(None)?;
-        if !self.context.is_read_only() || end == self.high_watermark() {
+        if !self.env.is_read_only() || end == self.high_watermark() {
             return Ok(end);
         }
-        match self.context.decisions_around(|| self.look())? {
+        match self.env.decisions_around(|| self.refresh())? {
             Some(looked) => self.stable_end_after(Some(&looked)),
             None => Ok(end),
         }
@@ -58,11 +57,11 @@ impl Log {
 
     /// Returns the high watermark, and the first offset and producer of each transaction whose outcome is not shown.
     pub(in crate::log) fn undecided(&self) -> Result<(Offset, Vec<(Offset, i64)>)> {
-        let looked = self.context.decisions_around(|| self.look())?;
+        let looked = self.env.decisions_around(|| self.refresh())?;
         self.with_decisions(looked.as_ref(), |is_decided| self.producers.unstable(is_decided))
     }
 
-    fn stable_end_after(&self, looked: Option<&Looked>) -> Result<Offset> {
+    fn stable_end_after(&self, looked: Option<&DecisionWindow>) -> Result<Offset> {
         let (end, first) =
             self.with_decisions(looked, |is_decided| self.producers.first_unstable(is_decided))?;
         Ok(first.map_or(end, |first| first.min(end)))
@@ -71,7 +70,7 @@ impl Log {
     /// Returns the high watermark and the result of `ask`, which learns whether an open transaction is decided.
     fn with_decisions<T>(
         &self,
-        looked: Option<&Looked>,
+        looked: Option<&DecisionWindow>,
         ask: impl FnOnce(&dyn Fn(i64, i16, Offset) -> bool) -> Result<T>,
     ) -> Result<(Offset, T)> {
         // Read before the state of the producers, which may then be newer but not older.
@@ -86,7 +85,7 @@ impl Log {
         }
         let is_decided = |id, epoch, first| {
             outcome(id, epoch, first) != Outcome::Unknown
-                || self.context.producers.outcomes.is_committed(id, epoch)
+                || self.env.producers.outcomes.is_committed(id, epoch)
         };
         Ok((end, ask(&is_decided)?))
     }

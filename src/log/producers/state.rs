@@ -114,7 +114,7 @@ impl ProducerEntry {
 
 /// What to do with a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Checked {
+pub(crate) enum SequenceCheck {
     Append,
     /// The log already contains it. This is the original.
     Duplicate(BatchMeta),
@@ -147,33 +147,33 @@ pub(crate) struct ProducerState {
     hidden: Vec<(Offset, i64, Offset)>,
     /// Everything below this offset was added.
     end: Offset,
-    crowd: Crowd,
+    threshold: EvictionThreshold,
 }
 
 /// If there are more producers than this, some may be removed. Ignored when states are compared.
 #[derive(Clone, Copy, Debug)]
-struct Crowd(usize);
+struct EvictionThreshold(usize);
 
-impl Default for Crowd {
+impl Default for EvictionThreshold {
     fn default() -> Self {
-        Crowd(2 * CLOSED_MAX)
+        EvictionThreshold(2 * CLOSED_MAX)
     }
 }
 
-impl PartialEq for Crowd {
+impl PartialEq for EvictionThreshold {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Crowd {}
+impl Eq for EvictionThreshold {}
 
 impl ProducerState {
     /// Creates a state at `end` from the entries of a snapshot.
     pub(crate) fn new(end: Offset, entries: impl IntoIterator<Item = (i64, ProducerEntry)>) -> Self {
         let producers: BTreeMap<i64, ProducerEntry> = entries.into_iter().collect();
         let open = producers.iter().filter_map(|(id, entry)| Some((entry.txn_first?, *id))).collect();
-        ProducerState { producers, open, hidden: Vec::new(), end, crowd: Crowd::default() }
+        ProducerState { producers, open, hidden: Vec::new(), end, threshold: EvictionThreshold::default() }
     }
 
     pub(crate) fn end(&self) -> Offset {
@@ -194,13 +194,17 @@ impl ProducerState {
 
     /// Decides whether a client's batch may be appended after everything that was added. `marker` is its
     /// content if it is a marker.
-    pub(crate) fn check(&self, header: &BatchHeader, marker: Option<&EndMarker>) -> Result<Checked, Refused> {
+    pub(crate) fn check(
+        &self,
+        header: &BatchHeader,
+        marker: Option<&EndMarker>,
+    ) -> Result<SequenceCheck, Refused> {
         let (producer_id, epoch) = (header.producer_id, header.producer_epoch);
         let Some(known) = self.get(producer_id).filter(|_| producer_id >= 0) else {
-            return Ok(Checked::Append);
+            return Ok(SequenceCheck::Append);
         };
         if let Some(original) = known.duplicate(header).filter(|_| !header.is_control()) {
-            return Ok(Checked::Duplicate(*original));
+            return Ok(SequenceCheck::Duplicate(*original));
         }
         if epoch < known.epoch {
             return Err(Refused::Fenced { producer_id, epoch, current: known.epoch });
@@ -210,7 +214,7 @@ impl ProducerState {
                 Some(epoch) if epoch < known.coordinator_epoch => {
                     Err(Refused::CoordinatorFenced { producer_id, epoch, current: known.coordinator_epoch })
                 }
-                _ => Ok(Checked::Append),
+                _ => Ok(SequenceCheck::Append),
             };
         }
         let (expected, actual) = (known.expected_sequence(epoch), header.base_sequence);
@@ -220,7 +224,7 @@ impl ProducerState {
         if known.txn_first.is_some() && !header.is_transactional() {
             return Err(Refused::PlainInTransaction { producer_id });
         }
-        Ok(Checked::Append)
+        Ok(SequenceCheck::Append)
     }
 
     /// Adds a batch of the log, whatever the order in which its producer has written. Returns the transaction
@@ -349,13 +353,13 @@ impl ProducerState {
             closed.select_nth_unstable(surplus);
             closed.iter().take(surplus).for_each(|(_, id)| drop(self.producers.remove(id)));
         }
-        self.crowd = Crowd(2 * self.producers.len().max(CLOSED_MAX));
+        self.threshold = EvictionThreshold(2 * self.producers.len().max(CLOSED_MAX));
     }
 
     /// Returns true if there are so many producers that some should be removed. This is so rare that it costs
     /// next to nothing per producer.
-    pub(crate) fn is_crowded(&self) -> bool {
-        self.producers.len() > self.crowd.0
+    pub(crate) fn has_too_many(&self) -> bool {
+        self.producers.len() > self.threshold.0
     }
 
     /// Returns the next sequence number of a producer, or 0 if it is not known.

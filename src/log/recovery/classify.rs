@@ -157,7 +157,7 @@ pub(in crate::log) enum Verdict {
 
 /// Decides about invalid bytes. They are rot if the offset expected there is below the synced end (`proven`),
 /// or if whole batches reach further after them (`valid_behind`) than a crash can leave unsynced (`window`).
-pub(in crate::log) fn judge(
+pub(in crate::log) fn classify(
     expected: Offset,
     proven: Offset,
     valid_behind: Option<u64>,
@@ -172,7 +172,7 @@ pub(in crate::log) fn judge(
 
 /// The whole batches after invalid bytes.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::log) struct Whole {
+pub(in crate::log) struct ValidBatches {
     /// Where the last of them ends.
     pub(in crate::log) end: u64,
     /// The offset after the last of them, according to its header.
@@ -184,7 +184,7 @@ pub(in crate::log) fn whole_behind(
     segment: &Segment,
     bad: Range<u64>,
     expected: Offset,
-) -> Result<Option<Whole>> {
+) -> Result<Option<ValidBatches>> {
     let file = segment.file(Open::Read)?;
     last_whole(segment.scan(file.as_ref(), bad.start, bad.end), segment.base(), expected)
 }
@@ -195,12 +195,12 @@ pub(in crate::log) fn last_whole(
     mut scan: Scan<'_>,
     base: Offset,
     expected: Offset,
-) -> Result<Option<Whole>> {
+) -> Result<Option<ValidBatches>> {
     let mut whole = None;
     loop {
         match scan.next(true)? {
             Step::Batch { header, .. } if is_of(base, &header, expected) => {
-                whole = Some(Whole { end: scan.position(), next_offset: header.next_offset() });
+                whole = Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
             }
             Step::Batch { .. } => {}
             Step::End => return Ok(whole),
@@ -254,14 +254,14 @@ mod tests {
 
     #[test]
     fn invalid_bytes_are_rot_below_the_proven_end_and_residue_after_it() {
-        assert_eq!(judge(99, 100, None, Some(10)), Verdict::Rot);
-        assert_eq!(judge(100, 100, None, Some(10)), Verdict::Residue);
+        assert_eq!(classify(99, 100, None, Some(10)), Verdict::Rot);
+        assert_eq!(classify(100, 100, None, Some(10)), Verdict::Residue);
     }
 
     #[test]
     fn invalid_bytes_are_rot_if_whole_batches_follow_beyond_the_window() {
-        assert_eq!(judge(100, 100, Some(10), Some(10)), Verdict::Residue);
-        assert_eq!(judge(100, 100, Some(11), Some(10)), Verdict::Rot);
-        assert_eq!(judge(100, 100, Some(1 << 30), None), Verdict::Residue);
+        assert_eq!(classify(100, 100, Some(10), Some(10)), Verdict::Residue);
+        assert_eq!(classify(100, 100, Some(11), Some(10)), Verdict::Rot);
+        assert_eq!(classify(100, 100, Some(1 << 30), None), Verdict::Residue);
     }
 }

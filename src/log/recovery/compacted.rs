@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::classify::RecoveryEvent;
-use super::open::{Compacted, Opening};
+use super::open::{CompactedPart, Opening};
 use crate::error::Result;
 use crate::log::{compact, origin};
 use crate::segment::name::{self, SegmentFile};
@@ -52,17 +52,17 @@ impl Opening<'_> {
         entries: &[Entry],
         logs: &[(Offset, u64)],
     ) -> Result<BTreeSet<Offset>> {
-        self.compacted = Compacted::default();
+        self.compacted = CompactedPart::default();
         if !self.hints.contiguous {
             return Ok(BTreeSet::new());
         }
-        let (storage, sparse_below) = (self.context.storage.as_ref(), self.cleaned.sparse_below);
+        let (storage, sparse_below) = (self.env.storage.as_ref(), self.cleaned.sparse_below);
         let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
         let start = self.epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
         let lost = without_log(entries, &bases, start, sparse_below);
         let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
-        let mut found = Compacted::default();
-        if sparse_below > 0 && origin::is_of_ours(storage, &self.context.root) {
+        let mut found = CompactedPart::default();
+        if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root) {
             found.missing.extend(&lost);
             // A compaction ends where a segment begins.
             found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
@@ -83,7 +83,7 @@ impl Opening<'_> {
                         }
                     }
                     (Some(Digested::Compacted(told)), None) if told == len => found.has_last = true,
-                    (Some(Digested::Compacted(_)), None) if self.context.is_read_only() => {}
+                    (Some(Digested::Compacted(_)), None) if self.env.is_read_only() => {}
                     // The segment is going to grow, so the digest would never fit.
                     (Some(Digested::Compacted(_)), None) => {
                         storage.remove_file(&self.dir.join(name::digest(base)))?
@@ -95,7 +95,7 @@ impl Opening<'_> {
                 .missing
                 .extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
         }
-        if self.context.is_read_only()
+        if self.env.is_read_only()
             && !found.changed.is_empty()
             && compact::readable(storage, &self.dir)?.exchanges != self.cleaned.exchanges
         {
@@ -110,11 +110,11 @@ impl Opening<'_> {
     }
 
     /// Tells the segments behind which records are lost, so that reads return errors there.
-    pub(super) fn note_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
+    pub(super) fn record_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
             let (file, position) = (segment.path(), segment.written());
             let why = if let Some(len) = self.compacted.changed.get(&segment.base()) {
-                segment.note_lost(segment.base());
+                segment.set_lost_from(segment.base());
                 format!("it was cut or replaced: a compaction has written it with {len} bytes")
             } else if let Some(&base) =
                 self.compacted.missing.range(segment.base() + 1..next.base()).next_back()
@@ -123,7 +123,7 @@ impl Opening<'_> {
                 match segment.find(base) {
                     // The missing segment has become a part of this one.
                     Ok(Some(_)) => continue,
-                    Ok(None) | Err(Fault::Bytes { .. }) => segment.note_lost(base),
+                    Ok(None) | Err(Fault::Bytes { .. }) => segment.set_lost_from(base),
                     Err(Fault::Disk(error)) => return Err(error),
                 }
                 format!("the records from offset {base} up to the next segment are missing")

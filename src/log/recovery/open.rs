@@ -19,8 +19,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
-use crate::log::recovery::classify::{RecoveryEvent, Verdict, Whole, is_whole, judge, whole_behind};
-use crate::log::{Context, LogCore};
+use crate::log::recovery::classify::{
+    RecoveryEvent, ValidBatches, Verdict, classify, is_whole, whole_behind,
+};
+use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
 use crate::record::Invalid;
 use crate::segment::{Found, Segment, SegmentConfig, name};
@@ -53,7 +55,7 @@ pub(crate) struct OpenHints {
 }
 
 /// The result of reading a segment.
-struct Walked {
+struct ScannedSegment {
     end: u64,
     next_offset: Offset,
     /// Whether committed bytes are damaged.
@@ -64,7 +66,7 @@ struct Walked {
 
 /// The compacted part of a log, according to the files in its directory.
 #[derive(Debug, Default)]
-pub(in crate::log) struct Compacted {
+pub(in crate::log) struct CompactedPart {
     /// The segments in this part that were never rewritten.
     pub(super) without_gaps: BTreeSet<Offset>,
     /// The segments that have another length than a compaction gave them, with that length.
@@ -76,7 +78,7 @@ pub(in crate::log) struct Compacted {
 }
 
 pub(in crate::log) struct Opening<'c> {
-    pub(in crate::log) context: &'c Context,
+    pub(in crate::log) env: &'c LogEnv,
     pub(in crate::log) topic: &'c TopicName,
     pub(in crate::log) partition: i32,
     pub(in crate::log) dir: Arc<Path>,
@@ -96,7 +98,7 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) in_flux: Option<String>,
     /// What is known about compactions.
     pub(in crate::log) cleaned: Cleaned,
-    pub(in crate::log) compacted: Compacted,
+    pub(in crate::log) compacted: CompactedPart,
     /// The segment whose `.log` has a temporary name, and that name.
     pub(in crate::log) stand_in: Option<(Offset, PathBuf)>,
     /// The log's start according to the partition's own file.
@@ -119,26 +121,26 @@ pub(in crate::log) struct Opening<'c> {
 impl<'c> Opening<'c> {
     /// Determines what is proven to be synced.
     pub(in crate::log) fn new(
-        context: &'c Context,
+        env: &'c LogEnv,
         topic: &'c TopicName,
         partition: i32,
         config: &'c TopicConfig,
         hints: OpenHints,
         pins: &Arc<Pins>,
     ) -> Result<Self> {
-        let dir: Arc<Path> = context.root.join(format!("{topic}-{partition}")).into();
-        let slot = match Committed::read(context.storage.as_ref(), &dir) {
-            Err(error) if error.is_unreadable() && !context.is_read_only() => {
+        let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
+        let slot = match Committed::read(env.storage.as_ref(), &dir) {
+            Err(error) if error.is_unreadable() && !env.is_read_only() => {
                 // A block that cannot be read cannot be changed in place either.
-                context.storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
+                env.storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
                 None
             }
             slot => slot?.filter(|_| hints.contiguous),
         };
         let point = hints.recovery_point;
-        let is_closed = hints.clean || (context.is_read_only() && is_marked_clean(context)?);
+        let is_closed = hints.clean || (env.is_read_only() && is_marked_clean(env)?);
         let stop = match is_closed && hints.contiguous {
-            true => Stop::read(context.storage.as_ref(), &dir, slot, point)?,
+            true => Stop::read(env.storage.as_ref(), &dir, slot, point)?,
             false => None,
         };
         let told = slot.or(stop.map(|stop| stop.end)).map(|told| told.end_offset);
@@ -148,13 +150,13 @@ impl<'c> Opening<'c> {
             (_, Some(told)) if hints.clean => told,
             (point, told) => point.max(told).unwrap_or(0),
         };
-        let is_told = slot.is_some() && context.shows(ReadOnly::Committed);
+        let is_told = slot.is_some() && env.shows(ReadOnly::Committed);
         // Nobody has opened the store for writing since the machine has restarted, so the log ends where a recovery
         // would end it.
-        let is_outlived = is_told && is_outlived(context.storage.as_ref(), &dir)?;
+        let is_outlived = is_told && is_outlived(env.storage.as_ref(), &dir)?;
         let limit = slot.filter(|_| is_told && !is_outlived);
         Ok(Opening {
-            context,
+            env,
             topic,
             partition,
             dir,
@@ -168,7 +170,7 @@ impl<'c> Opening<'c> {
             is_outlived,
             in_flux: None,
             cleaned: Cleaned::default(),
-            compacted: Compacted::default(),
+            compacted: CompactedPart::default(),
             stand_in: None,
             own_start: None,
             epochs: None,
@@ -194,8 +196,8 @@ impl<'c> Opening<'c> {
     /// Returns all segments, of which the last one is active, and the next offset.
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let found = self.find_segments()?;
-        self.note_losses(&found.0)?;
-        if self.is_outlived && !is_outlived(self.context.storage.as_ref(), &self.dir)? {
+        self.record_losses(&found.0)?;
+        if self.is_outlived && !is_outlived(self.env.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
             self.in_flux = Some(committed_file::FILE_NAME.to_owned());
         }
@@ -203,7 +205,7 @@ impl<'c> Opening<'c> {
     }
 
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        self.epochs = read_epochs(self.context.storage.as_ref(), &self.dir.join(LEADER_EPOCHS))
+        self.epochs = read_epochs(self.env.storage.as_ref(), &self.dir.join(LEADER_EPOCHS))
             .ok()
             .filter(|epochs| !epochs.is_empty());
         let found = self.survey()?;
@@ -233,7 +235,7 @@ impl<'c> Opening<'c> {
                 segment.seal();
                 if self.may_lack_index(base, next_base) {
                     // If this fails, it fails again when the indexes are needed, and is reported then.
-                    let _ = segment.mend_index();
+                    let _ = segment.repair_index();
                 }
                 continue;
             }
@@ -246,7 +248,7 @@ impl<'c> Opening<'c> {
             if !walked.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
                 walked.cut = self.ends_before_gap(&segment, next_offset, later)?;
             }
-            if next_base == Some(next_offset) && walked.end < len && !self.context.is_read_only() {
+            if next_base == Some(next_offset) && walked.end < len && !self.env.is_read_only() {
                 // A crash came before the zeros ahead of the data were durably cut.
                 let file = segment.file(Open::Write)?;
                 file.set_len(walked.end)?;
@@ -257,7 +259,7 @@ impl<'c> Opening<'c> {
                 self.set_aside_all(later)?;
             }
             if is_last && !walked.rotten {
-                if next_base.is_some() && !self.context.is_read_only() {
+                if next_base.is_some() && !self.env.is_read_only() {
                     // It was read as a closed segment, and the index files of those are written later.
                     segment.sync_index()?;
                 }
@@ -271,7 +273,7 @@ impl<'c> Opening<'c> {
             }
             if is_last {
                 self.close_indexes(&mut closed)?;
-                return self.go_on_behind_rot(segments, next_offset);
+                return self.skip_damage(segments, next_offset);
             }
         }
         self.close_indexes(&mut closed)?;
@@ -281,10 +283,10 @@ impl<'c> Opening<'c> {
     /// Syncs the segments that recovery will read, several at once, because there may be thousands of small
     /// ones.
     fn sync_logs(&self, unproven: &[(Offset, u64)]) -> Result<()> {
-        if self.context.is_read_only() || self.hints.clean {
+        if self.env.is_read_only() || self.hints.clean {
             return Ok(());
         }
-        let (storage, dir) = (&self.context.storage, &self.dir);
+        let (storage, dir) = (&self.env.storage, &self.dir);
         in_parallel(self.threads(), unproven, |(base, _)| {
             // Opening a file for writing would copy it if a checkpoint shares it.
             storage.open(&dir.join(name::log(*base)), Open::Read)?.sync_data()
@@ -294,7 +296,7 @@ impl<'c> Opening<'c> {
     /// Writes the indexes of closed segments to their files, durably, and removes them from memory.
     fn close_indexes(&self, closed: &mut Vec<Arc<Segment>>) -> Result<()> {
         let closed = std::mem::take(closed);
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return Ok(());
         }
         in_parallel(self.threads(), &closed, |segment| {
@@ -305,7 +307,7 @@ impl<'c> Opening<'c> {
 
     /// Returns how many threads may work on this partition. Others may be recovered at the same time.
     fn threads(&self) -> usize {
-        self.context.helpers.threads_max().min(RECOVERY_THREADS_MAX)
+        self.env.pool.threads_max().min(RECOVERY_THREADS_MAX)
     }
 
     /// Returns true if a crash may have come before the indexes of a closed segment were durable. They become
@@ -313,7 +315,7 @@ impl<'c> Opening<'c> {
     fn may_lack_index(&self, base: Offset, next_base: Option<Offset>) -> bool {
         let synced = self.hints.recovery_point.unwrap_or(0);
         let has_both = self.indexes.get(&base).is_some_and(|files| *files == 2);
-        !self.context.is_read_only()
+        !self.env.is_read_only()
             && !self.hints.clean
             && (!has_both || next_base.is_none_or(|next| next >= synced))
     }
@@ -346,9 +348,9 @@ impl<'c> Opening<'c> {
             if let Some(last) = segments.last() {
                 last.seal();
             }
-            return self.go_on_behind_rot(segments, next_offset);
+            return self.skip_damage(segments, next_offset);
         }
-        if let (Some(stop), Some(last), false) = (self.stop, segments.last(), self.context.is_read_only())
+        if let (Some(stop), Some(last), false) = (self.stop, segments.last(), self.env.is_read_only())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
         {
@@ -357,14 +359,12 @@ impl<'c> Opening<'c> {
         if segments.is_empty() {
             return self.fresh(next_offset);
         }
-        if let Some(last) =
-            segments.last().filter(|_| self.compacted.has_last && !self.context.is_read_only())
-        {
+        if let Some(last) = segments.last().filter(|_| self.compacted.has_last && !self.env.is_read_only()) {
             // Its digest would not know new batches.
             last.seal();
-            return self.go_on_behind_rot(segments, next_offset.max(self.cleaned.sparse_below));
+            return self.skip_damage(segments, next_offset.max(self.cleaned.sparse_below));
         }
-        if let Some(active) = segments.last().filter(|_| !self.context.is_read_only()) {
+        if let Some(active) = segments.last().filter(|_| !self.env.is_read_only()) {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
                 // Zeros that were written ahead of the data.
@@ -373,7 +373,7 @@ impl<'c> Opening<'c> {
             if !self.hints.clean {
                 // What becomes available to readers must not be lost by a second crash.
                 file.sync_data()?;
-                self.context.storage.sync_dir(&self.dir)?;
+                self.env.storage.sync_dir(&self.dir)?;
             }
         }
         Ok((segments, next_offset))
@@ -384,12 +384,12 @@ impl<'c> Opening<'c> {
         let contiguous =
             config.contiguous && (!self.may_have_gaps(base) || self.compacted.without_gaps.contains(&base));
         let segment = Segment::existing(
-            &self.context.storage,
+            &self.env.storage,
             &self.dir,
             base,
             SegmentConfig { contiguous, ..config },
             &self.pins,
-            self.context.clock.now_ms(),
+            self.env.clock.now_ms(),
         );
         let stand_in = self.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
@@ -407,34 +407,34 @@ impl<'c> Opening<'c> {
         let config = LogCore::segment_config(self.config, self.hints.contiguous);
         // Readers only map what no recovery cuts: closed segments below the committed end.
         SegmentConfig {
-            maps: !self.context.is_read_only() || self.limit.is_some(),
-            followed: self.context.is_read_only(),
+            maps: !self.env.is_read_only() || self.limit.is_some(),
+            followed: self.env.is_read_only(),
             ..config
         }
     }
 
     /// Creates a log with one empty segment.
     fn fresh(&self, base: Offset) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             let segment = self.segment(base);
             segment.begin_index();
             return Ok((vec![segment], base));
         }
         let config = self.segment_config();
-        let now = self.context.clock.now_ms();
-        let segment = Segment::create(&self.context.storage, &self.dir, base, config, &self.pins, now)?;
+        let now = self.env.clock.now_ms();
+        let segment = Segment::create(&self.env.storage, &self.dir, base, config, &self.pins, now)?;
         segment.sync()?;
         Ok((vec![Arc::new(segment)], base))
     }
 
     /// Reads the batches of a segment after the proven part, and decides where it ends.
-    fn walk(&mut self, segment: &Segment, len: u64, later: &[(Offset, u64)]) -> Result<Walked> {
-        let how = if self.context.is_read_only() { Open::Read } else { Open::Write };
-        let looks = !self.context.is_read_only() && !self.hints.clean;
+    fn walk(&mut self, segment: &Segment, len: u64, later: &[(Offset, u64)]) -> Result<ScannedSegment> {
+        let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
+        let looks = !self.env.is_read_only() && !self.hints.clean;
         if how == Open::Write && (self.shared.remove(&segment.base()) || looks && self.is_mapped(segment)?) {
             // The file may be cut here or grow, which must not affect its other names or the maps of readers.
             // Mapped pages also stay in the page cache, whether the device has them or not; the copy is synced.
-            detach(self.context.storage.as_ref(), &segment.path(), len)?;
+            detach(self.env.storage.as_ref(), &segment.path(), len)?;
         }
         let file = segment.file(how)?;
         if looks {
@@ -451,7 +451,7 @@ impl<'c> Opening<'c> {
             segment.begin_index();
             (0, segment.base())
         } else {
-            segment.resume_index(self.proven, len, self.hints.clean, self.context.is_read_only())?
+            segment.resume_index(self.proven, len, self.hints.clean, self.env.is_read_only())?
         };
         let batches = segment.batches(file.as_ref(), position..len, expected, true)?.below(next_base);
         let mut batches = if looks { batches.reading_ahead() } else { batches };
@@ -461,7 +461,12 @@ impl<'c> Opening<'c> {
         let mut in_place = true;
         loop {
             if self.limit.is_some_and(|limit| expected >= limit) {
-                return Ok(Walked { end: batches.position(), next_offset: expected, rotten, cut: true });
+                return Ok(ScannedSegment {
+                    end: batches.position(),
+                    next_offset: expected,
+                    rotten,
+                    cut: true,
+                });
             }
             match batches.next()? {
                 Found::Batch { position, header } => {
@@ -471,11 +476,16 @@ impl<'c> Opening<'c> {
                     self.has_markers |= header.is_control();
                 }
                 Found::Damage { position, why } => {
-                    if last_whole.is_none_or(|last: Whole| last.end <= position) {
+                    if last_whole.is_none_or(|last: ValidBatches| last.end <= position) {
                         last_whole = whole_behind(segment, position..len, expected)?;
                     }
                     if self.cut_or_report(segment, expected, position..len, last_whole, later, why)? {
-                        return Ok(Walked { end: position, next_offset: expected, rotten, cut: true });
+                        return Ok(ScannedSegment {
+                            end: position,
+                            next_offset: expected,
+                            rotten,
+                            cut: true,
+                        });
                     }
                     (rotten, in_place) = (true, false);
                 }
@@ -484,7 +494,7 @@ impl<'c> Opening<'c> {
                     // claims.
                     let claimed = last_whole.filter(|_| !in_place).map_or(0, |last| last.next_offset);
                     let next_offset = expected.max(claimed);
-                    return Ok(Walked { end: batches.position(), next_offset, rotten, cut: false });
+                    return Ok(ScannedSegment { end: batches.position(), next_offset, rotten, cut: false });
                 }
             }
         }
@@ -492,7 +502,7 @@ impl<'c> Opening<'c> {
 
     /// Returns whether records that were read before this recovery are still in a map of the segment's file.
     fn is_mapped(&self, segment: &Segment) -> Result<bool> {
-        Ok(self.context.storage.open(&segment.path(), Open::Read)?.is_mapped())
+        Ok(self.env.storage.open(&segment.path(), Open::Read)?.is_mapped())
     }
 
     /// Returns the offset after the last batch of the last segment, if it is known.
@@ -511,7 +521,7 @@ impl<'c> Opening<'c> {
         segment: &Segment,
         expected: Offset,
         bad: Range<u64>,
-        whole: Option<Whole>,
+        whole: Option<ValidBatches>,
         later: &[(Offset, u64)],
         why: Invalid,
     ) -> Result<bool> {
@@ -520,8 +530,8 @@ impl<'c> Opening<'c> {
             Some(bytes) => Some(here.unwrap_or(bad.end - bad.start) + bytes),
             None => here,
         };
-        let mut verdict = judge(expected, self.proven, behind, self.window(segment)?);
-        if self.context.is_read_only() && is_whole(segment, bad.clone(), expected)? {
+        let mut verdict = classify(expected, self.proven, behind, self.window(segment)?);
+        if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
             // The writer was still writing this batch when it was read before.
             verdict = Verdict::Residue;
         }
@@ -531,7 +541,7 @@ impl<'c> Opening<'c> {
                 Ok(true)
             }
             Verdict::Rot => {
-                segment.note_damage();
+                segment.set_damaged();
                 let (file, why) = (segment.path(), why.to_string());
                 self.events.push(RecoveryEvent::Rot { file, position: bad.start, why });
                 Ok(false)
@@ -561,7 +571,7 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
     ) -> Result<bool> {
         let behind = self.whole_in(later)?;
-        match judge(next_offset, self.proven, behind, self.window(segment)?) {
+        match classify(next_offset, self.proven, behind, self.window(segment)?) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
                 let why = format!("the records from offset {next_offset} up to the next segment are missing");
@@ -593,12 +603,12 @@ impl<'c> Opening<'c> {
         }
         // The death of a process loses nothing that the operating system already has, so only the last write
         // can be incomplete.
-        let may_lack_pages = self.context.storage.has_restarted_since(segment.modified_ms()?);
+        let may_lack_pages = self.env.storage.has_restarted_since(segment.modified_ms()?);
         Ok((!may_lack_pages).then_some(0))
     }
 
     /// Leaves a damaged last segment as it is, and starts a new one after everything that was committed.
-    fn go_on_behind_rot(
+    fn skip_damage(
         &mut self,
         mut segments: Vec<Arc<Segment>>,
         next_offset: Offset,
@@ -643,8 +653,8 @@ impl<'c> Opening<'c> {
 }
 
 /// Returns true if the store is marked as closed in order. Opening it for writing removes the mark first.
-fn is_marked_clean(context: &Context) -> Result<bool> {
-    match context.storage.open(&context.root.join(CLEAN_MARK), Open::Read) {
+fn is_marked_clean(env: &LogEnv) -> Result<bool> {
+    match env.storage.open(&env.root.join(CLEAN_MARK), Open::Read) {
         Ok(_) => Ok(true),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error),

@@ -60,7 +60,7 @@ pub(crate) fn start_file(start: Offset) -> Vec<u8> {
 }
 
 /// The log's start according to each of the files.
-pub(crate) struct Told<'t> {
+pub(crate) struct StartSources<'t> {
     /// In [`FILE_NAME`].
     pub(crate) own: Option<Offset>,
     /// In the store's offset file of log starts.
@@ -69,7 +69,7 @@ pub(crate) struct Told<'t> {
     pub(crate) epochs: Option<&'t [(i32, Offset)]>,
 }
 
-impl Told<'_> {
+impl StartSources<'_> {
     /// Returns the start that is confirmed, or `None` if nothing is known to be deleted. `bases` are the
     /// bases of the segments, in increasing order.
     pub(crate) fn start(&self, bases: &[Offset]) -> Option<Offset> {
@@ -93,7 +93,7 @@ impl Told<'_> {
         self.own.is_none().then_some((file, why))
     }
 
-    /// Like [`Told::doubt`], for a store that was closed in order: then any difference is an error.
+    /// Like [`StartSources::doubt`], for a store that was closed in order: then any difference is an error.
     pub(crate) fn difference(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0).max(bases.first().copied().unwrap_or(0));
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
@@ -114,7 +114,7 @@ impl Opening<'_> {
         mut found: Vec<(Offset, u64)>,
     ) -> Result<Vec<(Offset, u64)>> {
         // A damaged file is ignored, because the other two are sufficient.
-        let own = match read_start(self.context.storage.as_ref(), &self.dir) {
+        let own = match read_start(self.env.storage.as_ref(), &self.dir) {
             Err(error) if error.is_corrupt() => None,
             own => own?,
         };
@@ -124,10 +124,10 @@ impl Opening<'_> {
             return Ok(found);
         }
         let bases: Vec<Offset> = found.iter().map(|(base, _)| *base).collect();
-        let told = Told { own, offset_file: self.hints.log_start, epochs: self.epochs.as_deref() };
+        let told = StartSources { own, offset_file: self.hints.log_start, epochs: self.epochs.as_deref() };
         let (log_start, doubt) = (told.start(&bases), told.doubt(&bases));
         if let Some((file, why)) = doubt {
-            let dir = if file == LOG_STARTS { self.context.root.as_path() } else { &self.dir };
+            let dir = if file == LOG_STARTS { self.env.root.as_path() } else { &self.dir };
             self.events.push(RecoveryEvent::Rot { file: dir.join(file), position: 0, why });
         }
         self.hints.log_start = log_start;
@@ -136,9 +136,9 @@ impl Opening<'_> {
         self.proven = self.proven.max(start);
         self.limit = self.limit.map(|limit| limit.max(start));
         let left = found.split_off(below(start, bases.into_iter()));
-        if !self.context.is_read_only() && !found.is_empty() {
+        if !self.env.is_read_only() && !found.is_empty() {
             self.snapshots.retain(|offset| found.iter().all(|(base, _)| base != offset));
-            let storage = &self.context.storage;
+            let storage = &self.env.storage;
             for file in
                 found.iter().flat_map(|(base, _)| name::files_of(*base)).map(|name| self.dir.join(name))
             {
@@ -159,7 +159,7 @@ impl Opening<'_> {
         let own = self.own_start;
         // Recovery ignores a start after the log's end, because Kafka's files may be wrong. `logstead-start`
         // is right: all remaining records were deleted.
-        if self.context.is_read_only() && self.hints.contiguous && self.hints.log_start.unwrap_or(0) < first {
+        if self.env.is_read_only() && self.hints.contiguous && self.hints.log_start.unwrap_or(0) < first {
             self.reread_start(segments);
         }
         let told = self.hints.log_start.max(own);
@@ -174,8 +174,8 @@ impl Opening<'_> {
             return start;
         }
         let start = told.unwrap_or(0).max(first);
-        if !self.context.is_read_only() {
-            self.mend_starts(segments, own, start);
+        if !self.env.is_read_only() {
+            self.repair_starts(segments, own, start);
         }
         start
     }
@@ -183,21 +183,21 @@ impl Opening<'_> {
     /// Reads again where the log starts. A writer that deletes records changes these files before it removes a
     /// segment. So if a segment was missing in the listing and they still contain an earlier start, it is lost.
     fn reread_start(&mut self, segments: &[Arc<Segment>]) {
-        let storage = self.context.storage.as_ref();
+        let storage = self.env.storage.as_ref();
         self.epochs = read_epochs(storage, &self.dir.join(LEADER_EPOCHS)).ok().filter(|all| !all.is_empty());
         let key = (self.topic.to_string(), self.partition);
-        let starts = read_offsets(storage, &self.context.root.join(LOG_STARTS)).unwrap_or_default();
+        let starts = read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default();
         let bases: Vec<Offset> = segments.iter().map(|segment| segment.base()).collect();
         let offset_file = starts.get(&key).copied();
         self.hints.log_start =
-            Told { own: self.own_start, offset_file, epochs: self.epochs.as_deref() }.start(&bases);
+            StartSources { own: self.own_start, offset_file, epochs: self.epochs.as_deref() }.start(&bases);
     }
 
     /// Repairs the files that contain the start, so that the loss of another one does no harm. If this fails,
     /// the next open tries again, because nothing depends on it yet.
-    fn mend_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
+    fn repair_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
         let begins_at = |offset| segments.iter().any(|segment| segment.base() == offset);
-        let storage = self.context.storage.as_ref();
+        let storage = self.env.storage.as_ref();
         if !begins_at(start) && own != Some(start) {
             let _ = write_start(storage, &self.dir, start);
         }
@@ -317,24 +317,29 @@ mod tests {
         let (bases, right) = ([0, 20, 40], 33);
         for wrong in [None, Some(0), Some(3), Some(20), Some(34), Some(40), Some(99)] {
             let epochs = wrong.map(|wrong| vec![(0, wrong)]);
-            let of_epochs = Told { own: Some(right), offset_file: Some(right), epochs: epochs.as_deref() };
-            let of_starts = Told { own: Some(right), offset_file: wrong, epochs: Some(&[(0, right)]) };
+            let of_epochs =
+                StartSources { own: Some(right), offset_file: Some(right), epochs: epochs.as_deref() };
+            let of_starts =
+                StartSources { own: Some(right), offset_file: wrong, epochs: Some(&[(0, right)]) };
             assert_eq!([of_epochs.start(&bases), of_starts.start(&bases)], [Some(right); 2], "{wrong:?}");
             assert!(of_epochs.doubt(&bases).is_none() && of_starts.doubt(&bases).is_none());
         }
-        let own_lost = Told { own: None, offset_file: Some(right), epochs: Some(&[(0, right)]) };
+        let own_lost = StartSources { own: None, offset_file: Some(right), epochs: Some(&[(0, right)]) };
         assert_eq!((own_lost.start(&bases), own_lost.doubt(&bases)), (Some(right), None));
     }
 
     #[test]
     fn a_start_that_only_one_file_contains_is_reported() {
         let bases = [0, 20];
-        let epochs = Told { own: None, offset_file: None, epochs: Some(&[(0, 7)]) };
+        let epochs = StartSources { own: None, offset_file: None, epochs: Some(&[(0, 7)]) };
         assert_eq!((epochs.start(&bases), epochs.doubt(&bases).unwrap().0), (None, LEADER_EPOCHS));
-        let starts = Told { own: None, offset_file: Some(7), epochs: Some(&[(0, 0)]) };
+        let starts = StartSources { own: None, offset_file: Some(7), epochs: Some(&[(0, 0)]) };
         assert_eq!((starts.start(&bases), starts.doubt(&bases).unwrap().0), (Some(0), LOG_STARTS));
         // A crash came after only one of the files was written.
-        assert_eq!(Told { own: None, offset_file: None, epochs: Some(&[(0, 20)]) }.doubt(&bases), None);
+        assert_eq!(
+            StartSources { own: None, offset_file: None, epochs: Some(&[(0, 20)]) }.doubt(&bases),
+            None
+        );
     }
 
     #[test]

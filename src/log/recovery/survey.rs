@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, HashSet};
 use crate::error::Result;
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::log::compact::{self, Unsettled};
-use crate::log::producers::{Known, snapshot};
+use crate::log::producers::{ProducerCache, snapshot};
 use crate::log::recovery::classify::{RecoveryEvent, set_aside};
 use crate::log::recovery::open::Opening;
 use crate::record::Invalid;
@@ -22,9 +22,9 @@ use crate::types::Offset;
 impl Opening<'_> {
     /// Returns bases and lengths of the `.log` files in order. Removes what interrupted operations have left.
     pub(in crate::log) fn survey(&mut self) -> Result<Vec<(Offset, u64)>> {
-        let storage = Arc::clone(&self.context.storage);
+        let storage = Arc::clone(&self.env.storage);
         (self.in_flux, self.stand_in) = (None, None);
-        self.cleaned = match self.context.is_read_only() {
+        self.cleaned = match self.env.is_read_only() {
             true => compact::readable(storage.as_ref(), &self.dir)?,
             false => {
                 let ours = self.hints.contiguous;
@@ -40,11 +40,11 @@ impl Opening<'_> {
             *limit = (*limit).max(self.cleaned.needed_to);
         }
         let mut entries = storage.list(&self.dir)?;
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             // A segment's length is read after the next segment was seen, so it is complete.
             let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
             let seen: HashSet<String> = entries.into_iter().filter(is_log).map(|entry| entry.name).collect();
-            entries = self.context.storage.list(&self.dir)?;
+            entries = self.env.storage.list(&self.dir)?;
             entries.retain(|entry| !is_log(entry) || seen.contains(&entry.name));
             let mut moves = false;
             if let Some(swap) = self.cleaned.swap {
@@ -108,10 +108,10 @@ impl Opening<'_> {
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
-                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() && self.context.is_read_only() => {
+                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() && self.env.is_read_only() => {
                     self.in_flux = Some(entry.name.clone());
                 }
-                Some(SegmentFile::Swap) if !self.context.is_read_only() => {
+                Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
                 Some(SegmentFile::Swap) => {}
@@ -125,7 +125,7 @@ impl Opening<'_> {
         if self.cleaned.sparse_below == Offset::MAX {
             // It is not known which segments were compacted. The active one was not.
             self.cleaned.sparse_below = logs.last().map_or(0, |last| last.0);
-            if !self.context.is_read_only() {
+            if !self.env.is_read_only() {
                 self.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
@@ -133,13 +133,13 @@ impl Opening<'_> {
         let lost = self.survey_compacted(&entries, &logs)?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
-        if !self.context.is_read_only() && !leftovers.is_empty() {
+        if !self.env.is_read_only() && !leftovers.is_empty() {
             for name in leftovers {
                 let file = self.dir.join(name);
-                self.context.storage.remove_file(&file)?;
+                self.env.storage.remove_file(&file)?;
                 self.events.push(RecoveryEvent::LeftoverRemoved { file });
             }
-            self.context.storage.sync_dir(&self.dir)?;
+            self.env.storage.sync_dir(&self.dir)?;
         }
         Ok(logs)
     }
@@ -150,34 +150,34 @@ impl Opening<'_> {
         segments: &[Arc<Segment>],
         log_start: Offset,
         end: Offset,
-    ) -> Result<Known> {
+    ) -> Result<ProducerCache> {
         let bases: BTreeSet<Offset> = segments.iter().map(|segment| segment.base()).collect();
         let mut snapshots = std::mem::take(&mut self.snapshots);
         let gone = snapshot::to_remove(&snapshots, &bases, log_start, end);
         snapshots.retain(|offset| !gone.contains(offset));
-        if !self.context.is_read_only() && !gone.is_empty() {
+        if !self.env.is_read_only() && !gone.is_empty() {
             for offset in gone {
-                self.context.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
+                self.env.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
             }
             // If a removed snapshot came back after a crash, it would be used for other records.
-            self.context.storage.sync_dir(&self.dir)?;
+            self.env.storage.sync_dir(&self.dir)?;
         }
         // Done after a clean stop too: a roll does not sync its snapshot, and the power may fail soon after
         // the stop.
-        if !self.context.is_read_only() {
+        if !self.env.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
         let unproven = match self.hints.clean {
             true => end,
             false => bases.range(..=self.proven).next_back().copied().unwrap_or(0),
         };
-        Ok(Known::new(snapshots, unproven, self.hints.clean))
+        Ok(ProducerCache::new(snapshots, unproven, self.hints.clean))
     }
 
     /// Removes a snapshot that a crash has damaged, and returns false then. This is done even for snapshots
     /// that are not needed, because a broker reports damaged ones.
     fn keeps_snapshot(&self, offset: Offset) -> bool {
-        let storage = self.context.storage.as_ref();
+        let storage = self.env.storage.as_ref();
         let path = self.dir.join(name::snapshot(offset));
         let torn = match read_small(storage, &path) {
             Ok(bytes) => bytes.is_none_or(|bytes| snapshot::decode(&bytes, offset).is_err()),
@@ -194,11 +194,11 @@ impl Opening<'_> {
         why: Invalid,
         keep: bool,
     ) -> Result<()> {
-        if self.context.is_read_only() {
+        if self.env.is_read_only() {
             return Ok(());
         }
         let quarantine = match keep {
-            true => Some(set_aside(self.context.storage.as_ref(), &self.dir, segment, position, len)?),
+            true => Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?),
             false => None,
         };
         let file = segment.file(Open::Write)?;
@@ -216,10 +216,10 @@ impl Opening<'_> {
 
     /// Removes segments from the log by renaming them.
     pub(in crate::log) fn set_aside_all(&mut self, later: &[(Offset, u64)]) -> Result<()> {
-        if later.is_empty() || self.context.is_read_only() {
+        if later.is_empty() || self.env.is_read_only() {
             return Ok(());
         }
-        let storage = &self.context.storage;
+        let storage = &self.env.storage;
         for &(base, len) in later {
             let file = self.dir.join(name::log(base));
             let quarantine = (len > 0).then(|| self.dir.join(name::quarantine(base, 0)));
@@ -235,7 +235,7 @@ impl Opening<'_> {
 
     fn remove_indexes(&self, base: Offset) -> Result<()> {
         for name in [name::offset_index(base), name::time_index(base), name::txn_index(base)] {
-            match self.context.storage.remove_file(&self.dir.join(name)) {
+            match self.env.storage.remove_file(&self.dir.join(name)) {
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ => {}
             }

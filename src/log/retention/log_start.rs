@@ -16,10 +16,10 @@ use std::time::Duration;
 
 use crate::error::{ErrorKind, Result, each};
 use crate::log::Log;
-use crate::log::env::cleaner::Doomed;
+use crate::log::env::cleaner::PendingDelete;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::recovery::start::{below, epochs_from, write_start};
-use crate::log::retention::{self, Held, Judged, Rules, Stamp, View, stamp};
+use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView, Stamp, stamp};
 use crate::log::sizes::WORTH_CLOSING;
 use crate::metrics::event;
 use crate::segment::name::{self, DELETED_SUFFIX};
@@ -33,24 +33,24 @@ const RETRY: Duration = Duration::from_secs(30);
 
 /// A planned move of the log's start. Segments completely below it will be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Move {
+pub(crate) struct LogStartMove {
     pub(crate) to: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
     settled: Offset,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Gone {
+pub(crate) struct RemovedSegments {
     pub(crate) segments: u64,
     pub(crate) bytes: u64,
 }
 
 /// The state of a log at one moment, as retention needs it.
 #[derive(Debug)]
-pub(crate) struct Looked {
-    pub(crate) rules: Rules,
+pub(crate) struct RetentionInput {
+    pub(crate) rules: RetentionRules,
     pub(crate) segments: Vec<Arc<Segment>>,
-    pub(crate) views: Vec<View>,
+    pub(crate) views: Vec<SegmentView>,
 }
 
 /// Deletes the oldest records of a log.
@@ -63,24 +63,28 @@ impl<'l> Retention<'l> {
         Retention { log }
     }
 
-    pub(crate) fn look_for_retention(&self, now_ms: i64, held: Option<Held>) -> Looked {
+    pub(crate) fn input(&self, now_ms: i64, held: Option<Held>) -> RetentionInput {
         // Read in this order, so that the committed end is not beyond the log's end.
         let committed = (self.log.log_start(), self.log.high_watermark());
         let segments = self.log.segments.all();
         let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log.log_end()]);
-        let view = |(segment, end): (&Arc<Segment>, Offset)| View {
+        let view = |(segment, end): (&Arc<Segment>, Offset)| SegmentView {
             base: segment.base(),
             end,
             bytes: segment.written(),
         };
         let views = segments.iter().zip(ends).map(view).collect();
-        Looked { views, segments, rules: Rules::new(&self.log.config(), committed, now_ms, held) }
+        RetentionInput {
+            views,
+            segments,
+            rules: RetentionRules::new(&self.log.config(), committed, now_ms, held),
+        }
     }
 
     /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
-    pub(crate) fn judge(&self, looked: &Looked, all: bool) -> Result<Vec<Judged>> {
-        retention::judge(&looked.rules, &looked.views, all, |i| match looked.segments.get(i) {
-            Some(segment) => self.stamp(segment, looked.rules.now_ms),
+    pub(crate) fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
+        retention::decide(&input.rules, &input.views, all, |i| match input.segments.get(i) {
+            Some(segment) => self.stamp(segment, input.rules.now_ms),
             None => Err(ErrorKind::Closed.into()),
         })
     }
@@ -92,16 +96,17 @@ impl<'l> Retention<'l> {
             Err(Fault::Bytes { .. }) => None,
             Err(Fault::Disk(error)) => return Err(error),
         };
-        stamp(youngest, || segment.modified_ms(), self.log.context.opened_ms, now_ms)
+        stamp(youngest, || segment.modified_ms(), self.log.env.opened_ms, now_ms)
     }
 
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
-    pub(crate) fn plan_retention(&self, now_ms: i64, held: Option<Held>) -> Result<Option<Move>> {
+    pub(crate) fn plan(&self, now_ms: i64, held: Option<Held>) -> Result<Option<LogStartMove>> {
         self.log.check_writable()?;
-        let looked = self.look_for_retention(now_ms, held);
-        let going = self.judge(&looked, false)?.iter().take_while(|judged| judged.fate.goes()).count();
-        let to = match (looked.views.get(going), looked.views.last()) {
-            _ if going == 0 => return Ok(None),
+        let input = self.input(now_ms, held);
+        let segments_to_remove =
+            self.decide(&input, false)?.iter().take_while(|decisions| decisions.fate.goes()).count();
+        let to = match (input.views.get(segments_to_remove), input.views.last()) {
+            _ if segments_to_remove == 0 => return Ok(None),
             (Some(stays), _) => stays.base,
             (None, Some(active)) => {
                 // The active segment goes too. It is closed first, unless something was appended meanwhile.
@@ -111,10 +116,10 @@ impl<'l> Retention<'l> {
             (None, None) => return Ok(None),
         };
         let plan = self.plan_to(to)?;
-        Ok((to > self.log.log_start() || !self.going(plan).is_empty()).then_some(plan))
+        Ok((to > self.log.log_start() || !self.segments_to_remove(plan).is_empty()).then_some(plan))
     }
 
-    pub(crate) fn plan_to(&self, to: Offset) -> Result<Move> {
+    pub(crate) fn plan_to(&self, to: Offset) -> Result<LogStartMove> {
         self.log.check_writable()?;
         // Loads the state of the producers, for which the segments are needed that will be removed.
         self.log.producers.prepare()?;
@@ -122,7 +127,7 @@ impl<'l> Retention<'l> {
             // After a power cut, the log must not end before its start.
             self.log.sync_all()?;
         }
-        Ok(Move { to, settled: self.settle()? })
+        Ok(LogStartMove { to, settled: self.sync_closed()? })
     }
 
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
@@ -162,7 +167,7 @@ impl<'l> Retention<'l> {
 
     /// Syncs closed segments and the name of the active one. Returns the base of the active segment: no sync
     /// uses the earlier ones any more.
-    fn settle(&self) -> Result<Offset> {
+    fn sync_closed(&self) -> Result<Offset> {
         let lead = self.log.lead_until(None).ok_or(ErrorKind::Closed)?;
         // As with every commit, written data is either covered by this sync or still waits for its own.
         let (active, ..) = self.log.sync(self.log.config().durability == Durability::Disk)?;
@@ -175,7 +180,7 @@ impl<'l> Retention<'l> {
     }
 
     /// Reports to `tracing` what was removed.
-    pub(crate) fn tell_of(&self, start: Offset, gone: Gone) {
+    pub(crate) fn trace_deletion(&self, start: Offset, gone: RemovedSegments) {
         #[cfg(not(feature = "tracing"))]
         let _ = (start, gone);
         event!(
@@ -189,7 +194,7 @@ impl<'l> Retention<'l> {
     }
 
     /// Returns the segments that a move removes.
-    fn going(&self, plan: Move) -> Vec<Arc<Segment>> {
+    fn segments_to_remove(&self, plan: LogStartMove) -> Vec<Arc<Segment>> {
         let mut segments = self.log.segments.all();
         segments.truncate(below(plan.to, segments.iter().map(|segment| segment.base())));
         segments.retain(|segment| segment.base() < plan.settled);
@@ -199,15 +204,15 @@ impl<'l> Retention<'l> {
     /// Makes durable what must be so before the store's offset file contains the new start: the state of
     /// producers that only the removed segments contain, the file for a start inside a segment, and the
     /// leader epochs. The caller has locked `file_names`.
-    pub(crate) fn begin_move(&self, plan: Move) -> Result<()> {
-        let last_going = self.going(plan).last().map(|last| last.base());
+    pub(crate) fn begin_move(&self, plan: LogStartMove) -> Result<()> {
+        let last_going = self.segments_to_remove(plan).last().map(|last| last.base());
         if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;
         }
         let begins_segment =
             self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
         if !begins_segment {
-            write_start(self.log.context.storage.as_ref(), &self.log.dir, plan.to)?;
+            write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.to)?;
         }
         self.move_epochs(plan.to)
     }
@@ -215,7 +220,7 @@ impl<'l> Retention<'l> {
     /// Moves the start in the leader epochs, durably. This is the first of Kafka's two files that contain it.
     fn move_epochs(&self, to: Offset) -> Result<()> {
         let path = self.log.dir.join(LEADER_EPOCHS);
-        let epochs = match read_epochs(self.log.context.storage.as_ref(), &path) {
+        let epochs = match read_epochs(self.log.env.storage.as_ref(), &path) {
             Err(error) if error.is_corrupt() => None,
             other => Some(other?).filter(|epochs| !epochs.is_empty()),
         };
@@ -228,16 +233,16 @@ impl<'l> Retention<'l> {
         if epochs.as_ref() == Some(&moved) {
             return Ok(());
         }
-        replace(self.log.context.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
+        replace(self.log.env.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
     }
 
     /// Removes the indexes of the segments that will be removed, because nothing depends on them. This makes
     /// room on a disk that is too full for the files that must be written first.
-    pub(crate) fn drop_hints(&self, plan: Move) {
-        for segment in self.going(plan) {
+    pub(crate) fn drop_hints(&self, plan: LogStartMove) {
+        for segment in self.segments_to_remove(plan) {
             for name in [name::offset_index(segment.base()), name::time_index(segment.base())] {
                 // If this fails, nothing is lost.
-                let _ = self.log.context.storage.remove_file(&self.log.dir.join(name));
+                let _ = self.log.env.storage.remove_file(&self.log.dir.join(name));
             }
         }
     }
@@ -248,27 +253,31 @@ impl<'l> Retention<'l> {
         self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
         // There is nothing to recover below the start.
         if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {
-            self.log.context.ask_for_offset_files();
+            self.log.env.ask_for_offset_files();
         }
     }
 
     /// Removes the segments of a published move from the log, and their files. What cannot be removed now is
     /// tried again later. The caller has locked `file_names`.
-    pub(crate) fn remove_front(&self, plan: Move) -> (Gone, Result<()>) {
-        let going = self.going(plan);
-        if going.is_empty() {
-            return (Gone::default(), Ok(()));
+    pub(crate) fn remove_segments(&self, plan: LogStartMove) -> (RemovedSegments, Result<()>) {
+        let segments_to_remove = self.segments_to_remove(plan);
+        if segments_to_remove.is_empty() {
+            return (RemovedSegments::default(), Ok(()));
         }
-        self.log.segments.remove(&going);
+        self.log.segments.remove(&segments_to_remove);
         // Opens the files, even if their names are removed at once: the space of a large file is freed when
         // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
         // readers get the error that the log starts later.
-        going.iter().for_each(|segment| drop(segment.hold_files()));
+        segments_to_remove.iter().for_each(|segment| drop(segment.hold_files()));
         let delay = Duration::from_millis(self.log.config().retention.file_delete_delay_ms);
-        let removed = each(going.iter().map(|gone| self.remove_segment(gone.base(), gone.written(), delay)));
-        let synced = self.log.context.storage.sync_dir(&self.log.dir);
-        let gone =
-            Gone { segments: going.len() as u64, bytes: going.iter().map(|segment| segment.written()).sum() };
+        let removed = each(
+            segments_to_remove.iter().map(|gone| self.remove_segment(gone.base(), gone.written(), delay)),
+        );
+        let synced = self.log.env.storage.sync_dir(&self.log.dir);
+        let gone = RemovedSegments {
+            segments: segments_to_remove.len() as u64,
+            bytes: segments_to_remove.iter().map(|segment| segment.written()).sum(),
+        };
         self.log.counters.deleted.add(0, gone.bytes);
         (gone, removed.and(synced))
     }
@@ -278,22 +287,22 @@ impl<'l> Retention<'l> {
     fn remove_segment(&self, base: Offset, bytes: u64, delay: Duration) -> Result<()> {
         let names = name::files_of(base).to_vec();
         self.log.producers.forget_snapshot(base);
-        let (left, result) = if delay.is_zero() { self.unlink(names) } else { self.put_aside(names) };
+        let (left, result) = if delay.is_zero() { self.unlink(names) } else { self.mark_deleted(names) };
         let pause = if delay.is_zero() { RETRY } else { delay };
-        self.doom(left, bytes, pause);
+        self.schedule_delete(left, bytes, pause);
         result
     }
 
     /// Schedules the removal of files. Files with records count as used space until then.
-    fn doom(&self, names: Vec<String>, bytes: u64, pause: Duration) {
+    fn schedule_delete(&self, names: Vec<String>, bytes: u64, pause: Duration) {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         if !has_records {
-            self.log.context.quota.gave_back(bytes);
+            self.log.env.quota.subtract(bytes);
         }
         if !names.is_empty() {
             let (log, bytes) = (Arc::downgrade(self.log), if has_records { bytes } else { 0 });
-            let due = self.log.context.clock.monotonic() + pause;
-            self.log.context.cleaner.add_delete(Doomed { due, log, names, bytes });
+            let due = self.log.env.clock.monotonic() + pause;
+            self.log.env.cleaner.add_delete(PendingDelete { due, log, names, bytes });
         }
     }
 
@@ -302,7 +311,7 @@ impl<'l> Retention<'l> {
         let mut result = Ok(());
         let mut left = Vec::new();
         for name in names {
-            match self.log.context.storage.remove_file(&self.log.dir.join(&name)) {
+            match self.log.env.storage.remove_file(&self.log.dir.join(&name)) {
                 Err(error) if !error.is_not_found() => {
                     result = result.and(Err(error));
                     left.push(name);
@@ -314,12 +323,12 @@ impl<'l> Retention<'l> {
     }
 
     /// Renames files to mark them as deleted. Returns all that must be removed later, and the first error.
-    fn put_aside(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
+    fn mark_deleted(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
         let mut result = Ok(());
         let mut aside = Vec::new();
         for name in names {
             let away = format!("{name}{DELETED_SUFFIX}");
-            match self.log.context.storage.rename(&self.log.dir.join(&name), &self.log.dir.join(&away)) {
+            match self.log.env.storage.rename(&self.log.dir.join(&name), &self.log.dir.join(&away)) {
                 Ok(()) => aside.push(away),
                 Err(error) if error.is_not_found() => {}
                 Err(error) => {
@@ -332,15 +341,15 @@ impl<'l> Retention<'l> {
     }
 
     /// Removes files that are due. Those that cannot be removed are scheduled again.
-    pub(crate) fn remove_doomed(&self, doomed: Doomed) -> Result<()> {
-        let _still = self.log.context.hold_clock();
+    pub(crate) fn remove_files(&self, files: PendingDelete) -> Result<()> {
+        let _frozen = self.log.env.freeze_clock();
         let _names = self.log.file_names.lock();
         // The directory may already belong to another log, which removes what is left when it is opened.
         if self.log.is_closed() {
             return Ok(());
         }
-        let (left, result) = self.unlink(doomed.names);
-        self.doom(left, doomed.bytes, RETRY);
-        result.and(self.log.context.storage.sync_dir(&self.log.dir))
+        let (left, result) = self.unlink(files.names);
+        self.schedule_delete(left, files.bytes, RETRY);
+        result.and(self.log.env.storage.sync_dir(&self.log.dir))
     }
 }

@@ -38,7 +38,7 @@ pub trait GroupPositions: Send + Sync {
 
 /// What retention knows about a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct View {
+pub(crate) struct SegmentView {
     pub(crate) base: Offset,
     /// The base of the next segment, or the log's end.
     pub(crate) end: Offset,
@@ -98,7 +98,7 @@ pub(crate) fn stamp(
 
 /// What the decisions about a log depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Rules {
+pub(crate) struct RetentionRules {
     /// Whether `cleanup.policy` contains `delete`.
     pub(crate) delete: bool,
     pub(crate) retention_ms: Option<u64>,
@@ -128,14 +128,14 @@ impl Held {
     }
 }
 
-impl Rules {
+impl RetentionRules {
     pub(crate) fn new(
         config: &TopicConfig,
         (log_start, high_watermark): (Offset, Offset),
         now_ms: i64,
         held: Option<Held>,
-    ) -> Rules {
-        Rules {
+    ) -> RetentionRules {
+        RetentionRules {
             delete: config.cleanup.delete,
             retention_ms: config.retention.ms,
             retention_bytes: config.retention.bytes,
@@ -212,7 +212,7 @@ impl fmt::Display for Fate {
 
 /// The decision about a segment, and the time that determined its age, if that mattered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Judged {
+pub(crate) struct SegmentDecision {
     pub(crate) fate: Fate,
     pub(crate) stamp: Option<Stamp>,
     /// When it will be deleted for its age, if nothing else changes.
@@ -221,20 +221,20 @@ pub(crate) struct Judged {
 
 /// Decides about the segments, beginning with the oldest, up to the first one that stays or, if `all` is set,
 /// about each. `stamp` returns the time of a segment.
-pub(crate) fn judge(
-    rules: &Rules,
-    segments: &[View],
+pub(crate) fn decide(
+    rules: &RetentionRules,
+    segments: &[SegmentView],
     all: bool,
     mut stamp: impl FnMut(usize) -> Result<Stamp>,
-) -> Result<Vec<Judged>> {
+) -> Result<Vec<SegmentDecision>> {
     let mut total: u64 = segments.iter().map(|segment| segment.bytes).sum();
-    let mut judged = Vec::new();
+    let mut decisions = Vec::new();
     let mut older: Option<Offset> = None;
     // When all earlier segments will be deleted.
     let mut free_at = Some(i64::MIN);
     for (i, segment) in segments.iter().enumerate() {
         let is_last = i + 1 == segments.len();
-        let mut one = judge_one(rules, segment, is_last, total, || stamp(i))?;
+        let mut one = decide_one(rules, segment, is_last, total, || stamp(i))?;
         match older {
             Some(base) if one.fate.goes() => one.fate = Fate::BehindOlder { base },
             None if one.fate.goes() => total -= segment.bytes,
@@ -246,23 +246,23 @@ pub(crate) fn judge(
             one.until_ms = free_at.zip(own).map(|(free, own)| free.max(own));
             free_at = one.until_ms;
         }
-        judged.push(one);
+        decisions.push(one);
         if older.is_some() && !all {
             break;
         }
     }
-    Ok(judged)
+    Ok(decisions)
 }
 
 /// `total` is the size of this segment and all later ones.
-fn judge_one(
-    rules: &Rules,
-    segment: &View,
+fn decide_one(
+    rules: &RetentionRules,
+    segment: &SegmentView,
     is_last: bool,
     total: u64,
     stamp: impl FnOnce() -> Result<Stamp>,
-) -> Result<Judged> {
-    let untimed = |fate| Ok(Judged { fate, stamp: None, until_ms: None });
+) -> Result<SegmentDecision> {
+    let untimed = |fate| Ok(SegmentDecision { fate, stamp: None, until_ms: None });
     if is_last && segment.bytes == 0 {
         return untimed(Fate::Active);
     }
@@ -286,9 +286,9 @@ fn judge_one(
     let ends = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
     let old_at = rules.retention_ms.and_then(ends);
-    let judged = |fate, until_ms: Option<i64>| {
+    let decisions = |fate, until_ms: Option<i64>| {
         // It is deleted after that time, not at that time.
-        Ok(Judged { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
+        Ok(SegmentDecision { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
     };
     // Until when a group holds it. The inner `None` means for ever.
     let held = held.filter(|held| !held.max_bytes.is_some_and(leaves));
@@ -297,7 +297,7 @@ fn judge_one(
         && !over_bytes
         && !is_past(Some(old_at))
     {
-        return judged(Fate::Young, holds.map_or(Some(old_at), |end| end.map(|end| end.max(old_at))));
+        return decisions(Fate::Young, holds.map_or(Some(old_at), |end| end.map(|end| end.max(old_at))));
     }
     let why = match rules.retention_bytes {
         _ if over_bytes => Fate::OverBytes,
@@ -308,9 +308,9 @@ fn judge_one(
     match held {
         Some(held) if !is_past(holds.flatten()) => {
             let fate = Fate::Held { group: held.group.clone(), position: held.position };
-            judged(fate, holds.flatten())
+            decisions(fate, holds.flatten())
         }
-        _ => judged(why, None),
+        _ => decisions(why, None),
     }
 }
 
@@ -321,8 +321,8 @@ mod tests {
     const NOW: i64 = 1_700_000_000_000;
     const DAY: i64 = 86_400_000;
 
-    fn rules() -> Rules {
-        Rules {
+    fn rules() -> RetentionRules {
+        RetentionRules {
             delete: true,
             retention_ms: None,
             retention_bytes: None,
@@ -334,26 +334,34 @@ mod tests {
     }
 
     /// Three segments of five records of 100 bytes.
-    fn three() -> [View; 3] {
-        [0, 5, 10].map(|base| View { base, end: base + 5, bytes: 500 })
+    fn three() -> [SegmentView; 3] {
+        [0, 5, 10].map(|base| SegmentView { base, end: base + 5, bytes: 500 })
     }
 
     fn at(ms: i64) -> impl FnMut(usize) -> Result<Stamp> {
         move |_| Ok(Stamp { ms, by: AgedBy::Records })
     }
 
-    fn fates(rules: &Rules, segments: &[View], stamp: impl FnMut(usize) -> Result<Stamp>) -> Vec<Fate> {
-        judge(rules, segments, true, stamp).unwrap().into_iter().map(|judged| judged.fate).collect()
+    fn fates(
+        rules: &RetentionRules,
+        segments: &[SegmentView],
+        stamp: impl FnMut(usize) -> Result<Stamp>,
+    ) -> Vec<Fate> {
+        decide(rules, segments, true, stamp).unwrap().into_iter().map(|decisions| decisions.fate).collect()
     }
 
-    fn count(rules: &Rules, segments: &[View], stamp: impl FnMut(usize) -> Result<Stamp>) -> usize {
-        let judged = judge(rules, segments, false, stamp).unwrap();
-        judged.iter().filter(|judged| judged.fate.goes()).count()
+    fn count(
+        rules: &RetentionRules,
+        segments: &[SegmentView],
+        stamp: impl FnMut(usize) -> Result<Stamp>,
+    ) -> usize {
+        let decisions = decide(rules, segments, false, stamp).unwrap();
+        decisions.iter().filter(|decisions| decisions.fate.goes()).count()
     }
 
     #[test]
     fn the_oldest_are_deleted_while_the_rest_has_retention_bytes() {
-        let limit = |bytes| Rules { retention_bytes: Some(bytes), ..rules() };
+        let limit = |bytes| RetentionRules { retention_bytes: Some(bytes), ..rules() };
         assert_eq!(count(&limit(1_000), &three(), at(NOW)), 1);
         assert_eq!(count(&limit(1_500), &three(), at(NOW)), 0);
         // Without the first segment, the log would be one byte below the limit.
@@ -364,19 +372,20 @@ mod tests {
 
     #[test]
     fn age_is_strictly_more_than_the_limit() {
-        let rules = Rules { retention_ms: Some(10_000), ..rules() };
+        let rules = RetentionRules { retention_ms: Some(10_000), ..rules() };
         assert_eq!(count(&rules, &three(), at(10)), 3);
         assert_eq!(count(&rules, &three(), at(NOW)), 0);
         assert_eq!(count(&rules, &three(), at(NOW - 10_000)), 0);
         assert_eq!(count(&rules, &three(), at(NOW - 10_001)), 3);
-        let judged = judge(&rules, &three(), true, at(NOW - 9_999)).unwrap();
-        assert_eq!(judged[0].until_ms, Some(NOW + 2));
+        let decisions = decide(&rules, &three(), true, at(NOW - 9_999)).unwrap();
+        assert_eq!(decisions[0].until_ms, Some(NOW + 2));
     }
 
     #[test]
     fn without_the_delete_policy_only_segments_below_the_start_are_deleted() {
-        let rules = Rules { retention_ms: Some(1), retention_bytes: Some(0), log_start: 7, ..rules() };
-        let compacted = Rules { delete: false, ..rules.clone() };
+        let rules =
+            RetentionRules { retention_ms: Some(1), retention_bytes: Some(0), log_start: 7, ..rules() };
+        let compacted = RetentionRules { delete: false, ..rules.clone() };
         assert_eq!(
             fates(&compacted, &three(), at(0)),
             [Fate::BelowLogStart, Fate::NotDeleted, Fate::NotDeleted]
@@ -387,7 +396,7 @@ mod tests {
     #[test]
     fn a_segment_is_below_the_start_when_the_next_one_begins_at_or_below_it() {
         for (start, kept) in [(0, 3), (1, 3), (4, 3), (5, 2), (6, 2), (10, 1), (15, 1)] {
-            let rules = Rules { log_start: start, ..rules() };
+            let rules = RetentionRules { log_start: start, ..rules() };
             assert_eq!(three().len() - count(&rules, &three(), at(NOW)), kept, "start {start}");
         }
     }
@@ -395,7 +404,7 @@ mod tests {
     #[test]
     fn nothing_is_deleted_at_or_above_the_high_watermark() {
         for high_watermark in 0..=15 {
-            let rules = Rules { retention_ms: Some(0), high_watermark, ..rules() };
+            let rules = RetentionRules { retention_ms: Some(0), high_watermark, ..rules() };
             let gone = count(&rules, &three(), at(0));
             assert_eq!(gone as i64, high_watermark / 5);
         }
@@ -403,7 +412,7 @@ mod tests {
 
     #[test]
     fn a_young_segment_keeps_all_later_ones() {
-        let rules = Rules { retention_ms: Some(1), ..rules() };
+        let rules = RetentionRules { retention_ms: Some(1), ..rules() };
         let stamp = |i: usize| Ok(Stamp { ms: if i == 1 { NOW } else { 0 }, by: AgedBy::Records });
         assert_eq!(
             fates(&rules, &three(), stamp),
@@ -413,8 +422,8 @@ mod tests {
 
     #[test]
     fn an_active_segment_stays_if_it_is_empty_and_is_deleted_if_it_is_old() {
-        let rules = Rules { retention_ms: Some(0), retention_bytes: Some(0), ..rules() };
-        let empty = [View { base: 15, end: 15, bytes: 0 }];
+        let rules = RetentionRules { retention_ms: Some(0), retention_bytes: Some(0), ..rules() };
+        let empty = [SegmentView { base: 15, end: 15, bytes: 0 }];
         assert_eq!(fates(&rules, &empty, at(0)), [Fate::Active]);
         assert_eq!(fates(&rules, &three()[2..], at(0)), [Fate::OverBytes]);
     }
@@ -424,11 +433,11 @@ mod tests {
         // The size limit keeps the first segment, because the log would fall below the limit without it. The
         // age limit then deletes it, and the small ones stay.
         let segments = [
-            View { base: 0, end: 5, bytes: 1_000 },
-            View { base: 5, end: 10, bytes: 1 },
-            View { base: 10, end: 15, bytes: 1 },
+            SegmentView { base: 0, end: 5, bytes: 1_000 },
+            SegmentView { base: 5, end: 10, bytes: 1 },
+            SegmentView { base: 10, end: 15, bytes: 1 },
         ];
-        let rules = Rules { retention_ms: Some(1), retention_bytes: Some(900), ..rules() };
+        let rules = RetentionRules { retention_ms: Some(1), retention_bytes: Some(900), ..rules() };
         let stamp = |i: usize| Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgedBy::Records });
         assert_eq!(count(&rules, &segments, stamp), 1);
     }
@@ -436,17 +445,17 @@ mod tests {
     #[test]
     fn times_of_segments_are_read_only_as_far_as_needed() {
         let mut asked = Vec::new();
-        let rules = Rules { retention_ms: Some(1), ..rules() };
-        let judged = judge(&rules, &three(), false, |i| {
+        let rules = RetentionRules { retention_ms: Some(1), ..rules() };
+        let decisions = decide(&rules, &three(), false, |i| {
             asked.push(i);
             Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgedBy::Records })
         });
-        assert_eq!((judged.unwrap().len(), asked), (2, vec![0, 1]));
+        assert_eq!((decisions.unwrap().len(), asked), (2, vec![0, 1]));
     }
 
     #[test]
     fn a_hold_keeps_unread_segments_within_its_bounds() {
-        let held = |position, max_bytes, max_ms| Rules {
+        let held = |position, max_bytes, max_ms| RetentionRules {
             retention_ms: Some(1),
             held: Some(Held { group: "g".to_owned(), position, max_bytes, max_ms }),
             ..rules()
@@ -464,13 +473,13 @@ mod tests {
         assert_eq!(count(&held(-1, Some(1_000), None), &three(), at(old)), 1);
         assert_eq!(count(&held(-1, None, Some(11 * DAY as u64)), &three(), at(old)), 0);
         assert_eq!(count(&held(-1, None, Some(9 * DAY as u64)), &three(), at(old)), 3);
-        let judged = judge(&held(7, None, Some(11 * DAY as u64)), &three(), true, at(old)).unwrap();
-        assert_eq!((&judged[1].fate, judged[1].until_ms), (&kept, Some(NOW + DAY + 1)));
+        let decisions = decide(&held(7, None, Some(11 * DAY as u64)), &three(), true, at(old)).unwrap();
+        assert_eq!((&decisions[1].fate, decisions[1].until_ms), (&kept, Some(NOW + DAY + 1)));
         // What no limit would delete is not held: it stays anyway.
-        let young = Rules { retention_ms: Some(100 * DAY as u64), ..held(-1, Some(0), None) };
+        let young = RetentionRules { retention_ms: Some(100 * DAY as u64), ..held(-1, Some(0), None) };
         assert_eq!(fates(&young, &three(), at(old))[0], Fate::Young);
         // Segments below the start are deleted even if a group has not read them.
-        let below = Rules { log_start: 5, ..held(-1, Some(u64::MAX), None) };
+        let below = RetentionRules { log_start: 5, ..held(-1, Some(u64::MAX), None) };
         assert_eq!(count(&below, &three(), at(old)), 1);
     }
 

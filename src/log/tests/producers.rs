@@ -302,7 +302,7 @@ fn cut_front(log: &Arc<Log>, to: Offset) {
     let _names = log.lock_file_names(true).unwrap().unwrap();
     log.retention().begin_move(plan).unwrap();
     log.retention().publish_start(to);
-    let (gone, removed) = log.retention().remove_front(plan);
+    let (gone, removed) = log.retention().remove_segments(plan);
     removed.unwrap();
     assert!(gone.segments > 0);
 }

@@ -16,7 +16,7 @@ use super::compact::{self, Cleaned};
 use super::flush::committed_file::{Committed, Stop};
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::origin;
-use super::recovery::classify::{Verdict, judge, last_whole};
+use super::recovery::classify::{Verdict, classify, last_whole};
 use super::recovery::start::{below, confirmed};
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
@@ -24,7 +24,7 @@ use crate::error::{ErrorKind, Result};
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{
-    Batches, Digested, Disagreement, Found, IndexCheck, Knows, OffsetRange, Scan, digest_reader,
+    BatchCheck, Batches, Digested, Disagreement, Found, IndexCheck, OffsetRange, Scan, digest_reader,
 };
 use crate::storage::{Entry, EntryKind, File, Open, Storage};
 use crate::sync::Arc;
@@ -445,7 +445,7 @@ impl Verifying<'_> {
         let whole = last_whole(self.scan(piece, file, bad.clone()), piece.base, expected)?;
         let behind = whole.map(|last| last.end - bad.start);
         let window = self.claims.unsynced_window.unwrap_or(0);
-        Ok(judge(expected, self.proven, behind, Some(window)) == Verdict::Residue)
+        Ok(classify(expected, self.proven, behind, Some(window)) == Verdict::Residue)
     }
 
     fn scan<'f>(&self, piece: Piece, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
@@ -464,7 +464,7 @@ impl Verifying<'_> {
             next_base: piece.next_base,
             end: piece.next_base.or(slot_end.map(|slot| slot.end_offset)).or(at_stop),
         };
-        let knows = self.digest(piece)?.map(|knows| -> Knows<'f> { Box::new(knows) });
+        let knows = self.digest(piece)?.map(|knows| -> BatchCheck<'f> { Box::new(knows) });
         let scan = self.scan(piece, file, 0..end).reading_ahead();
         let floor = self.floor.max(piece.base);
         let first = self.expected.filter(|expected| !piece.contiguous || *expected >= piece.base);

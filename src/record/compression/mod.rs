@@ -168,10 +168,10 @@ impl<T> Pool<T> {
         self.0.lock().pop()
     }
 
-    fn give_back(&self, context: T) {
+    fn give_back(&self, env: T) {
         let mut kept = self.0.lock();
         if kept.len() < Self::KEPT {
-            kept.push(context);
+            kept.push(env);
         }
     }
 }

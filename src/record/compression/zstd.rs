@@ -59,32 +59,32 @@ pub(super) fn compress(level: Option<i32>, plain: &[u8], out: &mut Vec<u8>) -> R
 
 pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid> {
     let most = usize::try_from(size_at_most(packed).ok_or(INVALID)?).unwrap_or(usize::MAX);
-    let mut context = match DECOMPRESSORS.take() {
-        Some(context) => context,
+    let mut env = match DECOMPRESSORS.take() {
+        Some(env) => env,
         None => DCtx::try_create().ok_or(INVALID)?,
     };
     let done = if most <= BLOCK {
         // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then copied.
         let mut room = ROOMS.take().unwrap_or_else(|| Vec::with_capacity(BLOCK));
-        let done = context.decompress(&mut room, packed).map_err(|_| INVALID).and_then(|_| out.copy(&room));
+        let done = env.decompress(&mut room, packed).map_err(|_| INVALID).and_then(|_| out.copy(&room));
         ROOMS.give_back(room);
         done
     } else {
-        fill(&mut context, packed, most, out)
+        fill(&mut env, packed, most, out)
     };
-    DECOMPRESSORS.give_back(context);
+    DECOMPRESSORS.give_back(env);
     done
 }
 
 /// Decompresses frames of several blocks, whose decompressed size is at most `most`. Memory grows with the real size:
 /// when the buffer was too small, the next attempt uses one four times as large.
-fn fill(context: &mut DCtx<'static>, packed: &[u8], most: usize, out: &mut Output) -> Result<(), Invalid> {
+fn fill(env: &mut DCtx<'static>, packed: &[u8], most: usize, out: &mut Output) -> Result<(), Invalid> {
     let most_here = most.min(out.limit);
     let mut room = packed.len().saturating_mul(RATIO).max(BLOCK);
     loop {
         room = room.min(most_here);
         out.bytes = Vec::with_capacity(room);
-        match context.decompress(&mut out.bytes, packed) {
+        match env.decompress(&mut out.bytes, packed) {
             Ok(_) => break,
             Err(TOO_SMALL) if room < most_here => room = room.saturating_mul(4),
             Err(TOO_SMALL) if most_here < most => return Err(out.too_large()),

@@ -7,7 +7,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::SimDisk;
 use super::image::PAGE;
-use super::state::{Child, DirNode, FileNode, FileOp, NameOp, Names, ROOT, State};
+use super::state::{Child, DirNode, DiskState, FileNode, FileOp, NameOp, Names, ROOT};
 use crate::sync::Arc;
 
 const SECTOR: u64 = 512;
@@ -22,12 +22,12 @@ const RANDOM_PLANS: u64 = 64;
 #[derive(Clone)]
 pub struct CrashPoint {
     pub(super) op: u64,
-    pub(super) state: State,
+    pub(super) state: DiskState,
 }
 
 /// What happens to one unsynced operation. All but the first two are for writes only.
 #[derive(Clone, Copy, Debug)]
-enum Fate {
+enum CrashEffect {
     Keep,
     Lose,
     /// `Head` keeps only this many bytes at the start; `Tail` keeps only the bytes after them.
@@ -49,7 +49,7 @@ enum Plan {
     /// Earlier operations are kept, this one has the given fate, and later ones are all kept or all lost.
     One {
         unit: usize,
-        fate: Fate,
+        fate: CrashEffect,
         later: bool,
     },
     Random(u64),
@@ -158,10 +158,14 @@ impl CrashPoint {
         for (unit, op) in units.iter().enumerate() {
             let Some((position, len)) = self.write_of(op) else { continue };
             let salt = mix(seed, unit as u64);
-            let mut fates =
-                vec![Fate::Zeros, Fate::Garbage(salt), Fate::Garbage(salt ^ 1), Fate::Sectors(salt)];
+            let mut fates = vec![
+                CrashEffect::Zeros,
+                CrashEffect::Garbage(salt),
+                CrashEffect::Garbage(salt ^ 1),
+                CrashEffect::Sectors(salt),
+            ];
             for cut in cuts(position, len) {
-                fates.extend([Fate::Head(cut), Fate::Tail(cut)]);
+                fates.extend([CrashEffect::Head(cut), CrashEffect::Tail(cut)]);
             }
             for fate in fates {
                 plans.push(Plan::One { unit, fate, later: false });
@@ -181,8 +185,8 @@ impl CrashPoint {
         plans
     }
 
-    fn fate(&self, units: &[Unit], i: usize, plan: Plan) -> Fate {
-        let keep = |keep| if keep { Fate::Keep } else { Fate::Lose };
+    fn fate(&self, units: &[Unit], i: usize, plan: Plan) -> CrashEffect {
+        let keep = |keep| if keep { CrashEffect::Keep } else { CrashEffect::Lose };
         match plan {
             Plan::Mask(mask) => keep(mask >> i & 1 == 1),
             Plan::Prefix(n) => keep(i < n),
@@ -192,31 +196,33 @@ impl CrashPoint {
             Plan::Random(seed) => {
                 let dice = mix(seed, i as u64);
                 match (dice % 16, self.write_of(&units[i])) {
-                    (0..7, _) => Fate::Keep,
-                    (10, Some(_)) => Fate::Zeros,
-                    (11, Some(_)) => Fate::Garbage(dice),
-                    (12, Some(_)) => Fate::Sectors(dice),
+                    (0..7, _) => CrashEffect::Keep,
+                    (10, Some(_)) => CrashEffect::Zeros,
+                    (11, Some(_)) => CrashEffect::Garbage(dice),
+                    (12, Some(_)) => CrashEffect::Sectors(dice),
                     (dice, Some((position, len))) if dice > 12 => {
                         let mut cuts = cuts(position, len);
                         match cuts.len() {
-                            0 => Fate::Lose,
-                            n if dice % 2 == 0 => Fate::Head(cuts.swap_remove(mix(seed, !0) as usize % n)),
-                            n => Fate::Tail(cuts.swap_remove(mix(seed, !0) as usize % n)),
+                            0 => CrashEffect::Lose,
+                            n if dice % 2 == 0 => {
+                                CrashEffect::Head(cuts.swap_remove(mix(seed, !0) as usize % n))
+                            }
+                            n => CrashEffect::Tail(cuts.swap_remove(mix(seed, !0) as usize % n)),
                         }
                     }
-                    _ => Fate::Lose,
+                    _ => CrashEffect::Lose,
                 }
             }
         }
     }
 
     /// Returns the disk that is left if every operation has the fate that the plan assigns to it.
-    fn realize(&self, units: &[Unit], plan: Plan) -> State {
-        let mut fates: BTreeMap<Child, Vec<Fate>> = BTreeMap::new();
+    fn realize(&self, units: &[Unit], plan: Plan) -> DiskState {
+        let mut fates: BTreeMap<Child, Vec<CrashEffect>> = BTreeMap::new();
         for (i, unit) in units.iter().enumerate() {
             let list = fates.entry(unit.node).or_default();
             if list.len() <= unit.index {
-                list.resize(unit.index + 1, Fate::Lose);
+                list.resize(unit.index + 1, CrashEffect::Lose);
             }
             list[unit.index] = self.fate(units, i, plan);
         }
@@ -242,7 +248,7 @@ impl CrashPoint {
     }
 
     /// Identifies a state of this point. Only differences from the durable content are hashed.
-    fn hash(&self, state: &State) -> u64 {
+    fn hash(&self, state: &DiskState) -> u64 {
         let mut hasher = DefaultHasher::new();
         for (id, dir) in &state.dirs {
             (id, &dir.now).hash(&mut hasher);
@@ -265,11 +271,12 @@ impl fmt::Debug for CrashPoint {
 
 /// Returns the names after a crash. If a change of a name is lost, later changes of the same name are lost
 /// too, because file systems journal the changes of a name in order.
-fn names_left(dir: &DirNode, fates: &[Fate]) -> Names {
+fn names_left(dir: &DirNode, fates: &[CrashEffect]) -> Names {
     let mut names = dir.durable.clone();
     let mut broken = HashSet::new();
     for (i, (_, op)) in dir.pending.iter().enumerate() {
-        let kept = matches!(fates.get(i), Some(Fate::Keep)) && !op.names().any(|name| broken.contains(name));
+        let kept =
+            matches!(fates.get(i), Some(CrashEffect::Keep)) && !op.names().any(|name| broken.contains(name));
         if kept {
             op.apply(&mut names);
         } else {
@@ -279,20 +286,20 @@ fn names_left(dir: &DirNode, fates: &[Fate]) -> Names {
     names
 }
 
-fn file_left(file: &FileNode, fates: &[Fate]) -> FileNode {
+fn file_left(file: &FileNode, fates: &[CrashEffect]) -> FileNode {
     let mut image = file.durable.clone();
     for (i, (_, op)) in file.pending.iter().enumerate() {
-        let fate = fates.get(i).copied().unwrap_or(Fate::Lose);
+        let fate = fates.get(i).copied().unwrap_or(CrashEffect::Lose);
         match (op, fate) {
-            (_, Fate::Lose) => {}
+            (_, CrashEffect::Lose) => {}
             (FileOp::SetLen(len), _) => image.set_len(*len),
             (FileOp::Write { position, bytes }, fate) => match fate {
-                Fate::Keep | Fate::Lose => image.write(bytes, *position),
-                Fate::Head(n) => image.write(&bytes[..n], *position),
-                Fate::Tail(n) => {
+                CrashEffect::Keep | CrashEffect::Lose => image.write(bytes, *position),
+                CrashEffect::Head(n) => image.write(&bytes[..n], *position),
+                CrashEffect::Tail(n) => {
                     image.write(&bytes[n..], position + n as u64);
                 }
-                Fate::Sectors(seed) => {
+                CrashEffect::Sectors(seed) => {
                     let mut at = 0;
                     while at < bytes.len() {
                         let sector = (position + at as u64) / SECTOR;
@@ -303,8 +310,8 @@ fn file_left(file: &FileNode, fates: &[Fate]) -> FileNode {
                         at = end;
                     }
                 }
-                Fate::Zeros => image.set_len(image.len().max(position + bytes.len() as u64)),
-                Fate::Garbage(seed) => image.write(&garbage(file, bytes.len(), seed), *position),
+                CrashEffect::Zeros => image.set_len(image.len().max(position + bytes.len() as u64)),
+                CrashEffect::Garbage(seed) => image.write(&garbage(file, bytes.len(), seed), *position),
             },
         }
     }

@@ -109,7 +109,7 @@ struct Fault {
 
 /// The failure of an operation that is due now.
 #[derive(Debug)]
-pub(super) struct Struck {
+pub(super) struct DueFault {
     pub(super) kind: FaultKind,
     pub(super) written: usize,
 }
@@ -127,7 +127,7 @@ impl Faults {
     }
 
     /// Counts an operation, and returns the failure if it is to fail.
-    pub(super) fn strike(&mut self, op: FaultOp) -> Option<Struck> {
+    pub(super) fn strike(&mut self, op: FaultOp) -> Option<DueFault> {
         let mut struck = None;
         self.0.retain_mut(|fault| {
             if fault.op != op && fault.op != FaultOp::Any {
@@ -137,7 +137,7 @@ impl Faults {
                 fault.after -= 1;
                 return true;
             }
-            struck = Some(Struck { kind: fault.kind, written: fault.written });
+            struck = Some(DueFault { kind: fault.kind, written: fault.written });
             fault.sticky
         });
         struck

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use super::SimDisk;
 use super::fault::{FaultKind, FaultOp};
 use super::image::Image;
-use super::inner::Inner;
+use super::inner::SimInner;
 use super::state::{Child, FileOp, fail, parts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, bad_file, sync_error};
@@ -153,7 +153,7 @@ impl Drop for SimLock {
 
 /// An open file of a simulated disk. It stays usable after its name is removed.
 struct SimFile {
-    disk: Arc<Mutex<Inner>>,
+    disk: Arc<Mutex<SimInner>>,
     id: u64,
     path: PathBuf,
     writable: bool,

@@ -6,16 +6,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::CrashPoint;
-use super::fault::{FaultOp, Faults, OpCounts, Struck};
+use super::fault::{DueFault, FaultOp, Faults, OpCounts};
 use super::image::Image;
-use super::state::{Child, FileOp, NameOp, ROOT, State, fail, parts};
+use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use crate::error::{Error, Result};
 use crate::storage::{bad_file, parent, sync_error};
 use crate::time::{Clock, SystemClock};
 
 /// The state that all clones of a disk share.
-pub(super) struct Inner {
-    pub(super) state: State,
+pub(super) struct SimInner {
+    pub(super) state: DiskState,
     pub(super) seed: u64,
     /// The number of operations so far that changed or synced something.
     pub(super) ops: u64,
@@ -30,9 +30,9 @@ pub(super) struct Inner {
     pub(super) hard_links: bool,
 }
 
-impl Inner {
+impl SimInner {
     /// Starts an operation: numbers it, records the state before it, and returns a planned failure.
-    pub(super) fn begin(&mut self, op: FaultOp) -> Option<Struck> {
+    pub(super) fn begin(&mut self, op: FaultOp) -> Option<DueFault> {
         if !matches!(op, FaultOp::Read | FaultOp::Open) {
             if let Some(points) = &mut self.points {
                 points.push(CrashPoint { op: self.ops, state: self.state.clone() });

@@ -27,8 +27,8 @@ pub use fault::{FaultKind, FaultOp, OpCounts};
 
 use self::fault::Faults;
 use self::image::Image;
-use self::inner::Inner;
-use self::state::{Child, NameOp, ROOT, State, fail, parts};
+use self::inner::SimInner;
+use self::state::{Child, DiskState, NameOp, ROOT, fail, parts};
 use crate::error::Result;
 use crate::sync::{Arc, Mutex};
 
@@ -38,21 +38,21 @@ use crate::sync::{Arc, Mutex};
 /// tear and reorder unsynced writes, forget names, and fail on request, and it can produce the states that a
 /// crash can leave. Relative paths start at the root.
 #[derive(Clone)]
-pub struct SimDisk(Arc<Mutex<Inner>>);
+pub struct SimDisk(Arc<Mutex<SimInner>>);
 
 impl SimDisk {
     /// Creates a disk that keeps everything until its last clone is dropped. Syncs have no effect.
     pub fn in_memory() -> SimDisk {
-        SimDisk::with(State::new(false), 0)
+        SimDisk::with(DiskState::new(false), 0)
     }
 
     /// Creates an empty disk that simulates crashes. `seed` determines all random choices.
     pub fn new(seed: u64) -> SimDisk {
-        SimDisk::with(State::new(true), seed)
+        SimDisk::with(DiskState::new(true), seed)
     }
 
-    fn with(state: State, seed: u64) -> SimDisk {
-        SimDisk(Arc::new(Mutex::new(Inner {
+    fn with(state: DiskState, seed: u64) -> SimDisk {
+        SimDisk(Arc::new(Mutex::new(SimInner {
             state,
             seed,
             ops: 0,
@@ -68,7 +68,7 @@ impl SimDisk {
     }
 
     /// Creates the disk that a program finds after a crash.
-    fn of(state: State, seed: u64) -> SimDisk {
+    fn of(state: DiskState, seed: u64) -> SimDisk {
         SimDisk::with(state, seed)
     }
 

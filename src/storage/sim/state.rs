@@ -38,7 +38,7 @@ pub(super) type Names = BTreeMap<Arc<str>, Child>;
 pub(super) struct FileNode {
     /// The content that reads return.
     pub(super) now: Image,
-    /// The durable content. It is not maintained if [`State::can_crash`] is false.
+    /// The durable content. It is not maintained if [`DiskState::can_crash`] is false.
     pub(super) durable: Image,
     /// The changes since the last sync, each with the number of its operation.
     pub(super) pending: Vec<(u64, FileOp)>,
@@ -61,7 +61,7 @@ pub(super) struct DirNode {
 
 /// The whole disk. A clone shares all data with the original until one of them changes.
 #[derive(Clone)]
-pub(super) struct State {
+pub(super) struct DiskState {
     pub(super) files: BTreeMap<u64, Arc<FileNode>>,
     pub(super) dirs: BTreeMap<u64, Arc<DirNode>>,
     next: u64,
@@ -167,10 +167,10 @@ impl NameOp {
     }
 }
 
-impl State {
-    pub(super) fn new(can_crash: bool) -> State {
+impl DiskState {
+    pub(super) fn new(can_crash: bool) -> DiskState {
         let root = (ROOT, Arc::default());
-        State {
+        DiskState {
             files: BTreeMap::new(),
             dirs: BTreeMap::from([root]),
             next: ROOT + 1,
@@ -185,10 +185,10 @@ impl State {
         &self,
         files: BTreeMap<u64, Arc<FileNode>>,
         dirs: BTreeMap<u64, Arc<DirNode>>,
-    ) -> State {
+    ) -> DiskState {
         let last_ms = files.values().map(|file| file.modified_ms).max();
         let restart_ms = self.restart_ms.max(last_ms.unwrap_or(0));
-        State { files, dirs, next: self.next, can_crash: self.can_crash, lossy: false, restart_ms }
+        DiskState { files, dirs, next: self.next, can_crash: self.can_crash, lossy: false, restart_ms }
     }
 
     pub(super) fn file(&mut self, id: u64) -> &mut FileNode {
@@ -277,7 +277,7 @@ impl State {
     }
 
     /// Returns the disk after the death of the process: no files are open.
-    pub(super) fn killed(&self) -> State {
+    pub(super) fn killed(&self) -> DiskState {
         let mut state = self.clone();
         let open: Vec<u64> = state.files.iter().filter(|(_, f)| f.handles > 0).map(|(id, _)| *id).collect();
         for id in open {

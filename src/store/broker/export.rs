@@ -17,12 +17,12 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text,
     read_offsets, write_offsets,
 };
-use crate::log::{Log, Moment};
+use crate::log::{Log, LogSnapshot};
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{EntryKind, Open, write_new};
 use crate::store::Store;
-use crate::store::broker::{Broker, Copying, Piece, Transfer};
+use crate::store::broker::{Broker, SegmentCopier, SegmentSource, Transfer};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::{list_root, parse_dir};
 use crate::store::open::CLEAN_SHUTDOWN;
@@ -88,12 +88,12 @@ impl Store {
         callback::check_outside("Store::hand_to_broker")?;
         self.shared().check_writable()?;
         let topic = self.shared().topics.get(topic)?;
-        let broker = Broker::lock(&self.shared().context, log_dir.as_ref(), &topic.name)?;
-        broker.expects(&topic)?;
+        let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
+        broker.check_target(&topic)?;
         let mut done = Transfer { partitions: topic.partitions(), ..Transfer::default() };
         let prepared = broker.prepare(&topic, &mut done);
         if prepared.is_err() {
-            broker.take_back(topic.partitions());
+            broker.remove_copies(topic.partitions());
         }
         broker.exchange(&prepared?)?;
         Ok(done)
@@ -112,7 +112,7 @@ struct Prepared {
 
 impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
-    fn expects(&self, topic: &TopicInner) -> Result<()> {
+    fn check_target(&self, topic: &TopicInner) -> Result<()> {
         self.expects_no_collision()?;
         let (there, here) = (self.partitions()?, topic.partitions());
         if there == 0 {
@@ -196,9 +196,9 @@ impl Broker<'_> {
     }
 
     fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut Transfer) -> Result<Prepared> {
-        let moment = Moment::take(log)?;
+        let snapshot = LogSnapshot::take(log)?;
         let stable = log.read_end(IsolationLevel::ReadCommitted)?;
-        if stable < moment.end {
+        if stable < snapshot.end {
             return self.refuse(format!(
                 "{}-{partition} has an open transaction at offset {stable}, which no broker could end; commit \
                  or abort it first",
@@ -206,14 +206,14 @@ impl Broker<'_> {
             ));
         }
         let dir = self.dir(partition);
-        let Moment { sealed, last, position, log_start, .. } = &moment;
+        let LogSnapshot { sealed, last, position, log_start, .. } = &snapshot;
         // After a compaction, offsets have gaps.
         let contiguous = log.is_contiguous() && sealed.iter().all(|segment| segment.is_contiguous());
-        let mut copying = Copying { broker: self, contiguous, expected: None, done };
+        let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
         let each = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
         for (segment, len) in each {
-            copying.segment(&piece(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
+            copier.segment(&piece(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
             bases.push(segment.base());
         }
         self.storage.sync_dir(&dir)?;
@@ -224,7 +224,7 @@ impl Broker<'_> {
 
     /// Removes the files that [`Broker::prepare`] has created. Errors are ignored, because the broker removes
     /// them too.
-    fn take_back(&self, partitions: u32) {
+    fn remove_copies(&self, partitions: u32) {
         for partition in 0..partitions {
             for file in self.files(partition).unwrap_or_default() {
                 if file.name.ends_with(CLEANED) {
@@ -293,7 +293,13 @@ impl Broker<'_> {
     }
 }
 
-fn piece(segment: &Segment, len: u64) -> Result<Piece<'_>> {
+fn piece(segment: &Segment, len: u64) -> Result<SegmentSource<'_>> {
     let (path, contiguous) = (segment.path(), segment.is_contiguous());
-    Ok(Piece { file: segment.file(Open::Read)?.as_ref(), path, base: segment.base(), len, contiguous })
+    Ok(SegmentSource {
+        file: segment.file(Open::Read)?.as_ref(),
+        path,
+        base: segment.base(),
+        len,
+        contiguous,
+    })
 }

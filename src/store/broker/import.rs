@@ -14,12 +14,12 @@ use crate::log::OpenHints;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Entry, Open, read_small, write_new};
-use crate::store::broker::{Broker, Copying, OpenTransaction, Piece, Transfer};
+use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, Transfer};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::partitions::check_empty;
-use crate::store::{Shared, Store};
+use crate::store::{Store, StoreInner};
 use crate::sync::{Arc, in_parallel};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
@@ -70,21 +70,21 @@ impl Store {
         config: TopicConfig,
     ) -> Result<Transfer> {
         let taken = self.shared().take_from_broker(log_dir.as_ref(), &TopicName::new(topic)?, config)?;
-        self.shared().topics.tell_change();
+        self.shared().topics.notify_change();
         Ok(taken)
     }
 }
 
-impl Shared {
+impl StoreInner {
     fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<Transfer> {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
         self.groups.forget_topic(name.as_str())?;
-        let broker = Broker::lock(&self.context, dir, name)?;
-        let partitions = broker.gives()?;
+        let broker = Broker::lock(&self.env, dir, name)?;
+        let partitions = broker.check_source()?;
         let config = config.partitions(partitions);
         config.validate()?;
-        check_empty(&self.context, name, 0..partitions)?;
+        check_empty(&self.env, name, 0..partitions)?;
         let id = read_small(broker.storage, &broker.dir(0).join(METADATA))?;
         let id = id.and_then(|text| TopicId::of_metadata(&text)).map_or_else(TopicId::random, Ok)?;
         let entry = CatalogEntry { id, state: TopicState::Deleting, config };
@@ -100,12 +100,12 @@ impl Shared {
         match taken {
             Ok((topic, done)) => {
                 let bytes = topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum();
-                self.context.quota.took(bytes);
+                self.env.quota.add(bytes);
                 self.topics.insert(&topic);
                 Ok(done)
             }
             Err(error) => {
-                self.give_back(&mut catalog, name, entry);
+                self.undo_import(&mut catalog, name, entry);
                 Err(error)
             }
         }
@@ -124,18 +124,18 @@ impl Shared {
             let key = (broker.topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
             let log_start = starts.get(&key).copied();
             kept.extend(log_start.map(|start| (key, start)));
-            let to = self.context.root.join(format!("{}-{partition}", broker.topic));
+            let to = self.env.root.join(format!("{}-{partition}", broker.topic));
             broker.take_one(partition, log_start, &entry.id, &to, done)?;
             // The broker's offset files are not trusted, so opening the copy checks every byte.
             hints.push(Some(OpenHints { log_start, ..OpenHints::default() }));
         }
-        broker.storage.sync_dir(&self.context.root)?;
+        broker.storage.sync_dir(&self.env.root)?;
         self.offset_files.forget(&broker.topic)?;
         self.offset_files.raise_log_starts(kept, || ())?;
-        let (index, context) = (self.topics.next_index(), Arc::clone(&self.context));
-        let topic = TopicInner::new(index, broker.topic.clone(), None, entry.config.clone(), context, hints);
+        let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
+        let topic = TopicInner::new(index, broker.topic.clone(), None, entry.config.clone(), env, hints);
         let partitions: Vec<u32> = (0..entry.config.partitions).collect();
-        in_parallel(self.context.helpers.threads_max(), &partitions, |partition| {
+        in_parallel(self.env.pool.threads_max(), &partitions, |partition| {
             topic.open(i32::try_from(*partition).unwrap_or(i32::MAX)).map(drop)
         })?;
         for (partition, log) in topic.opened_logs() {
@@ -151,20 +151,20 @@ impl Shared {
     }
 
     /// Removes what was copied. If this fails, the next open does it.
-    fn give_back(&self, catalog: &mut Catalog, name: &TopicName, entry: CatalogEntry) {
+    fn undo_import(&self, catalog: &mut Catalog, name: &TopicName, entry: CatalogEntry) {
         catalog.topics.insert(name.clone(), entry);
-        if catalog.write(self.context.storage.as_ref()).is_ok()
+        if catalog.write(self.env.storage.as_ref()).is_ok()
             && let Ok(left) = self.finish_deletion(catalog, name)
         {
             // The next open removes what could not be removed now.
-            left.iter().for_each(|dir| drop(remove_partition_dir(self.context.storage.as_ref(), dir)));
+            left.iter().for_each(|dir| drop(remove_partition_dir(self.env.storage.as_ref(), dir)));
         }
     }
 }
 
 impl Broker<'_> {
     /// Checks that the topic can be copied. Returns the number of its partitions.
-    fn gives(&self) -> Result<u32> {
+    fn check_source(&self) -> Result<u32> {
         let partitions = self.partitions()?;
         if partitions == 0 {
             return self.refuse("the broker does not have the topic");
@@ -214,12 +214,12 @@ impl Broker<'_> {
         logs.sort_unstable_by_key(|(base, _)| *base);
         let first = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
-        let mut copying = Copying { broker: self, contiguous: false, expected: None, done };
+        let mut copier = SegmentCopier { broker: self, contiguous: false, expected: None, done };
         for (base, entry) in logs {
             let path = from.join(&entry.name);
             let file = storage.open(&path, Open::Read)?;
-            let piece = Piece { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
-            copying.segment(&piece, &to.join(name::log(base)))?;
+            let piece = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
+            copier.segment(&piece, &to.join(name::log(base)))?;
         }
         let start = log_start.unwrap_or(first).max(first);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;

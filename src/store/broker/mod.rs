@@ -16,7 +16,7 @@ use super::dirs::{list_root, partition_dirs};
 use super::meta;
 use super::open::LOCK;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Context, RecoveryEvent};
+use crate::log::{LogEnv, RecoveryEvent};
 use crate::record::move_to_another_cluster;
 use crate::segment::{Scan, Step};
 use crate::storage::{Entry, File, LockGuard, Open, Storage, read_small};
@@ -88,8 +88,8 @@ impl Drop for Broker<'_> {
 
 impl<'s> Broker<'s> {
     /// Checks that the directory belongs to a broker, and locks it.
-    pub(super) fn lock(context: &'s Context, dir: &Path, topic: &TopicName) -> Result<Broker<'s>> {
-        let storage = context.storage.as_ref();
+    pub(super) fn lock(env: &'s LogEnv, dir: &Path, topic: &TopicName) -> Result<Broker<'s>> {
+        let storage = env.storage.as_ref();
         let refuse = |why: &str| Err(refused(topic, dir, why));
         if topic.as_str().starts_with("__") {
             return refuse("it is an internal topic");
@@ -98,7 +98,7 @@ impl<'s> Broker<'s> {
             Err(error) if error.is_not_found() => return refuse("the directory does not exist"),
             root => root?,
         };
-        let store = storage.canonical(&context.root)?;
+        let store = storage.canonical(&env.root)?;
         if root.starts_with(&store) {
             return refuse("the directory is the store itself, or inside it");
         }
@@ -156,7 +156,7 @@ fn refused(topic: &TopicName, path: &Path, why: impl Into<String>) -> Error {
 }
 
 /// The `.log` file of a segment that is to be copied.
-pub(super) struct Piece<'p> {
+pub(super) struct SegmentSource<'p> {
     pub(super) file: &'p dyn File,
     pub(super) path: PathBuf,
     pub(super) base: Offset,
@@ -166,7 +166,7 @@ pub(super) struct Piece<'p> {
 }
 
 /// Copies the segments of a partition in order.
-pub(super) struct Copying<'s> {
+pub(super) struct SegmentCopier<'s> {
     pub(super) broker: &'s Broker<'s>,
     /// Whether the last copied segment has no gaps. In that case there is no gap after it either.
     pub(super) contiguous: bool,
@@ -175,9 +175,9 @@ pub(super) struct Copying<'s> {
     pub(super) done: &'s mut Transfer,
 }
 
-impl Copying<'_> {
+impl SegmentCopier<'_> {
     /// Copies all batches of a segment into a new file and syncs it. The directory is not synced.
-    pub(super) fn segment(&mut self, from: &Piece<'_>, to: &Path) -> Result<()> {
+    pub(super) fn segment(&mut self, from: &SegmentSource<'_>, to: &Path) -> Result<()> {
         if self.contiguous && self.expected.is_some_and(|expected| expected != from.base) {
             return self.damaged(from, 0, "the records before it are missing");
         }
@@ -215,7 +215,7 @@ impl Copying<'_> {
     }
 
     #[cold]
-    fn damaged<T>(&self, from: &Piece<'_>, position: u64, why: impl fmt::Display) -> Result<T> {
+    fn damaged<T>(&self, from: &SegmentSource<'_>, position: u64, why: impl fmt::Display) -> Result<T> {
         let file = from.path.display();
         self.broker.refuse(format!(
             "{file} is damaged at byte {position}: {why}; a broker would truncate the log there, so restore the \

@@ -14,16 +14,16 @@ use std::collections::{BTreeMap, HashMap};
 
 use super::Checkpointer;
 use crate::error::Result;
-use crate::log::{Log, Moment, Noted};
+use crate::log::{Log, LogSnapshot, PendingSnapshot};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
-pub(super) use read_only::Busy;
+pub(super) use read_only::ChangingPartitions;
 
 pub(super) struct Cut {
     /// Each topic with its partitions, or the reasons why they cannot be read.
-    pub(super) topics: Vec<(Arc<TopicInner>, Vec<Result<Moment>>)>,
+    pub(super) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
     pub(super) catalog: BTreeMap<TopicName, CatalogEntry>,
     /// Whether a copy may count as closed in order.
     pub(super) clean: bool,
@@ -31,30 +31,33 @@ pub(super) struct Cut {
 
 impl Checkpointer<'_> {
     /// Takes a cut. It is durable in this store when this returns.
-    pub(super) fn cut(&self, busy: &mut Busy) -> Result<Cut> {
-        if self.context.is_read_only() {
-            return self.cut_beside(busy);
+    pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+        if self.env.is_read_only() {
+            return self.cut_read_only(busy);
         }
         let logs = opened(&self.topics.sorted());
-        let mut begun: HashMap<u64, _> = logs.iter().map(|log| (log.instance(), Noted::begin(log))).collect();
-        let (topics, catalog, noted) = {
-            let _still = self.context.hold_clock();
+        let mut begun: HashMap<u64, _> =
+            logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
+        let (topics, catalog, pending) = {
+            let _frozen = self.env.freeze_clock();
             let _undecided = self.store.coordinator.hold_decisions();
             let catalog = self.store.catalog.lock();
             let topics = self.topics.sorted();
             let mut note = |topic: &TopicInner, partition| {
                 let log = topic.log_as_it_is(partition)?;
-                begun.remove(&log.instance()).unwrap_or_else(|| Noted::begin(&log))
+                begun.remove(&log.instance()).unwrap_or_else(|| PendingSnapshot::begin(&log))
             };
-            let mut noted: Vec<Vec<Result<Noted>>> =
+            let mut pending: Vec<Vec<Result<PendingSnapshot>>> =
                 topics.iter().map(|topic| partitions(topic).map(|p| note(topic, p)).collect()).collect();
-            Noted::at_one_instant(noted.iter_mut().flatten().flatten().collect());
-            (topics, usable(&catalog), noted)
+            PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
+            (topics, usable(&catalog), pending)
         };
-        // Syncing all logs together is much faster than one after the other. `Noted::finish` returns the errors.
-        let _ = self.context.helpers.for_each(logs, |log| log.sync_all());
-        let finish = |noted: Vec<Result<Noted>>| noted.into_iter().map(|noted| noted?.finish()).collect();
-        let topics = topics.into_iter().zip(noted.into_iter().map(finish)).collect();
+        // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the errors.
+        let _ = self.env.pool.for_each(logs, |log| log.sync_all());
+        let finish = |pending: Vec<Result<PendingSnapshot>>| {
+            pending.into_iter().map(|pending| pending?.finish()).collect()
+        };
+        let topics = topics.into_iter().zip(pending.into_iter().map(finish)).collect();
         Ok(Cut { topics, catalog, clean: self.store.may_count_as_clean() })
     }
 }

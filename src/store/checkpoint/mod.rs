@@ -29,17 +29,17 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::open::LOCK;
-use super::{Shared, Store, meta};
+use super::{Store, StoreInner, meta};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
-use crate::log::{Context, Moment};
+use crate::log::{LogEnv, LogSnapshot};
 use crate::storage::read_small;
 use crate::sync::{Arc, callback};
 use crate::topic::catalog::{TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
-use cut::{Busy, Cut};
+use cut::{ChangingPartitions, Cut};
 use marker::Marker;
-use partition::Placing;
+use partition::PartitionCopier;
 use target::{Ends, Target, resolved};
 
 /// The result of [`Store::checkpoint`].
@@ -130,9 +130,9 @@ impl Store {
 const ATTEMPTS: u32 = 10;
 
 /// A checkpoint in progress.
-struct Filling<'s> {
+struct CheckpointWriter<'s> {
     target: Target<'s>,
-    placing: Placing<'s>,
+    copier: PartitionCopier<'s>,
     ends: Ends,
     tails: BTreeMap<String, marker::Tail>,
     /// Files to remove at the end.
@@ -143,7 +143,7 @@ struct Filling<'s> {
     damage: Option<Error>,
 }
 
-impl Filling<'_> {
+impl CheckpointWriter<'_> {
     /// Keeps the state of a partition from the previous copy.
     fn leave(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
@@ -162,50 +162,55 @@ impl Filling<'_> {
     }
 
     /// Copies a partition from the store in `source`. `id` is that of its topic, unless a broker has made it.
-    fn place(
+    fn copy_partition(
         &mut self,
         source: &Path,
         (topic, partition): (&TopicInner, i32),
         id: Option<TopicId>,
-        moment: &Moment,
+        snapshot: &LogSnapshot,
     ) -> Result<()> {
         let dir = format!("{}-{partition}", topic.name);
         let known = self.target.marker.tails.get(&dir).copied();
-        let _still = topic.context.hold_clock();
-        let _names = moment.keep_file_names()?;
-        let placed =
-            self.placing.place(&source.join(&dir), &self.target.root.join(&dir), id, moment, known)?;
+        let _frozen = topic.env.freeze_clock();
+        let _names = snapshot.keep_file_names()?;
+        let copied = self.copier.copy_partition(
+            &source.join(&dir),
+            &self.target.root.join(&dir),
+            id,
+            snapshot,
+            known,
+        )?;
         let key = (topic.name.to_string(), partition);
-        self.ends.ends.insert(key.clone(), moment.end);
-        if moment.log_start > 0 {
-            self.ends.log_starts.insert(key, moment.log_start);
+        self.ends.ends.insert(key.clone(), snapshot.end);
+        if snapshot.log_start > 0 {
+            self.ends.log_starts.insert(key, snapshot.log_start);
         }
-        self.tails.insert(dir, (moment.last.base(), moment.position));
-        self.stale.extend(placed.stale);
-        self.damage = self.damage.take().or(placed.damage);
+        self.tails.insert(dir, (snapshot.last.base(), snapshot.position));
+        self.stale.extend(copied.stale);
+        self.damage = self.damage.take().or(copied.damage);
         Ok(())
     }
 }
 
 /// Makes one checkpoint of a store.
 struct Checkpointer<'s> {
-    store: &'s Shared,
-    context: &'s Arc<Context>,
+    store: &'s StoreInner,
+    env: &'s Arc<LogEnv>,
     topics: &'s Topics,
 }
 
 impl<'s> Checkpointer<'s> {
-    fn new(store: &'s Shared) -> Self {
-        Checkpointer { store, context: &store.context, topics: &store.topics }
+    fn new(store: &'s StoreInner) -> Self {
+        Checkpointer { store, env: &store.env, topics: &store.topics }
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
         callback::check_outside("Store::checkpoint")?;
         self.store.check_open()?;
-        let storage = self.context.storage.as_ref();
+        let storage = self.env.storage.as_ref();
         let root = super::absolute(dir)?;
-        let root = resolved(storage, &self.context.root, root)?;
-        let meta = read_small(storage, &self.context.root.join(meta::FILE_NAME))?.unwrap_or_default();
+        let root = resolved(storage, &self.env.root, root)?;
+        let meta = read_small(storage, &self.env.root.join(meta::FILE_NAME))?.unwrap_or_default();
         // Check the directory before anything is written to it, including the lock file.
         match storage.list(&root) {
             Ok(_) => drop(Target::open(storage, &root, &meta)?),
@@ -213,7 +218,7 @@ impl<'s> Checkpointer<'s> {
             Err(error) => return Err(error),
         }
         let lock = storage.lock(&root.join(LOCK))?;
-        let mut busy = Busy::new();
+        let mut busy = ChangingPartitions::new();
         let mut attempt = |left| self.fill(Target::open(storage, &root, &meta)?, &meta, &mut busy, left > 0);
         let done = (0..ATTEMPTS).rev().find_map(|left| attempt(left).transpose());
         let done = done.unwrap_or_else(|| Err(self.changes_too_often()));
@@ -229,7 +234,7 @@ impl<'s> Checkpointer<'s> {
         &self,
         mut target: Target<'_>,
         meta: &[u8],
-        busy: &mut Busy,
+        busy: &mut ChangingPartitions,
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
         let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
@@ -245,33 +250,34 @@ impl<'s> Checkpointer<'s> {
         target.prepare(&catalog, meta, clean)?;
         // The directory can be opened as a store at any time. A named producer that has written new records must not
         // get an epoch there that it already had.
-        self.context.producers.names.copy(target.storage, &target.root)?;
+        self.env.producers.names.copy(target.storage, &target.root)?;
         let root = target.root.clone();
-        let placing = Placing::new(target.storage, &root);
+        let copier = PartitionCopier::new(target.storage, &root);
         let (ends, tails, stale, left, damage) = Default::default();
-        let mut filling = Filling { target, placing, ends, tails, stale, left, damage };
+        let mut writer = CheckpointWriter { target, copier, ends, tails, stale, left, damage };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
         topics.sort_by_key(|(topic, _)| is_offsets(topic));
-        for (topic, moments) in topics {
+        for (topic, snapshots) in topics {
             // Groups may have read beyond the end of a partition that keeps its previous state.
-            let stays = is_offsets(&topic) && !filling.left.is_empty() && filling.target.holds(&topic);
+            let stays = is_offsets(&topic) && !writer.left.is_empty() && writer.target.holds(&topic);
             let id = catalog
                 .get(&topic.name)
                 .filter(|entry| entry.state == TopicState::Ready)
                 .map(|entry| entry.id);
-            for (partition, moment) in (0..).zip(moments) {
+            for (partition, snapshot) in (0..).zip(snapshots) {
                 self.store.check_open()?;
                 if stays {
-                    filling.leave(&topic, partition);
+                    writer.leave(&topic, partition);
                     continue;
                 }
-                let place = |moment| filling.place(&self.context.root, (&topic, partition), id, &moment);
-                let Err(error) = moment.and_then(place) else { continue };
+                let copy_partition =
+                    |snapshot| writer.copy_partition(&self.env.root, (&topic, partition), id, &snapshot);
+                let Err(error) = snapshot.and_then(copy_partition) else { continue };
                 self.store.check_open()?;
 
                 match error.kind() {
                     _ if self.is_gone(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => {
-                        filling.forget(&topic);
+                        writer.forget(&topic);
                         catalog.remove(&topic.name);
                         break;
                     }
@@ -280,30 +286,30 @@ impl<'s> Checkpointer<'s> {
                     // The partition was recovered after the cut.
                     ErrorKind::Closed if may_repeat => return Ok(None),
                     // There are too many files to keep all of them open, and the writer has replaced one.
-                    _ if error.is_moved() && may_repeat && self.context.is_read_only() => {
+                    _ if error.is_moved() && may_repeat && self.env.is_read_only() => {
                         busy.insert((topic.name.to_string(), partition));
                         return Ok(None);
                     }
                     ErrorKind::Damaged { .. } | ErrorKind::Poisoned { .. } => {
-                        filling.leave(&topic, partition);
-                        filling.damage.get_or_insert(error);
+                        writer.leave(&topic, partition);
+                        writer.damage.get_or_insert(error);
                     }
                     _ => return Err(error),
                 }
             }
         }
-        let Filling { mut target, placing, ends, tails, stale, left, damage } = filling;
-        if placing.unfinished {
+        let CheckpointWriter { mut target, copier, ends, tails, stale, left, damage } = writer;
+        if copier.unfinished {
             target.marker = Marker::default();
         }
         target.finish(&catalog, &ends, tails, clean)?;
         target.remove(&stale, &left)?;
-        damage.map_or(Ok(Some(placing.done)), Err)
+        damage.map_or(Ok(Some(copier.done)), Err)
     }
 
     /// Returns true if a topic was deleted after the cut.
     fn is_gone(&self, topic: &Arc<TopicInner>) -> bool {
-        match self.context.is_read_only() {
+        match self.env.is_read_only() {
             true => topic.is_deleted_elsewhere(),
             // A topic is removed from this list before its directories are removed or reused.
             false => !self.topics.get(topic.name.as_str()).is_ok_and(|now| Arc::ptr_eq(&now, topic)),

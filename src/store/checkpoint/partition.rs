@@ -23,14 +23,14 @@ use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::Moment;
+use crate::log::LogSnapshot;
 use crate::log::compact::{self, Cleaned, Unsettled};
 use crate::log::encryption::TOPIC_KEYS;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::snapshot;
 use crate::log::recovery::start;
-use crate::producer::SPREAD;
+use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::storage::{
@@ -41,14 +41,14 @@ use crate::store::checkpoint::marker::{Marker, Tail};
 use crate::store::dirs::{self, remove_partition_dir};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
-use plan::{Piece, Plan, Sides, Step, has_content};
+use plan::{DirectoryPair, Plan, SegmentPart, Step, has_content};
 
 pub(in crate::store) const METADATA: &str = "partition.metadata";
 
 /// The files of a directory, by name.
 type Names = HashMap<String, Entry>;
 
-pub(super) struct Placing<'s> {
+pub(super) struct PartitionCopier<'s> {
     storage: &'s dyn Storage,
     /// `false` once a hard link has failed.
     links: bool,
@@ -59,16 +59,16 @@ pub(super) struct Placing<'s> {
 }
 
 /// The result of copying one partition.
-pub(super) struct Placed {
+pub(super) struct CopiedPartition {
     /// Files that the source no longer has. They are removed once nothing refers to them.
     pub(super) stale: Vec<PathBuf>,
     /// Damage that the copy has got from the source.
     pub(super) damage: Option<Error>,
 }
 
-struct Place<'p, 's> {
-    placing: &'p mut Placing<'s>,
-    moment: &'p Moment,
+struct PartitionCopy<'p, 's> {
+    copier: &'p mut PartitionCopier<'s>,
+    snapshot: &'p LogSnapshot,
     from: &'p Path,
     to: &'p Path,
     there: Names,
@@ -76,9 +76,9 @@ struct Place<'p, 's> {
     dirty: bool,
 }
 
-impl<'s> Placing<'s> {
+impl<'s> PartitionCopier<'s> {
     pub(super) fn new(storage: &'s dyn Storage, root: &'s Path) -> Self {
-        Placing { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
+        PartitionCopier { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
     }
 
     /// Marks the checkpoint as incomplete. A compacted segment lacks records that later segments replace, so
@@ -91,76 +91,79 @@ impl<'s> Placing<'s> {
         Ok(())
     }
 
-    /// Updates the directory `to` to the state `moment` of the log in `from`, whose file names must be locked. `id` is
+    /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id` is
     /// that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
     /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
-    pub(super) fn place(
+    pub(super) fn copy_partition(
         &mut self,
         from: &Path,
         to: &Path,
         id: Option<TopicId>,
-        moment: &Moment,
+        snapshot: &LogSnapshot,
         known: Option<Tail>,
-    ) -> Result<Placed> {
-        let (storage, source) = (self.storage, moment.storage());
+    ) -> Result<CopiedPartition> {
+        let (storage, source) = (self.storage, snapshot.storage());
         let here = names(source, from)?;
         let metadata = match id {
             Some(id) => Some(id.metadata().into_bytes()),
             None => read_small(source, &from.join(METADATA))?,
         };
         let (cleaned, there) = self.settle(to, known.is_none(), metadata.as_deref())?;
-        let plan = Sides { here: &here, storage, to, there: &there, known }.plan(moment);
+        let plan = DirectoryPair { here: &here, storage, to, there: &there, known }.plan(snapshot);
         let Plan { mut pieces, damage } = plan.map_err(|error| {
             // In a read-only store the writer may have removed a file. Otherwise it is lost.
-            let is_lost = !moment.is_read_only() && (error.is_not_found() || error.is_corrupt());
+            let is_lost = !snapshot.is_read_only() && (error.is_not_found() || error.is_corrupt());
             match error.kind() {
                 ErrorKind::Damaged { .. } => error,
-                _ if is_lost || error.is_unreadable() => moment.damaged(error.to_string()),
+                _ if is_lost || error.is_unreadable() => snapshot.damaged(error.to_string()),
                 _ => error,
             }
         })?;
         storage.create_dir(to)?;
-        if cleaned.sparse_below < moment.cleaned.sparse_below {
+        if cleaned.sparse_below < snapshot.cleaned.sparse_below {
             // Says which segments may have gaps, before such a segment is copied.
-            let exchanges = cleaned.exchanges.max(moment.cleaned.exchanges);
-            Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..moment.cleaned }
+            let exchanges = cleaned.exchanges.max(snapshot.cleaned.exchanges);
+            Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..snapshot.cleaned }
                 .write(storage, to)?;
         }
-        let mut place = Place { placing: self, moment, from, to, there, dirty: false };
-        place.small_file(METADATA, metadata)?;
+        let mut copy_partition = PartitionCopy { copier: self, snapshot, from, to, there, dirty: false };
+        copy_partition.small_file(METADATA, metadata)?;
         // Write this file before the copy's catalog lists more partitions.
-        place.if_valid(&here, SPREAD, |bytes| check_sum(bytes).is_ok())?;
-        place.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
-        pieces.iter_mut().try_for_each(|piece| place.piece(piece))?;
+        copy_partition.if_valid(&here, PARTITION_COUNTS, |bytes| check_sum(bytes).is_ok())?;
+        copy_partition.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
+        pieces.iter_mut().try_for_each(|piece| copy_partition.piece(piece))?;
         let mut kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
-        if !kept.contains(&moment.log_start) {
-            place.small_file(start::FILE_NAME, Some(start::start_file(moment.log_start)))?;
+        if !kept.contains(&snapshot.log_start) {
+            copy_partition.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
         }
-        if !moment.epochs.is_empty() {
-            place.small_file(LEADER_EPOCHS, Some(epochs_text(&moment.epochs).into_bytes()))?;
+        if !snapshot.epochs.is_empty() {
+            copy_partition.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
         }
         for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
             if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
-                && offset < moment.end
+                && offset < snapshot.end
             {
-                place.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
+                copy_partition
+                    .if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
             }
         }
         for piece in &pieces {
-            place.small_file(&name::txn_index(piece.segment.base()), place.aborted(piece)?)?;
-            place.digest(piece.segment)?;
+            copy_partition
+                .small_file(&name::txn_index(piece.segment.base()), copy_partition.aborted(piece)?)?;
+            copy_partition.digest(piece.segment)?;
         }
-        if moment.end > 0 {
-            place.small_file(&name::snapshot(moment.end), Some(moment.snapshot.clone()))?;
+        if snapshot.end > 0 {
+            copy_partition
+                .small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
         }
-        place.key_index(&here);
+        copy_partition.key_index(&here);
         // The file with the committed end is written after the data to which it refers.
-        place.settle()?;
-        place.small_file(committed_file::FILE_NAME, moment.committed())?;
+        copy_partition.settle()?;
+        copy_partition.small_file(committed_file::FILE_NAME, snapshot.committed())?;
         kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
-        let damage = damage.map(|why| moment.damaged(format!("{why}, in the checkpoint too")));
-        Ok(Placed { stale: place.stale(&kept, &here, moment.end), damage })
+        let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
+        Ok(CopiedPartition { stale: copy_partition.stale(&kept, &here, snapshot.end), damage })
     }
 
     /// Returns what the directory says about compactions, and its files. First completes what an interrupted checkpoint
@@ -188,18 +191,18 @@ impl<'s> Placing<'s> {
     }
 }
 
-impl Place<'_, '_> {
+impl PartitionCopy<'_, '_> {
     fn storage(&self) -> &dyn Storage {
-        self.placing.storage
+        self.copier.storage
     }
 
-    fn piece(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+    fn piece(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
         let base = piece.segment.base();
         match piece.step {
-            Step::Keep => self.placing.done.segments_kept += 1,
+            Step::Keep => self.copier.done.segments_kept += 1,
             Step::Index => {
                 self.put_indexes(piece)?;
-                self.placing.done.segments_kept += 1;
+                self.copier.done.segments_kept += 1;
             }
             Step::Put => {
                 let (tmp, log) = (self.write_log(piece)?, name::log(base));
@@ -224,7 +227,7 @@ impl Place<'_, '_> {
 
     /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
     /// was extended instead.
-    fn write_log(&mut self, piece: &Piece<'_>) -> Result<Option<PathBuf>> {
+    fn write_log(&mut self, piece: &SegmentPart<'_>) -> Result<Option<PathBuf>> {
         let log = name::log(piece.segment.base());
         let tmp = self.tmp(&log)?;
         if piece.can_link && self.link(&log, &tmp)? {
@@ -247,31 +250,31 @@ impl Place<'_, '_> {
             file.set_len(piece.len)?;
         }
         file.sync_data()?;
-        self.placing.done.segments_copied += 1;
-        self.placing.done.bytes_copied += piece.len - from;
+        self.copier.done.segments_copied += 1;
+        self.copier.done.bytes_copied += piece.len - from;
         Ok(piece.copied.is_none().then_some(tmp))
     }
 
     /// Gives a closed segment a second name in the copy. Returns `false` if it has to be copied instead.
     fn link(&mut self, log: &str, tmp: &Path) -> Result<bool> {
-        if !self.placing.links {
+        if !self.copier.links {
             return Ok(false);
         }
-        match self.moment.storage().hard_link(&self.from.join(log), tmp) {
+        match self.snapshot.storage().hard_link(&self.from.join(log), tmp) {
             // Another process has removed the name, but the open file can still be read.
             Err(error) if error.is_not_found() => Ok(false),
             linked => {
-                self.placing.links = linked?;
-                self.placing.done.segments_linked += u64::from(self.placing.links);
-                Ok(self.placing.links)
+                self.copier.links = linked?;
+                self.copier.done.segments_linked += u64::from(self.copier.links);
+                Ok(self.copier.links)
             }
         }
     }
 
     /// Replaces segments with the compacted one that was made of them. This works like the exchange in the
     /// log itself, so after a crash either the old ones or the new one are there.
-    fn exchange(&mut self, piece: &mut Piece<'_>) -> Result<()> {
-        let (segment, storage) = (piece.segment, self.placing.storage);
+    fn exchange(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
+        let (segment, storage) = (piece.segment, self.copier.storage);
         self.write_log(piece)?;
         let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(piece)?);
         let others = [
@@ -286,7 +289,7 @@ impl Place<'_, '_> {
                 write_new(storage, &tmp, bytes)?;
             }
         }
-        self.placing.begin_exchanges()?;
+        self.copier.begin_exchanges()?;
         compact::exchange_for(storage, self.to, base..piece.end)?;
         self.there = names(storage, self.to)?;
         Ok(())
@@ -294,9 +297,9 @@ impl Place<'_, '_> {
 
     /// Returns the content of a segment's index of aborted transactions, or `None` if there are none.
     /// That file has no checksum, so before the copy's changes, the source's is compared with its batches.
-    fn aborted(&self, piece: &Piece<'_>) -> Result<Option<Vec<u8>>> {
+    fn aborted(&self, piece: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
         let encoded = || -> Result<_> {
-            let aborted = self.moment.aborted(piece.segment)?;
+            let aborted = self.snapshot.aborted(piece.segment)?;
             Ok((!aborted.is_empty()).then(|| txn_index::encoded(&aborted)))
         };
         let (listed, name) = (encoded()?, name::txn_index(piece.segment.base()));
@@ -307,14 +310,14 @@ impl Place<'_, '_> {
         if is_there && !piece.has_markers {
             return Ok(listed);
         }
-        self.moment.correct_aborted(piece.segment)?;
+        self.snapshot.correct_aborted(piece.segment)?;
         encoded()
     }
 
     /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and
     /// where it lacks a segment.
     fn digest(&mut self, segment: &Segment) -> Result<()> {
-        if let Some(base) = segment.base_to_note().filter(|base| *base < self.moment.cleaned.sparse_below) {
+        if let Some(base) = segment.base_to_note().filter(|base| *base < self.snapshot.cleaned.sparse_below) {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
             self.dirty = true;
         }
@@ -332,14 +335,14 @@ impl Place<'_, '_> {
         if !here.contains_key(name) {
             return Ok(());
         }
-        match read_small(self.moment.storage(), &self.from.join(name))? {
+        match read_small(self.snapshot.storage(), &self.from.join(name))? {
             Some(bytes) if is_valid(&bytes) => self.small_file(name, Some(bytes)),
             _ => Ok(()),
         }
     }
 
     /// Writes both indexes of a segment, durably.
-    fn put_indexes(&mut self, piece: &mut Piece<'_>) -> Result<()> {
+    fn put_indexes(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
         let (base, index) = (piece.segment.base(), index_of(piece)?);
         self.put(&name::offset_index(base), &index.offsets)?;
         self.put(&name::time_index(base), &index.times)?;
@@ -415,7 +418,7 @@ impl Place<'_, '_> {
     }
 }
 
-fn index_of(piece: &mut Piece<'_>) -> Result<IndexBytes> {
+fn index_of(piece: &mut SegmentPart<'_>) -> Result<IndexBytes> {
     piece.index.take().map_or_else(|| piece.segment.index_below(piece.len, piece.end), Ok)
 }
 

@@ -12,7 +12,7 @@ use crate::error::{ErrorKind, Result};
 use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::env::hooks::Need;
-use crate::log::{Context, Log};
+use crate::log::{Log, LogEnv};
 use crate::store::offset_files::OffsetFiles;
 use crate::store::{Store, StoreOptions};
 use crate::sync::{Arc, Mutex};
@@ -33,8 +33,8 @@ const PAUSE: Duration = Duration::from_secs(15);
 const TIGHT_PARTS: u64 = 8;
 
 /// Compacts the logs of a store, one at a time.
-pub(in crate::store) struct Compactor {
-    context: Arc<Context>,
+pub(in crate::store) struct CompactionScheduler {
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     offset_files: Arc<OffsetFiles>,
     options: CompactorOptions,
@@ -162,19 +162,19 @@ impl Store {
     }
 }
 
-impl Compactor {
+impl CompactionScheduler {
     pub(super) fn new(
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         topics: &Arc<Topics>,
         offset_files: &Arc<OffsetFiles>,
         options: CompactorOptions,
     ) -> Self {
-        Compactor {
-            context: Arc::clone(context),
+        CompactionScheduler {
+            env: Arc::clone(env),
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             options,
-            due: Mutex::new(context.clock.monotonic()),
+            due: Mutex::new(env.clock.monotonic()),
             failed: Mutex::default(),
         }
     }
@@ -183,7 +183,7 @@ impl Compactor {
     /// compaction.
     pub(in crate::store) fn due(&self) -> Option<Duration> {
         self.topics.sorted().iter().any(|topic| topic.config().cleanup.compact).then(|| {
-            if self.context.cleaner.is_requested(CleanerWork::Compact) {
+            if self.env.cleaner.is_requested(CleanerWork::Compact) {
                 Duration::ZERO
             } else {
                 *self.due.lock()
@@ -193,11 +193,11 @@ impl Compactor {
 
     /// Compacts one log, if it is time. `stop` cancels the compaction without leaving it half done.
     pub(in crate::store) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         if crate::sync::callback::is_inside() || self.due().is_none_or(|due| due > now) {
             return Ok(());
         }
-        self.context.cleaner.take_request(CleanerWork::Compact);
+        self.env.cleaner.take_request(CleanerWork::Compact);
         let done = self.compact_one(stop);
         *self.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
         done.map(drop)
@@ -230,7 +230,7 @@ impl Compactor {
         let Some(log) = self.dirtiest() else { return Ok(None) };
         let key = (log.topic().to_owned(), log.partition());
         let compacted = self.compact(&log, false, stop);
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let mut failed = self.failed.lock();
         match &compacted {
             Ok(_) => {
@@ -261,7 +261,7 @@ impl Compactor {
             stop,
         });
         if log.key_index().exists() {
-            self.context.cleaner.request(CleanerWork::Index);
+            self.env.cleaner.request(CleanerWork::Index);
         }
         compacted
     }
@@ -269,7 +269,7 @@ impl Compactor {
     /// Among the logs that are due, returns the one with the largest share of records that were never
     /// compacted.
     fn dirtiest(&self) -> Option<Arc<Log>> {
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let mut dirtiest: Option<(f64, Arc<Log>)> = None;
         for topic in self.topics.sorted() {
             let config = topic.config();

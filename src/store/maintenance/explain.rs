@@ -100,7 +100,7 @@ impl Store {
 }
 
 fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
-    let (config, trusted) = (topic.config(), topic.context.trusted_now());
+    let (config, trusted) = (topic.config(), topic.env.checked_now());
     let mut partitions = Vec::new();
     for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
         let log = match topic.log(partition) {
@@ -110,21 +110,20 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
             }
             log => log?,
         };
-        let looked =
-            log.retention().look_for_retention(trusted.now_ms, cleaner.held(topic, partition, &config));
-        let judged = log.retention().judge(&looked, true)?;
-        let segments = looked.views.iter().zip(judged).map(|(view, judged)| SegmentRetention {
+        let input = log.retention().input(trusted.now_ms, cleaner.held(topic, partition, &config));
+        let decisions = log.retention().decide(&input, true)?;
+        let segments = input.views.iter().zip(decisions).map(|(view, decisions)| SegmentRetention {
             base: view.base,
             end: view.end,
             bytes: view.bytes,
-            fate: judged.fate,
-            aged_ms: judged.stamp.map(|stamp| stamp.ms),
-            aged_by: judged.stamp.map(|stamp| stamp.by),
-            until_ms: judged.until_ms,
+            fate: decisions.fate,
+            aged_ms: decisions.stamp.map(|stamp| stamp.ms),
+            aged_by: decisions.stamp.map(|stamp| stamp.by),
+            until_ms: decisions.until_ms,
         });
         partitions.push(PartitionRetention {
             partition,
-            log_start: looked.rules.log_start,
+            log_start: input.rules.log_start,
             segments: segments.collect(),
         });
     }

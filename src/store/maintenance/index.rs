@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use crate::error::{Result, each};
 use crate::log::env::cleaner::CleanerWork;
-use crate::log::{Context, Log};
-use crate::sync::{Arc, Bell, Bells, Mutex, Rank, Weak, callback};
+use crate::log::{Log, LogEnv};
+use crate::sync::{Arc, Mutex, Notify, Rank, Waiters, Weak, callback};
 use crate::topic::Topics;
 
 /// How long to wait before looking again while records are committed.
@@ -19,69 +19,69 @@ const PAUSE: Duration = Duration::from_millis(100);
 const PAUSE_AFTER_ERROR: Duration = Duration::from_secs(10);
 
 pub(super) struct Indexer {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     /// Whether a thread of the store does this work. Otherwise nobody can be woken.
     has_thread: bool,
     /// Locked by the thread that does this work.
-    turn: Mutex<Watch>,
+    turn: Mutex<IndexWaiter>,
     /// When the next look is due, on the monotonic clock. An indexed log that is opened asks for the first one.
     due: Mutex<Duration>,
 }
 
 /// The partitions whose bells wake this work.
 #[derive(Default)]
-struct Watch {
-    bell: Arc<Bell>,
-    hung: Vec<Arc<Bells>>,
+struct IndexWaiter {
+    notify: Arc<Notify>,
+    registered: Vec<Arc<Waiters>>,
 }
 
 impl Indexer {
-    pub(super) fn new(context: &Arc<Context>, topics: &Arc<Topics>, has_thread: bool) -> Self {
+    pub(super) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>, has_thread: bool) -> Self {
         Indexer {
-            context: Arc::clone(context),
+            env: Arc::clone(env),
             topics: Arc::clone(topics),
             has_thread,
-            turn: Mutex::ranked(Rank::Indexer, Watch::default()),
+            turn: Mutex::ranked(Rank::Indexer, IndexWaiter::default()),
             due: Mutex::new(Duration::MAX),
         }
     }
 
     /// Returns when indexes need attention, on the monotonic clock.
     pub(super) fn due(&self) -> Duration {
-        if self.context.cleaner.is_requested(CleanerWork::Index) { Duration::ZERO } else { *self.due.lock() }
+        if self.env.cleaner.is_requested(CleanerWork::Index) { Duration::ZERO } else { *self.due.lock() }
     }
 
     /// Does a part of the work on each index that needs it.
     pub(super) fn run_slice(&self) -> Result<()> {
-        let _still = self.context.hold_clock();
-        let now = self.context.clock.monotonic();
+        let _frozen = self.env.freeze_clock();
+        let now = self.env.clock.monotonic();
         if callback::is_inside() || self.due() > now {
             return Ok(());
         }
         let mut watch = self.turn.lock();
-        let had_news = self.context.cleaner.take_request(CleanerWork::Index);
-        watch.take_off();
+        let was_requested = self.env.cleaner.take_request(CleanerWork::Index);
+        watch.remove();
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
         let (mut has_grown, mut has_more) = (false, false);
         let done = each(logs.iter().map(|log| {
-            let tended = log.key_index().maintain()?;
-            has_grown |= tended.has_grown;
-            has_more |= tended.has_more;
+            let result = log.key_index().maintain()?;
+            has_grown |= result.has_grown;
+            has_more |= result.has_more;
             Ok(())
         }));
         let pause = match (&done, has_more) {
             (Err(_), _) => PAUSE_AFTER_ERROR,
             (_, true) => Duration::ZERO,
             // After an append that is not committed yet, a bell would ring again at the next one.
-            _ if has_grown || had_news => PAUSE,
+            _ if has_grown || was_requested => PAUSE,
             _ if logs.is_empty() => Duration::MAX,
             _ if !self.has_thread => PAUSE,
             _ => {
-                watch.bell.wake_task(&Arc::new(News(Arc::downgrade(&self.context))).into());
-                watch.hang(&logs);
+                watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
+                watch.add(&logs);
                 // Records that were committed before the bells were hung have rung none.
                 match logs.iter().any(|log| log.key_index().has_grown()) {
                     true => PAUSE,
@@ -94,36 +94,36 @@ impl Indexer {
     }
 }
 
-impl Watch {
-    fn hang(&mut self, logs: &[Arc<Log>]) {
+impl IndexWaiter {
+    fn add(&mut self, logs: &[Arc<Log>]) {
         for log in logs {
-            log.bells.hang(&self.bell);
-            log.bells.sleep();
-            self.hung.push(Arc::clone(&log.bells));
+            log.waiters.add(&self.notify);
+            log.waiters.begin_wait();
+            self.registered.push(Arc::clone(&log.waiters));
         }
     }
 
-    fn take_off(&mut self) {
-        for bells in self.hung.drain(..) {
-            bells.awake();
-            bells.take_off(&self.bell);
+    fn remove(&mut self) {
+        for waiters in self.registered.drain(..) {
+            waiters.end_wait();
+            waiters.remove(&self.notify);
         }
     }
 }
 
-impl Drop for Watch {
+impl Drop for IndexWaiter {
     fn drop(&mut self) {
-        self.take_off();
+        self.remove();
     }
 }
 
 /// Wakes the thread that cleans when a bell rings.
-struct News(Weak<Context>);
+struct RequestIndexing(Weak<LogEnv>);
 
-impl Wake for News {
+impl Wake for RequestIndexing {
     fn wake(self: Arc<Self>) {
-        if let Some(context) = self.0.upgrade() {
-            context.cleaner.request(CleanerWork::Index);
+        if let Some(env) = self.0.upgrade() {
+            env.cleaner.request(CleanerWork::Index);
         }
     }
 }

@@ -12,14 +12,14 @@ pub(super) mod threads;
 use std::time::Duration;
 
 use super::offset_files::OffsetFiles;
-use super::{Maintenance, Shared, StoreOptions};
+use super::{Maintenance, StoreInner, StoreOptions};
 use crate::error::{Result, each};
 use crate::group::{Groups, Positions};
-use crate::log::{Context, Log};
-use crate::producer::Shared as ProducerShared;
+use crate::log::{Log, LogEnv};
+use crate::producer::ProducerShared;
 use crate::sync::{Arc, Mutex};
 use crate::topic::Topics;
-use compaction::Compactor;
+use compaction::CompactionScheduler;
 use index::Indexer;
 use retention::Cleaner;
 
@@ -59,9 +59,9 @@ impl Job {
         }
     }
 
-    fn run(&self, store: &Shared) -> Result<()> {
+    fn run(&self, store: &StoreInner) -> Result<()> {
         match self {
-            Job::Drain(producer) => producer.drain_due(store.context.clock.monotonic()),
+            Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
             Job::Sync(log) => log.sync_due()?,
             Job::OffsetFiles => store.offset_files.write()?,
             Job::ExpireProducers => store.scheduler.expire_producers(store),
@@ -77,7 +77,7 @@ impl Job {
 /// Knows when each kind of maintenance is due.
 pub(super) struct Scheduler {
     pub(super) cleaner: Cleaner,
-    pub(super) compactor: Compactor,
+    pub(super) compactor: CompactionScheduler,
     indexer: Indexer,
     /// When producers last expired, on the monotonic clock.
     expired_at: Mutex<Duration>,
@@ -86,7 +86,7 @@ pub(super) struct Scheduler {
 impl Scheduler {
     pub(super) fn new(
         options: &StoreOptions,
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         topics: &Arc<Topics>,
         groups: &Arc<Groups>,
         offset_files: &Arc<OffsetFiles>,
@@ -94,17 +94,17 @@ impl Scheduler {
         let positions =
             options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
         Scheduler {
-            cleaner: Cleaner::new(context, topics, offset_files, positions, options.retention_check_interval),
-            compactor: Compactor::new(context, topics, offset_files, options.compactor),
-            indexer: Indexer::new(context, topics, options.maintenance == Maintenance::Threads),
-            expired_at: Mutex::new(context.clock.monotonic()),
+            cleaner: Cleaner::new(env, topics, offset_files, positions, options.retention_check_interval),
+            compactor: CompactionScheduler::new(env, topics, offset_files, options.compactor),
+            indexer: Indexer::new(env, topics, options.maintenance == Maintenance::Threads),
+            expired_at: Mutex::new(env.clock.monotonic()),
         }
     }
 
     /// Returns the jobs that are due now, and how long until the next one is due.
-    fn due(&self, store: &Shared) -> (Vec<Job>, Option<Duration>) {
-        let now = store.context.clock.monotonic();
-        let (logs, mut next) = store.context.flush.unsynced.due(now);
+    fn due(&self, store: &StoreInner) -> (Vec<Job>, Option<Duration>) {
+        let now = store.env.clock.monotonic();
+        let (logs, mut next) = store.env.flush.unsynced.due(now);
         let mut jobs: Vec<Job> = Vec::new();
         let mut add = |job: Job, due: Option<Duration>| match due {
             Some(due) if due <= now => jobs.push(job),
@@ -129,8 +129,8 @@ impl Scheduler {
     }
 
     /// Makes the store forget producers and transactional ids that were not used for a long time.
-    fn expire_producers(&self, store: &Shared) {
-        *self.expired_at.lock() = store.context.clock.monotonic();
+    fn expire_producers(&self, store: &StoreInner) {
+        *self.expired_at.lock() = store.env.clock.monotonic();
         for topic in store.topics.sorted() {
             topic.opened_logs().iter().for_each(|(_, log)| log.producers.expire());
         }
@@ -150,14 +150,14 @@ impl Scheduler {
     }
 
     /// Does all work that is due, on the caller's thread.
-    pub(super) fn maintain(&self, store: &Shared) -> Result<Maintained> {
-        if let Some(lookout) = store.context.lookout() {
-            lookout.look_at_others();
-            return Ok(Maintained { next_due: lookout.next_due() });
+    pub(super) fn maintain(&self, store: &StoreInner) -> Result<Maintained> {
+        if let Some(watcher) = store.env.watcher() {
+            watcher.check_unwatched();
+            return Ok(Maintained { next_due: watcher.next_due() });
         }
         let (jobs, _) = self.due(store);
         each(jobs.iter().map(|job| job.run(store))).and(self.clean(&|| false))?;
-        let clean = self.cleaning_due().saturating_sub(store.context.clock.monotonic());
+        let clean = self.cleaning_due().saturating_sub(store.env.clock.monotonic());
         let next = self.due(store).1;
         Ok(Maintained { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
     }

@@ -16,13 +16,13 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
-use super::compaction::Compactor;
+use super::compaction::CompactionScheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::env::hooks::Need;
 use crate::log::retention::{Held, stamp};
-use crate::log::{Context, Gone, GroupPositions, Log, Move};
+use crate::log::{GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
 use crate::metrics::span;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
@@ -45,7 +45,7 @@ const INTERVAL: Duration = Duration::from_secs(300);
 const FIRST: Duration = Duration::from_secs(30);
 
 /// After a failed attempt to free space, how long to wait before the next one.
-const RELIEF_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// How many partitions the error of a full store names.
 const NAMED_MAX: usize = 5;
@@ -80,7 +80,7 @@ impl fmt::Display for RetentionRun {
 }
 
 impl RetentionRun {
-    fn add(&mut self, gone: Gone) {
+    fn add(&mut self, gone: RemovedSegments) {
         self.partitions += 1;
         self.segments += gone.segments;
         self.bytes += gone.bytes;
@@ -96,7 +96,7 @@ impl RetentionRun {
 
 /// Applies retention to all partitions of a store.
 pub(in crate::store) struct Cleaner {
-    context: Arc<Context>,
+    env: Arc<LogEnv>,
     topics: Arc<Topics>,
     offset_files: Arc<OffsetFiles>,
     /// Knows how far groups have read.
@@ -104,19 +104,19 @@ pub(in crate::store) struct Cleaner {
     interval: Duration,
     /// Whether a limit in bytes is also checked when a segment is closed.
     follows_growth: bool,
-    state: Mutex<State>,
+    state: Mutex<CleanerState>,
     ended: Condvar,
 }
 
 #[derive(Debug)]
-struct State {
-    at_it: bool,
+struct CleanerState {
+    is_running: bool,
     /// When the next check of all partitions is due, on the monotonic clock.
     due: Duration,
     /// The partitions that the current check has not processed yet.
     left: VecDeque<(Arc<TopicInner>, i32)>,
     /// The last attempt to free space, if it failed.
-    relief_failed: Option<Attempt>,
+    failed_attempt: Option<Attempt>,
     /// The first error of the current check, or of the last one if none is running.
     failure: Option<Error>,
 }
@@ -135,7 +135,7 @@ impl Attempt {
     /// Returns `true` if this attempt would fail like an earlier one.
     fn repeats(&self, failed: Attempt) -> bool {
         let is_same = self.need == Need::Soon || (self.need, self.used) == (failed.need, failed.used);
-        is_same && self.at < failed.at + RELIEF_PAUSE
+        is_same && self.at < failed.at + RETRY_PAUSE
     }
 }
 
@@ -144,29 +144,29 @@ struct Turn<'c>(&'c Cleaner);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
-        self.0.state.lock().at_it = false;
+        self.0.state.lock().is_running = false;
         self.0.ended.notify_all();
     }
 }
 
 impl Cleaner {
     pub(super) fn new(
-        context: &Arc<Context>,
+        env: &Arc<LogEnv>,
         topics: &Arc<Topics>,
         offset_files: &Arc<OffsetFiles>,
         positions: Arc<dyn GroupPositions>,
         interval: Option<Duration>,
     ) -> Cleaner {
         let (follows_growth, interval) = (interval.is_none(), interval.unwrap_or(INTERVAL));
-        let state = State {
-            at_it: false,
-            due: context.clock.monotonic() + interval.min(FIRST),
+        let state = CleanerState {
+            is_running: false,
+            due: env.clock.monotonic() + interval.min(FIRST),
             left: VecDeque::new(),
-            relief_failed: None,
+            failed_attempt: None,
             failure: None,
         };
         Cleaner {
-            context: Arc::clone(context),
+            env: Arc::clone(env),
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             positions,
@@ -180,15 +180,15 @@ impl Cleaner {
     /// Waits until no other thread does this work.
     fn turn(&self) -> Turn<'_> {
         let mut state = self.state.lock();
-        while state.at_it {
+        while state.is_running {
             self.ended.wait(&mut state);
         }
-        state.at_it = true;
+        state.is_running = true;
         Turn(self)
     }
 
     /// Keeps the first error of a check.
-    fn note(&self, error: &Error) {
+    fn record_failure(&self, error: &Error) {
         self.state.lock().failure.get_or_insert_with(|| error.clone());
     }
 
@@ -198,25 +198,25 @@ impl Cleaner {
 
     /// Returns when the next work is due, on the monotonic clock.
     pub(in crate::store) fn due(&self) -> Duration {
-        let has_grown = self.follows_growth && self.context.cleaner.has_grown();
+        let has_grown = self.follows_growth && self.env.cleaner.has_grown();
         let state = self.state.lock();
-        if !state.left.is_empty() || self.context.cleaner.is_requested(CleanerWork::FreeSpace) || has_grown {
+        if !state.left.is_empty() || self.env.cleaner.is_requested(CleanerWork::FreeSpace) || has_grown {
             return Duration::ZERO;
         }
-        let unlink = self.context.cleaner.next_delete();
+        let unlink = self.env.cleaner.next_delete();
         unlink.map_or(state.due, |unlink| unlink.min(state.due))
     }
 
     /// Does one slice of the work, if it is due.
     pub(in crate::store) fn run_slice(&self) -> Result<()> {
-        if callback::is_inside() || self.due() > self.context.clock.monotonic() {
+        if callback::is_inside() || self.due() > self.env.clock.monotonic() {
             return Ok(());
         }
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         let _turn = self.turn();
-        let asked = self.context.cleaner.take_request(CleanerWork::FreeSpace);
+        let asked = self.env.cleaner.take_request(CleanerWork::FreeSpace);
         let (_, unlinked) = self.unlink_due(asked);
-        let now = self.context.clock.monotonic();
+        let now = self.env.clock.monotonic();
         let begins = {
             let state = self.state.lock();
             state.left.is_empty() && (asked || state.due <= now)
@@ -245,21 +245,21 @@ impl Cleaner {
         let (_, retained) = self.retain(&slice);
 
         if let Err(error) = &retained {
-            self.note(error);
+            self.record_failure(error);
         }
         unlinked.and(retained)
     }
 
     /// Returns the partitions that are to be checked because they have closed a segment.
     fn take_grown(&self) -> Vec<(Arc<TopicInner>, i32)> {
-        let grown = self.context.cleaner.take_grown().into_iter().filter(|_| self.follows_growth);
+        let grown = self.env.cleaner.take_grown().into_iter().filter(|_| self.follows_growth);
         grown.filter_map(|(topic, partition)| Some((self.topics.known(&topic).ok()?, partition))).collect()
     }
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
     /// `file.delete.delay.ms`.
     fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
-        let _still = self.context.hold_clock();
+        let _frozen = self.env.freeze_clock();
         let _turn = self.turn();
         let (freed, unlinked) = self.unlink_due(in_need);
         let mut run = RetentionRun { bytes: freed, ..RetentionRun::default() };
@@ -281,11 +281,11 @@ impl Cleaner {
     }
 
     /// Frees space for a thread that waits for it. Returns `true` if any was freed.
-    pub(in crate::store) fn free_space(&self, need: Need, compactor: &Compactor) -> bool {
-        let quota = &self.context.quota;
-        let attempt = Attempt { at: self.context.clock.monotonic(), need, used: quota.used() };
-        if self.state.lock().relief_failed.is_some_and(|failed| attempt.repeats(failed))
-            && self.context.cleaner.next_delete().is_none()
+    pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
+        let quota = &self.env.quota;
+        let attempt = Attempt { at: self.env.clock.monotonic(), need, used: quota.used() };
+        if self.state.lock().failed_attempt.is_some_and(|failed| attempt.repeats(failed))
+            && self.env.cleaner.next_delete().is_none()
         {
             return false;
         }
@@ -298,9 +298,9 @@ impl Cleaner {
             freed = self.close_deleted() && free() || compactor.compact_for_room(need) || has_shrunk();
         }
         if quota.is_tight() {
-            quota.note_held(self.space_held());
+            quota.set_held(self.space_held());
         }
-        self.state.lock().relief_failed = (!freed).then_some(attempt);
+        self.state.lock().failed_attempt = (!freed).then_some(attempt);
         freed
     }
 
@@ -326,12 +326,12 @@ impl Cleaner {
     /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
     /// records in bytes.
     fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
-        let due = self.context.cleaner.take_deletes(self.context.clock.monotonic(), all);
+        let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
         let mut bytes = 0;
-        let removed = each(due.into_iter().map(|doomed| match doomed.log.upgrade() {
+        let removed = each(due.into_iter().map(|files| match files.log.upgrade() {
             Some(log) => {
-                bytes += doomed.bytes;
-                log.retention().remove_doomed(doomed)
+                bytes += files.bytes;
+                log.retention().remove_files(files)
             }
             None => Ok(()),
         }));
@@ -339,7 +339,7 @@ impl Cleaner {
     }
 
     fn retain(&self, partitions: &[(Arc<TopicInner>, i32)]) -> (RetentionRun, Result<()>) {
-        let trusted = self.context.trusted_now();
+        let trusted = self.env.checked_now();
         let mut plans = Vec::new();
         let mut done = Ok(());
         for (topic, partition) in partitions {
@@ -347,7 +347,7 @@ impl Cleaner {
             let worth = |dir: &Path| self.is_worth_opening(dir, &config, trusted.now_ms);
             let Some(log) = topic.log_to_clean(*partition, worth) else { continue };
             span!("retain", topic = %topic.name, partition);
-            match log.retention().plan_retention(trusted.now_ms, self.held(topic, *partition, &config)) {
+            match log.retention().plan(trusted.now_ms, self.held(topic, *partition, &config)) {
                 Ok(Some(plan)) => plans.push((log, plan)),
                 Ok(None) => {}
                 // Users of the partition get this error.
@@ -355,7 +355,7 @@ impl Cleaner {
                 Err(error) => done = done.and(Err(error)),
             }
         }
-        let (mut run, carried) = self.carry_out(&plans, false);
+        let (mut run, carried) = self.apply(&plans, false);
         run.clock_ahead = Duration::from_millis(trusted.ahead_ms);
         (run, done.and(carried))
     }
@@ -373,7 +373,7 @@ impl Cleaner {
             // thread.
             callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
             found.unwrap_or_else(|error| {
-                self.note(&error);
+                self.record_failure(&error);
                 None
             })
         })
@@ -386,7 +386,7 @@ impl Cleaner {
         if !config.cleanup.delete || (limits.ms, limits.bytes) == (None, None) {
             return false;
         }
-        let entries = self.context.storage.list(dir).unwrap_or_default();
+        let entries = self.env.storage.list(dir).unwrap_or_default();
         let logs = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name) {
             Some(SegmentFile::Log(base)) if entry.kind == EntryKind::File && entry.len > 0 => {
                 Some((base, entry))
@@ -408,7 +408,7 @@ impl Cleaner {
 
     /// Returns the last timestamp in a segment's time index, or `None` if it cannot be read.
     fn last_time(&self, dir: &Path, base: Offset) -> Option<i64> {
-        let file = self.context.storage.open(&dir.join(name::time_index(base)), Open::Read).ok()?;
+        let file = self.env.storage.open(&dir.join(name::time_index(base)), Open::Read).ok()?;
         let mut entry = [0; time_index::ENTRY_BYTES];
         let at = file.len().ok()?.checked_sub(entry.len() as u64)?;
         let read = file.read_at(&mut entry, at).ok()?;
@@ -418,11 +418,11 @@ impl Cleaner {
     /// Durably moves the starts of logs, and removes the segments before them. If another thread is replacing
     /// or copying segments of a log, this waits for it if `wait` is set, and otherwise skips the log until
     /// the next check.
-    fn carry_out(&self, plans: &[(Arc<Log>, Move)], wait: bool) -> (RetentionRun, Result<()>) {
+    fn apply(&self, plans: &[(Arc<Log>, LogStartMove)], wait: bool) -> (RetentionRun, Result<()>) {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
-        let still = self.context.hold_clock();
-        let mut locked: Vec<(&Arc<Log>, Move, MutexGuard<'_, ()>)> = Vec::new();
+        let still = self.env.freeze_clock();
+        let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
             match log.lock_file_names(wait) {
                 Ok(Some(names)) => locked.push((log, *plan, names)),
@@ -449,7 +449,7 @@ impl Cleaner {
         }
         let mut told = Vec::new();
         for (log, plan, _names) in &locked {
-            let (gone, removed) = log.retention().remove_front(*plan);
+            let (gone, removed) = log.retention().remove_segments(*plan);
             run.add(gone);
             told.push((Arc::clone(log), plan.to, gone));
             done = done.and(removed);
@@ -457,19 +457,19 @@ impl Cleaner {
         // A `tracing` subscriber is the user's code, so the locks are released first.
         drop(locked);
         drop(still);
-        told.iter().for_each(|(log, start, gone)| log.retention().tell_of(*start, *gone));
+        told.iter().for_each(|(log, start, gone)| log.retention().trace_deletion(*start, *gone));
         (run, done)
     }
 
     /// Saves the new starts in the store's file, and then makes them visible to readers.
-    fn move_log_starts(&self, moves: &[(&Arc<Log>, Move, MutexGuard<'_, ()>)]) -> Result<()> {
+    fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
         let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(plan.to));
         self.offset_files.raise_log_starts(moves.iter().map(|(log, plan, _)| (log.key(), plan.to)), publish)
     }
 
     /// Returns the largest partitions, and why their data is kept.
     fn space_held(&self) -> Vec<HeldSpace> {
-        let now_ms = self.context.trusted_now().now_ms;
+        let now_ms = self.env.checked_now().now_ms;
         let mut all: Vec<_> = (partitions(&self.topics).into_iter())
             .map(|(topic, partition)| {
                 let log = topic.opened_log(partition);
@@ -480,10 +480,10 @@ impl Cleaner {
         all.truncate(NAMED_MAX);
         let named = all.into_iter().map(|(bytes, topic, partition, log)| {
             let held = self.held(&topic, partition, &topic.config());
-            let judged = log
-                .map(|log| log.retention().judge(&log.retention().look_for_retention(now_ms, held), false));
-            let why = match judged {
-                Some(Ok(judged)) => judged.last().map(|oldest| oldest.fate.to_string()),
+            let decisions =
+                log.map(|log| log.retention().decide(&log.retention().input(now_ms, held), false));
+            let why = match decisions {
+                Some(Ok(decisions)) => decisions.last().map(|oldest| oldest.fate.to_string()),
                 Some(Err(error)) => Some(error.to_string()),
                 None => Some("it is not opened".to_owned()),
             };
@@ -552,7 +552,7 @@ impl Store {
             span!("delete_records", topic, partition, before);
             log.retention().close_before_deleting(before)?;
             let plan = log.retention().plan_to(before)?;
-            let (_, done) = self.shared().scheduler.cleaner.carry_out(&[(Arc::clone(&log), plan)], true);
+            let (_, done) = self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true);
             done?;
         }
         Ok(log.log_start())
@@ -565,7 +565,7 @@ impl Store {
     /// age of records is then measured by the steady clock. This ends when you call this method, when the
     /// wall clock is set back, or when the store is reopened.
     pub fn trust_clock(&self) {
-        self.shared().context.trust_clock();
+        self.shared().env.trust_clock();
     }
 }
 
@@ -599,7 +599,7 @@ pub(in crate::store) fn stored_bytes(topics: &Topics) -> u64 {
 }
 
 fn bytes_in_directory(topic: &TopicInner, partition: i32) -> u64 {
-    let dir = topic.context.root.join(format!("{}-{partition}", topic.name));
-    let entries = topic.context.storage.list(&dir).unwrap_or_default();
+    let dir = topic.env.root.join(format!("{}-{partition}", topic.name));
+    let entries = topic.env.storage.list(&dir).unwrap_or_default();
     entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum()
 }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use super::Job;
 use crate::error::{Error, Result};
-use crate::store::Shared;
-use crate::sync::{Arc, AtomicBool, Help, Helpers, Mutex, Ordering, callback};
+use crate::store::StoreInner;
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Task, ThreadPool, callback};
 
 /// How long the timer pauses while work is running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
@@ -22,13 +22,13 @@ const IDLE: Duration = Duration::from_secs(3_600);
 pub(in crate::store) struct Threads {
     timer: JoinHandle<()>,
     cleaner: JoinHandle<()>,
-    flushers: Arc<Helpers>,
+    flushers: Arc<ThreadPool>,
     stop: Arc<AtomicBool>,
 }
 
 impl Threads {
-    pub(in crate::store) fn start(shared: &Arc<Shared>, flush_threads: usize) -> Result<Threads> {
-        let flushers = Arc::new(Helpers::joinable("logstead-flush", flush_threads));
+    pub(in crate::store) fn start(shared: &Arc<StoreInner>, flush_threads: usize) -> Result<Threads> {
+        let flushers = Arc::new(ThreadPool::joinable("logstead-flush", flush_threads));
         let stop = Arc::new(AtomicBool::new(false));
         let timer = {
             let (shared, flushers, stop) = (Arc::clone(shared), Arc::clone(&flushers), Arc::clone(&stop));
@@ -42,7 +42,7 @@ impl Threads {
             Ok(cleaner) => Ok(Threads { timer, cleaner, flushers, stop }),
             Err(error) => {
                 stop.store(true, Ordering::SeqCst);
-                shared.context.flush.timer.wake_always();
+                shared.env.flush.timer.wake_always();
                 let _ = timer.join();
                 flushers.join();
                 Err(error)
@@ -51,12 +51,12 @@ impl Threads {
     }
 
     /// Stops the threads after they have finished their jobs.
-    pub(in crate::store) fn stop(self, shared: &Shared) {
+    pub(in crate::store) fn stop(self, shared: &StoreInner) {
         self.stop.store(true, Ordering::SeqCst);
-        shared.context.flush.timer.wake_always();
+        shared.env.flush.timer.wake_always();
         // If a thread has panicked, there is nothing left to do for it.
         let _ = self.timer.join();
-        shared.context.cleaner.wake.wake_always();
+        shared.env.cleaner.wake.wake_always();
         let _ = self.cleaner.join();
         self.flushers.join();
     }
@@ -74,11 +74,11 @@ fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<JoinHandle<
         .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
 }
 
-fn run_timer(shared: &Arc<Shared>, flushers: &Helpers, stop: &AtomicBool) {
+fn run_timer(shared: &Arc<StoreInner>, flushers: &ThreadPool, stop: &AtomicBool) {
     let running: Arc<Mutex<HashSet<usize>>> = Arc::default();
     while !stop.load(Ordering::SeqCst) {
-        shared.context.flush.timer.fall_asleep();
-        let now = shared.context.clock.monotonic();
+        shared.env.flush.timer.prepare_sleep();
+        let now = shared.env.clock.monotonic();
         let (jobs, next) = shared.scheduler.due(shared);
         let busy = !jobs.is_empty();
         for job in jobs {
@@ -96,20 +96,20 @@ fn run_timer(shared: &Arc<Shared>, flushers: &Helpers, stop: &AtomicBool) {
         }
         if !stop.load(Ordering::SeqCst) {
             let pause = if busy { TICK } else { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) };
-            shared.context.flush.timer.sleep(now, pause);
+            shared.env.flush.timer.sleep(now, pause);
         }
     }
 }
 
-fn run_cleaner(shared: &Shared, stop: &AtomicBool) {
+fn run_cleaner(shared: &StoreInner, stop: &AtomicBool) {
     while !stop.load(Ordering::SeqCst) {
-        shared.context.cleaner.wake.fall_asleep();
-        let (due, now) = (shared.scheduler.cleaning_due(), shared.context.clock.monotonic());
+        shared.env.cleaner.wake.prepare_sleep();
+        let (due, now) = (shared.scheduler.cleaning_due(), shared.env.clock.monotonic());
         if due <= now {
             // Errors are reported by `explain_retention`, and the work is tried again.
             let _ = shared.scheduler.clean(&|| stop.load(Ordering::SeqCst));
         } else if !stop.load(Ordering::SeqCst) {
-            shared.context.cleaner.wake.sleep(now, (due - now).min(IDLE));
+            shared.env.cleaner.wake.sleep(now, (due - now).min(IDLE));
         }
     }
 }
@@ -117,12 +117,12 @@ fn run_cleaner(shared: &Shared, stop: &AtomicBool) {
 /// A job that is queued or running. Until it is dropped, no other job with its key is started.
 struct RunningJob {
     job: Job,
-    store: Arc<Shared>,
+    store: Arc<StoreInner>,
     keys: Arc<Mutex<HashSet<usize>>>,
 }
 
-impl Help for RunningJob {
-    fn help(self: Arc<Self>) {
+impl Task for RunningJob {
+    fn run(self: Arc<Self>) {
         // The partition keeps the error, and its next user gets it.
         let _ = self.job.run(&self.store);
     }

@@ -3,10 +3,14 @@
 
 use std::collections::VecDeque;
 
-use super::{Owned, Places};
+use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 
-pub(super) fn assign(group: &GroupSpec, places: &Places, owned: &Owned) -> Vec<Vec<PartitionIndex>> {
+pub(super) fn assign(
+    group: &GroupSpec,
+    places: &PartitionNumbers,
+    owned: &Owned,
+) -> Vec<Vec<PartitionIndex>> {
     let mut shares: Vec<Vec<PartitionIndex>> = vec![Vec::new(); group.members.len()];
     let Some(first) = group.members.first() else { return shares };
     let all: Vec<PartitionIndex> = first.topics.iter().flat_map(|&topic| group.partitions(topic)).collect();

@@ -8,10 +8,14 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
-use super::{Owned, Places};
+use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 
-pub(super) fn assign(group: &GroupSpec, places: &Places, owned: &Owned) -> Vec<Vec<PartitionIndex>> {
+pub(super) fn assign(
+    group: &GroupSpec,
+    places: &PartitionNumbers,
+    owned: &Owned,
+) -> Vec<Vec<PartitionIndex>> {
     let mut balance = Balance::new(group, places, owned);
     let free = balance.keep_what_is_wanted();
     balance.deal(&free);
@@ -28,7 +32,7 @@ pub(super) fn assign(group: &GroupSpec, places: &Places, owned: &Owned) -> Vec<V
 
 struct Balance<'g> {
     group: &'g GroupSpec,
-    places: &'g Places,
+    places: &'g PartitionNumbers,
     owned: &'g Owned,
     /// By topic: the subscribed members, in the order of the members.
     wanting: Vec<Vec<usize>>,
@@ -46,7 +50,7 @@ struct Balance<'g> {
 }
 
 impl<'g> Balance<'g> {
-    fn new(group: &'g GroupSpec, places: &'g Places, owned: &'g Owned) -> Self {
+    fn new(group: &'g GroupSpec, places: &'g PartitionNumbers, owned: &'g Owned) -> Self {
         let mut wanting = vec![Vec::new(); group.topics.len()];
         for (member, spec) in group.members.iter().enumerate() {
             for &topic in &spec.topics {

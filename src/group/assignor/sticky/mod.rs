@@ -28,7 +28,7 @@ pub(super) struct Outcome {
 }
 
 pub(super) fn assign(group: &GroupSpec) -> Outcome {
-    let places = Places::new(group);
+    let places = PartitionNumbers::new(group);
     let owned = Owned::new(group, &places);
     let even = group.members.windows(2).all(|pair| pair[0].topics == pair[1].topics);
     let mut assignment = match even {
@@ -49,12 +49,12 @@ pub(super) fn assign(group: &GroupSpec) -> Outcome {
 }
 
 /// Numbers all partitions consecutively, topic by topic.
-struct Places {
+struct PartitionNumbers {
     firsts: Vec<usize>,
     count: usize,
 }
 
-impl Places {
+impl PartitionNumbers {
     fn new(group: &GroupSpec) -> Self {
         let mut count = 0;
         let first = |topic| {
@@ -63,7 +63,7 @@ impl Places {
             first
         };
         let firsts = (0..group.topics.len()).map(first).collect();
-        Places { firsts, count }
+        PartitionNumbers { firsts, count }
     }
 
     fn of(&self, partition: &PartitionIndex) -> usize {
@@ -83,7 +83,7 @@ struct Owned {
 }
 
 impl Owned {
-    fn new(group: &GroupSpec, places: &Places) -> Self {
+    fn new(group: &GroupSpec, places: &PartitionNumbers) -> Self {
         let newest = group.members.iter().map(|member| member.generation).max().unwrap_or(NEVER);
         let mut owned = Owned {
             by: vec![None; places.count],

@@ -40,9 +40,9 @@ fn marker(is_abort: bool, coordinator_epoch: i32) -> EndMarker {
 }
 
 /// Appends a client's batch if it is accepted.
-fn send(state: &mut ProducerState, header: BatchHeader) -> Result<Checked, Refused> {
+fn send(state: &mut ProducerState, header: BatchHeader) -> Result<SequenceCheck, Refused> {
     let checked = state.check(&header, None)?;
-    if checked == Checked::Append {
+    if checked == SequenceCheck::Append {
         state.apply(&header, None, true);
     }
     Ok(checked)
@@ -55,28 +55,28 @@ fn end(state: &mut ProducerState, epoch: i16, offset: Offset, marker: EndMarker)
     Ok(())
 }
 
-fn out_of_order(result: Result<Checked, Refused>) -> bool {
+fn out_of_order(result: Result<SequenceCheck, Refused>) -> bool {
     matches!(result, Err(Refused::OutOfOrder { .. }))
 }
 
-fn fenced(result: Result<Checked, Refused>) -> bool {
+fn fenced(result: Result<SequenceCheck, Refused>) -> bool {
     matches!(result, Err(Refused::Fenced { .. }))
 }
 
-fn duplicate_at(result: Result<Checked, Refused>, first: Offset, last: Offset) -> bool {
-    matches!(result, Ok(Checked::Duplicate(batch)) if (batch.first_offset(), batch.last_offset) == (first, last))
+fn duplicate_at(result: Result<SequenceCheck, Refused>, first: Offset, last: Offset) -> bool {
+    matches!(result, Ok(SequenceCheck::Duplicate(batch)) if (batch.first_offset(), batch.last_offset) == (first, last))
 }
 
 #[test]
 fn batches_with_a_wrong_sequence_number_or_an_old_epoch_are_refused() {
     let mut state = ProducerState::default();
-    assert_eq!(send(&mut state, data(0, 0, 0, 1)), Ok(Checked::Append));
-    assert_eq!(send(&mut state, data(0, 1, 1, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, 0, 0, 1)), Ok(SequenceCheck::Append));
+    assert_eq!(send(&mut state, data(0, 1, 1, 1)), Ok(SequenceCheck::Append));
     // At the level of the log a repeated batch is a duplicate; one that overlaps is out of order.
     assert!(duplicate_at(send(&mut state, data(0, 1, 2, 1)), 1, 1));
     assert!(out_of_order(send(&mut state, data(0, 1, 2, 2))));
     assert!(out_of_order(send(&mut state, data(0, 5, 2, 1))));
-    assert_eq!(send(&mut state, data(1, 0, 2, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(1, 0, 2, 1)), Ok(SequenceCheck::Append));
     assert!(fenced(send(&mut state, data(0, 2, 3, 1))));
 }
 
@@ -84,9 +84,9 @@ fn batches_with_a_wrong_sequence_number_or_an_old_epoch_are_refused() {
 fn the_last_five_batches_are_recognized_as_duplicates() {
     let mut state = ProducerState::default();
     for i in 0..6 {
-        assert_eq!(send(&mut state, data(0, i, i.into(), 1)), Ok(Checked::Append));
+        assert_eq!(send(&mut state, data(0, i, i.into(), 1)), Ok(SequenceCheck::Append));
     }
-    assert_eq!(send(&mut state, data(0, 6, 6, 3)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, 6, 6, 3)), Ok(SequenceCheck::Append));
     assert!(duplicate_at(send(&mut state, data(0, 6, 9, 3)), 6, 8));
     assert!(out_of_order(send(&mut state, data(0, 7, 9, 2))));
     assert!(duplicate_at(send(&mut state, data(0, 2, 9, 1)), 2, 2));
@@ -97,20 +97,20 @@ fn the_last_five_batches_are_recognized_as_duplicates() {
 #[test]
 fn sequence_0_is_accepted_after_the_largest_one() {
     let mut state = ProducerState::default();
-    assert_eq!(send(&mut state, data(0, i32::MAX, 0, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, i32::MAX, 0, 1)), Ok(SequenceCheck::Append));
     assert!(out_of_order(send(&mut state, data(0, 1, 1, 1))));
-    assert_eq!(send(&mut state, data(0, 0, 1, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, 0, 1, 1)), Ok(SequenceCheck::Append));
     // The numbers can also wrap within a batch.
     let mut state = ProducerState::default();
-    assert_eq!(send(&mut state, data(0, i32::MAX - 1, 0, 4)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, i32::MAX - 1, 0, 4)), Ok(SequenceCheck::Append));
     assert!(duplicate_at(send(&mut state, data(0, i32::MAX - 1, 4, 4)), 0, 3));
     assert_eq!(state.next_sequence(ID, 0), 2);
-    assert_eq!(send(&mut state, data(0, 2, 4, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, 2, 4, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
 fn an_unknown_producer_may_start_with_any_sequence() {
-    assert_eq!(send(&mut ProducerState::default(), data(0, 17, 0, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut ProducerState::default(), data(0, 17, 0, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn after_a_marker_alone_its_epoch_counts_and_sequences_begin_at_0() {
     end(&mut state, 2, 0, marker(false, 0)).unwrap();
     assert!(fenced(send(&mut state, data(0, 0, 1, 1))));
     assert!(out_of_order(send(&mut state, data(2, 17, 1, 1))));
-    assert_eq!(send(&mut state, data(2, 0, 1, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(2, 0, 1, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn a_marker_of_a_later_epoch_ends_the_earlier_epoch() {
     assert_eq!((entry.epoch, entry.last(), entry.txn_first), (1, None, None));
     assert!(fenced(send(&mut state, data(0, 3, 4, 1))));
     assert!(out_of_order(send(&mut state, data(1, 3, 4, 1))));
-    assert_eq!(send(&mut state, data(1, 0, 4, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(1, 0, 4, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn batches_that_are_in_the_log_are_accepted_although_sequence_numbers_are_missin
     state.apply(&data(3, 0, 0, 1), None, true);
     state.apply(&data(3, 17, 1, 1), None, true);
     assert_eq!(state.get(ID).unwrap().last().unwrap().last_sequence, 17);
-    assert_eq!(send(&mut state, data(3, 18, 2, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(3, 18, 2, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn idle_producers_expire_unless_they_have_an_open_transaction() {
     assert_eq!((state.get(ID), state.entries().len()), (None, 2));
     state.expire(1_000, 100, |id| id == 3);
     assert_eq!((state.get(2).is_some(), state.get(3).is_some()), (true, true));
-    assert_eq!(send(&mut state, data(0, 2, 4, 1)), Ok(Checked::Append));
+    assert_eq!(send(&mut state, data(0, 2, 4, 1)), Ok(SequenceCheck::Append));
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn the_last_hundred_closed_producers_are_kept() {
     let mut most = 0;
     for i in 0..10_000 {
         send(&mut state, of(10 + i, data(0, 0, 2 + i, 1))).unwrap();
-        if state.is_crowded() {
+        if state.has_too_many() {
             state.forget_closed(|id| id == 1);
         }
         most = most.max(state.entries().len());

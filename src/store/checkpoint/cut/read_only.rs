@@ -15,7 +15,7 @@ use super::{Cut, opened, partitions, usable};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
-use crate::log::{Log, Moment};
+use crate::log::{Log, LogSnapshot};
 use crate::store::checkpoint::Checkpointer;
 use crate::store::open;
 use crate::sync::Arc;
@@ -30,15 +30,15 @@ const END_ATTEMPTS: u32 = 2_000;
 
 /// The partitions that the writer has changed during earlier attempts. They are opened first, and their files are the
 /// first to be kept open.
-pub(in crate::store::checkpoint) type Busy = BTreeSet<(String, i32)>;
+pub(in crate::store::checkpoint) type ChangingPartitions = BTreeSet<(String, i32)>;
 
 /// The ends of all partitions between two decisions.
-struct Between {
+struct EndsBetweenDecisions {
     states: Vec<Arc<Log>>,
     ends: Offsets,
 }
 
-impl Between {
+impl EndsBetweenDecisions {
     /// Returns true if the writer has decided nothing since the ends were noted.
     fn lasts(&self) -> Result<bool> {
         Ok(ends_of(&self.states)?.iter().all(|(key, end)| self.ends.get(key) == Some(end)))
@@ -46,17 +46,12 @@ impl Between {
 }
 
 impl Checkpointer<'_> {
-    pub(super) fn cut_beside(&self, busy: &mut Busy) -> Result<Cut> {
+    pub(super) fn cut_read_only(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
         let mut starts = Offsets::new();
         for _ in 0..ATTEMPTS {
             if let Some(cut) = self.try_cut(busy, &mut starts)? {
                 // The names are read after the records. If one were missing, a new producer could get its identity.
-                return match self
-                    .context
-                    .producers
-                    .names
-                    .read(self.context.storage.as_ref(), &self.context.root)
-                {
+                return match self.env.producers.names.read(self.env.storage.as_ref(), &self.env.root) {
                     Err(error) if !error.is_corrupt() => Err(error),
                     // If the file is damaged, the names of the second one are used.
                     _ => Ok(cut),
@@ -67,24 +62,24 @@ impl Checkpointer<'_> {
     }
 
     /// Returns `None` if the writer has changed too much. `starts` has those that earlier attempts have seen.
-    fn try_cut(&self, busy: &mut Busy, starts: &mut Offsets) -> Result<Option<Cut>> {
-        let storage = self.context.storage.as_ref();
+    fn try_cut(&self, busy: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
+        let storage = self.env.storage.as_ref();
         // If the file is damaged, this attempt finds the starts for the next one.
-        for (key, told) in read_offsets(storage, &self.context.root.join(LOG_STARTS)).unwrap_or_default() {
+        for (key, told) in read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default() {
             let start = starts.entry(key).or_default();
             *start = told.max(*start);
         }
         let between = self.ends_between_decisions()?;
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
-        let offsets = open::reread(self.context)?.topics.sorted().into_iter().find(is_offsets);
+        let offsets = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets {
             // These are copied last, so all their files stay open.
-            let moment = |partition| moment(topic, partition, between.as_ref(), &mut { usize::MAX });
-            taken.extend(partitions(topic).map(|partition| (key(topic, partition), moment(partition))));
+            let snapshot = |partition| snapshot(topic, partition, between.as_ref(), &mut { usize::MAX });
+            taken.extend(partitions(topic).map(|partition| (key(topic, partition), snapshot(partition))));
         }
         // Listed after the offsets were read, so that every partition that these name is listed.
-        let found = open::reread(self.context)?;
+        let found = open::reread(self.env)?;
         let mut topics = found.topics.sorted();
         if topics.iter().any(is_offsets) != offsets.is_some() {
             return Ok(None);
@@ -98,31 +93,31 @@ impl Checkpointer<'_> {
         let mut room = storage.max_open_files() / 2;
         for (topic, partition) in others {
             self.store.check_open()?;
-            let (key, mut moment) =
-                (key(topic, partition), moment(topic, partition, between.as_ref(), &mut room));
-            if let Ok(Some(Moment { log_start, .. })) = moment
+            let (key, mut snapshot) =
+                (key(topic, partition), snapshot(topic, partition, between.as_ref(), &mut room));
+            if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot
                 && starts.insert(key.clone(), log_start).unwrap_or(0) < log_start
                 && offsets.is_some()
             {
-                moment = Ok(None);
+                snapshot = Ok(None);
             }
-            taken.push((key, moment));
+            taken.push((key, snapshot));
         }
-        let changed = taken.iter().filter(|(_, moment)| matches!(moment, Ok(None)));
-        let changed: Busy = changed.map(|(key, _)| key.clone()).collect();
+        let changed = taken.iter().filter(|(_, snapshot)| matches!(snapshot, Ok(None)));
+        let changed: ChangingPartitions = changed.map(|(key, _)| key.clone()).collect();
         // If the store's first transaction has begun meanwhile, the cut may have only a part of it.
         if !changed.is_empty() || between.is_none() && self.has_transactions_now()? {
             busy.extend(changed);
             return Ok(None);
         }
         let mut taken: std::collections::BTreeMap<_, _> = taken.into_iter().collect();
-        let with_moments = |topic: Arc<TopicInner>| {
-            let moments =
+        let with_snapshots = |topic: Arc<TopicInner>| {
+            let snapshots =
                 partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
-            let moments = moments.collect();
-            (topic, moments)
+            let snapshots = snapshots.collect();
+            (topic, snapshots)
         };
-        let topics = topics.into_iter().chain(offsets).map(with_moments).collect();
+        let topics = topics.into_iter().chain(offsets).map(with_snapshots).collect();
         // The records that name the partitions of open transactions may be missing, so whoever opens a copy has to look
         // for them.
         Ok(Some(Cut { topics, catalog: usable(&found.catalog), clean: between.is_none() }))
@@ -137,7 +132,7 @@ impl Checkpointer<'_> {
     ///
     /// The records of a transaction are known to readers before it is decided, and its markers are written after the
     /// decision is known to them. So it is enough that the decisions are the same before and after.
-    fn ends_between_decisions(&self) -> Result<Option<Between>> {
+    fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.store.check_open()?;
             if attempt % 100 == 0 && !self.has_transactions_now()? {
@@ -149,7 +144,7 @@ impl Checkpointer<'_> {
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
             let (states, groups) = (of(STATE_TOPIC), of(OFFSETS_TOPIC));
             let others = opened(topics.iter().filter(is_other));
-            let mut between = Between { ends: ends_of(&states)?, states };
+            let mut between = EndsBetweenDecisions { ends: ends_of(&states)?, states };
             between.ends.extend(ends_of(&groups)?);
             between.ends.extend(ends_of(&others)?);
             if between.lasts()? {
@@ -160,7 +155,7 @@ impl Checkpointer<'_> {
     }
 
     pub(in crate::store::checkpoint) fn changes_too_often(&self) -> Error {
-        ErrorKind::TransactionsInCopy { path: self.context.root.clone() }.into()
+        ErrorKind::TransactionsInCopy { path: self.env.root.clone() }.into()
     }
 }
 
@@ -169,22 +164,22 @@ fn key(topic: &TopicInner, partition: i32) -> (String, i32) {
 }
 
 fn ends_of(logs: &[Arc<Log>]) -> Result<Offsets> {
-    logs.iter().map(|log| log.look().map(|()| (log.key(), log.log_end()))).collect()
+    logs.iter().map(|log| log.refresh().map(|()| (log.key(), log.log_end()))).collect()
 }
 
 /// Opens a partition as it is now, or as it was before the next decision. Returns `None` if that is not known any more.
-fn moment(
+fn snapshot(
     topic: &TopicInner,
     partition: i32,
-    between: Option<&Between>,
+    between: Option<&EndsBetweenDecisions>,
     room: &mut usize,
-) -> Result<Option<Moment>> {
-    let log = topic.still_log(partition, room)?;
+) -> Result<Option<LogSnapshot>> {
+    let log = topic.snapshot_log(partition, room)?;
     match between {
         // The offsets of groups must not be newer than the ends that were noted for other partitions.
         Some(between) if log.topic() == OFFSETS_TOPIC || !between.lasts()? => {
-            between.ends.get(&log.key()).map_or(Ok(None), |end| Moment::at(&log, *end))
+            between.ends.get(&log.key()).map_or(Ok(None), |end| LogSnapshot::at(&log, *end))
         }
-        _ => Moment::take(&log).map(Some),
+        _ => LogSnapshot::take(&log).map(Some),
     }
 }

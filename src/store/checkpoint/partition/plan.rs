@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::Names;
 use crate::error::Result;
-use crate::log::Moment;
+use crate::log::LogSnapshot;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{IndexBytes, Segment};
 use crate::storage::{Entry, Open, Storage};
@@ -31,7 +31,7 @@ pub(super) enum Step {
 }
 
 /// A segment, as far as it belongs to the copy.
-pub(super) struct Piece<'m> {
+pub(super) struct SegmentPart<'m> {
     pub(super) segment: &'m Segment,
     pub(super) len: u64,
     /// The first offset after it.
@@ -47,13 +47,13 @@ pub(super) struct Piece<'m> {
 }
 
 pub(super) struct Plan<'m> {
-    pub(super) pieces: Vec<Piece<'m>>,
+    pub(super) pieces: Vec<SegmentPart<'m>>,
     /// Damage that is copied, because no sound copy is lost by that.
     pub(super) damage: Option<String>,
 }
 
 /// The two directories of a partition.
-pub(super) struct Sides<'s> {
+pub(super) struct DirectoryPair<'s> {
     pub(super) here: &'s Names,
     pub(super) storage: &'s dyn Storage,
     pub(super) to: &'s Path,
@@ -62,9 +62,9 @@ pub(super) struct Sides<'s> {
     pub(super) known: Option<Tail>,
 }
 
-impl Sides<'_> {
+impl DirectoryPair<'_> {
     /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if a sound copy would get damage, or lose records.
-    pub(super) fn plan<'m>(&self, moment: &'m Moment) -> Result<Plan<'m>> {
+    pub(super) fn plan<'m>(&self, snapshot: &'m LogSnapshot) -> Result<Plan<'m>> {
         let mut logs: Vec<(Offset, &Entry)> = Vec::new();
         for entry in self.there.values() {
             if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
@@ -72,14 +72,15 @@ impl Sides<'_> {
             }
         }
         logs.sort_unstable_by_key(|(base, _)| *base);
-        let refuse = |why| moment.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"));
-        if let Some(base) = self.first_lost(moment, &logs) {
+        let refuse =
+            |why| snapshot.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"));
+        if let Some(base) = self.first_lost(snapshot, &logs) {
             return Err(refuse(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
         let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
-        let ends = moment.sealed.iter().chain([&moment.last]).skip(1).map(|next| next.base());
-        for (segment, end) in moment.sealed.iter().zip(ends).chain([(&moment.last, moment.end)]) {
-            let mut piece = self.piece(moment, segment, end, &logs)?;
+        let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
+        for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
+            let mut piece = self.piece(snapshot, segment, end, &logs)?;
             if matches!(piece.step, Step::Put | Step::Exchange) {
                 // A link replaces all bytes of the copy.
                 let from = piece.copied.filter(|_| !piece.can_link).unwrap_or(0);
@@ -100,15 +101,15 @@ impl Sides<'_> {
     }
 
     /// Returns the first segment of the copy with records that the source has neither kept, deleted nor compacted.
-    fn first_lost(&self, moment: &Moment, logs: &[(Offset, &Entry)]) -> Option<Offset> {
-        let last = moment.last.base();
+    fn first_lost(&self, snapshot: &LogSnapshot, logs: &[(Offset, &Entry)]) -> Option<Offset> {
+        let last = snapshot.last.base();
         let is_lost = |base: Offset| {
-            let after = moment.sealed.partition_point(|segment| segment.base() <= base);
-            match after.checked_sub(1).and_then(|at| moment.sealed.get(at)) {
+            let after = snapshot.sealed.partition_point(|segment| segment.base() <= base);
+            match after.checked_sub(1).and_then(|at| snapshot.sealed.get(at)) {
                 _ if base > last => true,
-                _ if base == last => self.known.is_some_and(|known| known > (last, moment.position)),
+                _ if base == last => self.known.is_some_and(|known| known > (last, snapshot.position)),
                 Some(covering) => covering.base() < base && covering.is_contiguous(),
-                None => moment.log_start < moment.sealed.first().unwrap_or(&moment.last).base(),
+                None => snapshot.log_start < snapshot.sealed.first().unwrap_or(&snapshot.last).base(),
             }
         };
         logs.iter().find(|(base, entry)| entry.len > 0 && is_lost(*base)).map(|(base, _)| *base)
@@ -116,14 +117,14 @@ impl Sides<'_> {
 
     fn piece<'m>(
         &self,
-        moment: &Moment,
+        snapshot: &LogSnapshot,
         segment: &'m Arc<Segment>,
         end: Offset,
         logs: &[(Offset, &Entry)],
-    ) -> Result<Piece<'m>> {
-        let (base, is_last) = (segment.base(), Arc::ptr_eq(segment, &moment.last));
-        let here = self.here.get(&name::log(base)).filter(|_| moment.has_name(segment));
-        let len = if is_last { moment.position } else { segment.written() };
+    ) -> Result<SegmentPart<'m>> {
+        let (base, is_last) = (segment.base(), Arc::ptr_eq(segment, &snapshot.last));
+        let here = self.here.get(&name::log(base)).filter(|_| snapshot.has_name(segment));
+        let len = if is_last { snapshot.position } else { segment.written() };
         let there = self.there.get(&name::log(base)).filter(|there| there.len == len);
         let has_indexes = [name::offset_index(base), name::time_index(base)]
             .iter()
@@ -149,7 +150,7 @@ impl Sides<'_> {
         };
         let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
         let can_link = !is_last && here.is_some_and(|here| here.len == len);
-        Ok(Piece { segment, len, end, can_link, copied, step, index: None, has_markers: false })
+        Ok(SegmentPart { segment, len, end, can_link, copied, step, index: None, has_markers: false })
     }
 
     fn has_digest_of(&self, segment: &Segment) -> Result<bool> {
