@@ -10,7 +10,7 @@ use std::error::Error;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use logstead::{Cleanup, Record, Store, TopicConfig};
+use logstead::{CleanupPolicy, Record, Store, TopicConfig};
 
 /// The columns of the data set that this example uses.
 struct Columns {
@@ -39,7 +39,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn run(store: &Store, text: &str) -> Result<(), Box<dyn Error>> {
     let (header, rows) = text.split_once('\n').ok_or("it has no rows")?;
     let columns = Columns::of(header).ok_or("it has no column tailnum")?;
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).segment_bytes(4 << 20);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(4 << 20);
     let topic = store.create_topic("last-flight", config)?;
 
     let producer = store.producer()?;

@@ -122,7 +122,7 @@ mod types;
 mod workers;
 
 pub use config::{
-    AutoOffsetReset, Cleanup as CleanupPolicy, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig,
+    AutoOffsetReset, CleanupPolicy, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig,
 };
 pub use consumer::Consumer;
 pub use error::{Error, ErrorKind, Result};
@@ -159,8 +159,8 @@ pub use {
 pub mod admin {
     pub use crate::log::{Finding, PartitionReport, RecoveryEvent, VerifyReport};
     pub use crate::store::{
-        Checkpoint, Maintained as MaintenanceReport, Maintenance, OpenTransaction, ProducerDescription,
-        RecoveryReport, TransactionDescription, TransactionState, Transfer as TransferReport,
+        Checkpoint, Maintenance, MaintenanceReport, OpenTransaction, ProducerDescription, RecoveryReport,
+        TransactionDescription, TransactionState, TransferReport,
     };
 }
 
@@ -193,11 +193,11 @@ pub mod groups {
 /// [`Partition`].
 pub mod reading {
     pub use crate::consumer::{Batches, Gap, Waker};
-    pub use crate::log::keys::OfKey as KeyRecords;
+    pub use crate::log::key_index::KeyRecords;
     pub use crate::log::{BatchRef, RecordsIter, SharedRecord};
     pub use crate::record::{ControlType, HeaderIter};
     pub use crate::topic::Scan;
-    pub use crate::types::ReadOnly as ReadVisibility;
+    pub use crate::types::ReadVisibility;
 }
 
 /// Reports of retention and compaction: which segments are deleted, and why the others are kept.
@@ -205,7 +205,7 @@ pub mod reading {
 /// The settings are in [`TopicConfig`]. See [`guide::retention`] and [`guide::compaction`].
 pub mod retention {
     pub use crate::error::HeldSpace;
-    pub use crate::log::{AgedBy as AgeBasis, CompactionReport, Fate as RetentionDecision, GroupPositions};
+    pub use crate::log::{AgeBasis, CompactionReport, GroupPositions, RetentionDecision};
     pub use crate::store::{PartitionRetention, RetentionReport, RetentionRun, SegmentRetention};
 }
 
@@ -214,7 +214,7 @@ pub mod retention {
 /// See [`guide::metrics`].
 pub mod stats {
     pub use crate::metrics::{SyncTimes, Traffic};
-    pub use crate::store::{Figures as PartitionMetrics, PartitionStats, Stats, TopicStats};
+    pub use crate::store::{PartitionMetrics, PartitionStats, Stats, TopicStats};
 }
 
 /// A simulated disk with crashes and injected errors, for tests of programs that use this crate.
@@ -230,7 +230,7 @@ pub mod testing {
 pub mod writing {
     pub use crate::config::Partitioner;
     pub use crate::producer::Writer;
-    pub use crate::topic::{BatchReceipt, To as TopicRef};
+    pub use crate::topic::{BatchReceipt, TopicRef};
     pub use crate::types::TimestampType;
 }
 

@@ -60,7 +60,7 @@ impl fmt::Display for Durability {
 
 /// Which records a read-only store returns. See [`StoreOptions::read_only`](crate::StoreOptions::read_only).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub enum ReadOnly {
+pub enum ReadVisibility {
     /// Committed records, which no crash of the writing process can remove.
     #[default]
     Committed,

@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::keyring::ask;
-use super::{Found, Key, KeyId, Keyring, Opened, SUBJECT, SharedKeyring};
+use super::{Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
@@ -52,7 +52,7 @@ impl LogCipher {
         ask(|| keyring.key_for(topic, record_key))
     }
 
-    pub(crate) fn find(&self, id: KeyId) -> Result<Found> {
+    pub(crate) fn find(&self, id: KeyId) -> Result<KeyLookup> {
         let keyring = self.keyring.get(self.topic.as_str())?;
         ask(|| keyring.find(id))
     }
@@ -173,7 +173,7 @@ impl LogCipher {
                 opener.decrypt(header, offset, &record, found, &mut content)?;
                 let key = self.new_key(header, &record, codec, &content)?;
                 // If the old key was deleted after the record was decrypted, the record must not get a new one.
-                if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, Found::Erased) {
+                if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, KeyLookup::Erased) {
                     is_new = false;
                     let visible = Visible { offset, timestamp, key: record.key };
                     let place = (record.offset_delta, record.value.is_some());
@@ -264,7 +264,7 @@ struct Opener<'c> {
     cipher: &'c LogCipher,
     keyring: &'c dyn Keyring,
     envelopes: Envelopes<'c>,
-    last: Option<(KeyId, Found)>,
+    last: Option<(KeyId, KeyLookup)>,
 }
 
 /// The envelope of a record, and its key.
@@ -327,13 +327,13 @@ impl Opener<'_> {
         }
         let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), record.key));
         match &self.last {
-            Some((_, Found::Key(key))) if key.id() == id => {
+            Some((_, KeyLookup::Key(key))) if key.id() == id => {
                 Ok(Some(Envelope { key: key.clone(), codec, bytes }))
             }
             // The subject of a row of a changelog can be in the part that cannot be read any more.
-            Some((_, Found::Erased)) if self.cipher.has_subjects() => Ok(None),
-            Some((_, Found::Erased | Found::Unknown)) if is_erased()? => Ok(None),
-            Some((_, Found::Erased)) => Err(changed()),
+            Some((_, KeyLookup::Erased)) if self.cipher.has_subjects() => Ok(None),
+            Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
+            Some((_, KeyLookup::Erased)) => Err(changed()),
             _ => {
                 let (topic, partition) = (self.cipher.topic.to_string(), self.cipher.partition);
                 Err(ErrorKind::KeyNotFound { topic, partition, offset, key: id.to_string() }.into())

@@ -15,7 +15,7 @@ pub type KeyringError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The answer of [`Keyring::find`].
 #[derive(Clone, Debug)]
-pub enum Found {
+pub enum KeyLookup {
     /// The key.
     Key(Key),
     /// The key was deleted on purpose. Its records are returned without value and headers, and
@@ -60,7 +60,7 @@ pub trait Keyring: Send + Sync + 'static {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError>;
 
     /// Returns the key with this id.
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError>;
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError>;
 
     /// Returns whether a record counts as erased, for which [`Keyring::find`] has returned no key. By default it does
     /// if its key was deleted.
@@ -70,7 +70,7 @@ pub trait Keyring: Send + Sync + 'static {
     /// [`ErrorKind::Forged`](crate::ErrorKind::Forged).
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
         let _ = (topic, record_key);
-        Ok(matches!(self.find(id)?, Found::Erased))
+        Ok(matches!(self.find(id)?, KeyLookup::Erased))
     }
 }
 
@@ -79,8 +79,8 @@ impl Keyring for Key {
         Ok(self.clone())
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
-        Ok(if self.id() == id { Found::Key(self.clone()) } else { Found::Unknown })
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
+        Ok(if self.id() == id { KeyLookup::Key(self.clone()) } else { KeyLookup::Unknown })
     }
 }
 
@@ -89,8 +89,8 @@ impl Keyring for Vec<Key> {
         Ok(self.first().ok_or("the list of keys is empty")?.clone())
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
-        Ok(self.iter().find(|key| key.id() == id).cloned().map_or(Found::Unknown, Found::Key))
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
+        Ok(self.iter().find(|key| key.id() == id).cloned().map_or(KeyLookup::Unknown, KeyLookup::Key))
     }
 }
 
@@ -99,7 +99,7 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
         (**self).key_for(topic, record_key)
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         (**self).find(id)
     }
 

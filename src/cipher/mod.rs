@@ -42,7 +42,7 @@ pub(crate) use key::{fingerprint, random};
 #[cfg(feature = "encryption")]
 pub(crate) use keyring::SharedKeyring;
 #[cfg(feature = "encryption")]
-pub use keyring::{Found, Keyring, KeyringError};
+pub use keyring::{KeyLookup, Keyring, KeyringError};
 #[cfg(all(not(feature = "encryption"), feature = "events"))]
 pub(crate) use missing::Prepared;
 #[cfg(not(feature = "encryption"))]

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use super::{Found, Key, LogCipher};
+use super::{Key, KeyLookup, LogCipher};
 use crate::error::Result;
 use crate::sync::{Arc, thread_local};
 
@@ -57,7 +57,7 @@ impl LogCipher {
     /// Returns true if one of the keys was deleted since they were prepared.
     pub(crate) fn is_outdated(&self, prepared: &Prepared) -> Result<bool> {
         for key in prepared.0.iter().flat_map(|keys| keys.values()) {
-            if matches!(self.find(key.id())?, Found::Erased) {
+            if matches!(self.find(key.id())?, KeyLookup::Erased) {
                 return Ok(true);
             }
         }

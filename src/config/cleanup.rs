@@ -16,30 +16,30 @@ use crate::error::{Error, Result};
 /// # Ok::<(), logstead::Error>(())
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Cleanup {
+pub struct CleanupPolicy {
     pub(crate) delete: bool,
     pub(crate) compact: bool,
 }
 
-impl Cleanup {
+impl CleanupPolicy {
     /// Deletes whole segments according to `retention.ms` and `retention.bytes`. This is the default.
-    pub const DELETE: Cleanup = Cleanup { delete: true, compact: false };
+    pub const DELETE: CleanupPolicy = CleanupPolicy { delete: true, compact: false };
     /// Keeps the latest record of each key. Nothing is deleted because of age or size.
-    pub const COMPACT: Cleanup = Cleanup { delete: false, compact: true };
+    pub const COMPACT: CleanupPolicy = CleanupPolicy { delete: false, compact: true };
     /// Keeps the latest record of each key, and also deletes segments according to `retention.ms` and
     /// `retention.bytes`.
-    pub const COMPACT_DELETE: Cleanup = Cleanup { delete: true, compact: true };
+    pub const COMPACT_DELETE: CleanupPolicy = CleanupPolicy { delete: true, compact: true };
     /// Keeps all records (Kafka 4.3 and later).
-    pub const NONE: Cleanup = Cleanup { delete: false, compact: false };
+    pub const NONE: CleanupPolicy = CleanupPolicy { delete: false, compact: false };
 }
 
-impl Default for Cleanup {
+impl Default for CleanupPolicy {
     fn default() -> Self {
-        Cleanup::DELETE
+        CleanupPolicy::DELETE
     }
 }
 
-impl fmt::Display for Cleanup {
+impl fmt::Display for CleanupPolicy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match (self.compact, self.delete) {
             (true, true) => "compact,delete",
@@ -50,11 +50,11 @@ impl fmt::Display for Cleanup {
     }
 }
 
-impl FromStr for Cleanup {
+impl FromStr for CleanupPolicy {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self> {
-        let mut cleanup = Cleanup::NONE;
+        let mut cleanup = CleanupPolicy::NONE;
         for word in text.split(',').map(str::trim).filter(|word| !word.is_empty()) {
             match word {
                 "delete" => cleanup.delete = true,
@@ -79,10 +79,15 @@ mod tests {
 
     #[test]
     fn policies_round_trip_in_kafkas_form() {
-        for policy in [Cleanup::DELETE, Cleanup::COMPACT, Cleanup::COMPACT_DELETE, Cleanup::NONE] {
-            assert_eq!(policy.to_string().parse::<Cleanup>().unwrap(), policy);
+        for policy in [
+            CleanupPolicy::DELETE,
+            CleanupPolicy::COMPACT,
+            CleanupPolicy::COMPACT_DELETE,
+            CleanupPolicy::NONE,
+        ] {
+            assert_eq!(policy.to_string().parse::<CleanupPolicy>().unwrap(), policy);
         }
-        assert_eq!("delete, compact".parse::<Cleanup>().unwrap(), Cleanup::COMPACT_DELETE);
-        assert!("delete;compact".parse::<Cleanup>().is_err());
+        assert_eq!("delete, compact".parse::<CleanupPolicy>().unwrap(), CleanupPolicy::COMPACT_DELETE);
+        assert!("delete;compact".parse::<CleanupPolicy>().is_err());
     }
 }

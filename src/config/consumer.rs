@@ -212,7 +212,7 @@ impl ConsumerConfig {
     }
 
     /// Returns how long a member may go without a poll.
-    pub(crate) fn max_poll_interval(&self) -> Duration {
+    pub(crate) fn get_max_poll_interval(&self) -> Duration {
         Duration::from_millis(self.max_poll_interval_ms.unwrap_or(300_000))
     }
 
@@ -264,7 +264,7 @@ impl ConsumerConfig {
 
     duration_setters! {
         fetch_max_wait => fetch_max_wait_ms,
-        max_poll_interval_duration => max_poll_interval_ms,
+        max_poll_interval => max_poll_interval_ms,
         session_timeout => session_timeout_ms,
         auto_commit_interval => auto_commit_interval_ms,
     }

@@ -13,7 +13,7 @@ mod group;
 mod producer;
 mod topic;
 
-pub use cleanup::Cleanup;
+pub use cleanup::CleanupPolicy;
 pub use consumer::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 pub(crate) use duration::{duration_setters, to_ms};
 pub use group::AssignmentStrategy;

@@ -139,7 +139,7 @@ impl Membership {
                 client_id,
                 wanted: Arc::clone(&self.list),
                 assignors: Arc::clone(&self.assignors),
-                max_poll_interval: config.max_poll_interval(),
+                max_poll_interval: config.get_max_poll_interval(),
                 session_timeout: Duration::from_millis(config.session_timeout_ms),
                 signal: Arc::clone(&self.signal),
             },
@@ -321,7 +321,7 @@ impl Consumer {
         self.is_driven = true;
         self.config.max_poll_interval_ms.get_or_insert(u64::MAX);
         if let Some(handle) = &member.handle {
-            member.groups.allow_poll_interval(handle, self.config.max_poll_interval());
+            member.groups.allow_poll_interval(handle, self.config.get_max_poll_interval());
         }
         // If older offsets cannot be written again now, the next commit of each one keeps it.
         let _ = member.groups.keep_offsets(&member.cell);

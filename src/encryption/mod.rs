@@ -9,7 +9,7 @@ mod lost;
 mod passphrase;
 mod subjects;
 
-pub use crate::cipher::{Found as KeyLookup, Key, KeyId, Keyring, KeyringError};
+pub use crate::cipher::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 pub use lost::LostKeys;
 pub use passphrase::PassphraseKey;
 pub use subjects::SubjectKeys;

@@ -17,7 +17,9 @@ use std::time::{Duration, Instant};
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{fingerprint, random};
 use crate::sync::{Arc, Mutex, Rank, RwLock};
-use crate::{Acks, Cleanup, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig};
+use crate::{
+    Acks, CleanupPolicy, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig,
+};
 
 const TOPIC: &str = "subject-keys";
 
@@ -168,7 +170,7 @@ impl SubjectKeys {
         store: &Store,
         subject_of: impl Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync + 'static,
     ) -> Result<SubjectKeys> {
-        let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).encrypted();
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).encrypted();
         let topic = store.open_topic(TOPIC, config)?;
         let inner = SubjectKeysInner {
             partition: topic.partition(0)?,

@@ -178,8 +178,9 @@ impl Events {
     }
 
     fn lock(&self) -> Result<HeadsGuard<'_>> {
-        let (_hold, _still) = (callback::Hold::begin(), self.inner.partition.log()?.hold_clock());
-        Ok(HeadsGuard { heads: self.inner.heads.lock(), _still, _hold })
+        let (_hold, _frozen) =
+            (callback::DelayedNotifications::begin(), self.inner.partition.log()?.freeze_clock());
+        Ok(HeadsGuard { heads: self.inner.heads.lock(), _frozen, _hold })
     }
 
     fn log_end(&self) -> Result<LogEnd> {

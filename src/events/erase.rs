@@ -39,7 +39,7 @@ impl Events {
             self.find_for_erasure(stream, &mut positions)?;
         }
         positions.sort_unstable();
-        self.inner.partition.log()?.erase("Events::erase", &positions)?;
+        self.inner.partition.log()?.compactor().erase("Events::erase", &positions)?;
         snapshot::erase(self, &streams)?;
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
         self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All)?;

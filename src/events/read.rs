@@ -10,7 +10,7 @@ use super::event::{KIND, TAG};
 use super::query::Item;
 use super::{Events, Query, RecordedEvent};
 use crate::types::offset_range;
-use crate::{OfKey, Offset, Partition, Records, Result, SharedRecord};
+use crate::{KeyRecords, Offset, Partition, Records, Result, SharedRecord};
 
 /// How many bytes are read at once where no index helps.
 const SCAN_BYTES: usize = 256 * 1024;
@@ -154,7 +154,7 @@ struct List {
 
 #[derive(Debug)]
 enum Source {
-    Indexed(OfKey),
+    Indexed(KeyRecords),
     FullScan(FullScan),
 }
 

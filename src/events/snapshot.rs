@@ -10,7 +10,7 @@
 
 use super::Events;
 use crate::sync::Arc;
-use crate::{Acks, Cleanup, Durability, Offset, Partition, Record, Result, Topic, TopicConfig, header};
+use crate::{Acks, CleanupPolicy, Durability, Offset, Partition, Record, Result, Topic, TopicConfig, header};
 
 const VERSION: &str = "version";
 const NEXT: &str = "next";
@@ -38,7 +38,7 @@ impl Snapshots {
     pub(super) fn open(events: &Events, name: &str, every: u64) -> Result<Snapshots> {
         // A lost snapshot is no loss, so nothing waits for a sync.
         let config =
-            TopicConfig::default().cleanup_policy(Cleanup::COMPACT).durability(Durability::PageCache);
+            TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
         let config = config.index_keys(true).encrypted_if(events.is_encrypted());
         let (topic, suffix) = match events.is_encrypted() {
             true => (format!("{}.snapshots.{name}", events.name()), String::new()),
@@ -95,7 +95,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
     for topic in events.inner.store.topics() {
         let has_snapshots =
             topic.name().strip_prefix(&all).is_some_and(|name| name.is_empty() || name.starts_with('.'));
-        if !has_snapshots || topic.config().get_cleanup_policy() != Cleanup::COMPACT {
+        if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
             continue;
         }
         let mut partition = topic.partition(0)?;

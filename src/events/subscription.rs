@@ -48,7 +48,7 @@ pub struct Subscription {
 impl Events {
     /// The monotonic time of the store's clock.
     pub(super) fn now(&self) -> Duration {
-        self.inner.topic.inner.context.clock.monotonic()
+        self.inner.topic.inner.env.clock.monotonic()
     }
 
     /// Follows events under a name. The store remembers the position for this name, so a program that starts again
@@ -296,11 +296,10 @@ impl Progress {
             if state.has_ended {
                 return Err(ErrorKind::Closed.into());
             }
-            match deadline {
-                None => self.0.moved.wait(&mut state),
-                Some(deadline) if Instant::now() >= deadline => return Ok(false),
-                Some(deadline) => drop(self.0.moved.wait_until(&mut state, deadline)),
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                return Ok(false);
             }
+            self.0.moved.wait_until(&mut state, deadline);
         }
         Ok(true)
     }

@@ -18,10 +18,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use super::{Events, Query, RecordedEvent};
-use crate::log::callback;
-use crate::sync::{Arc, Condvar, Mutex};
+use crate::sync::{Arc, Condvar, Mutex, callback};
 use crate::{
-    Acks, Cleanup, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
+    Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
 };
 
 /// The key of the position. Keys of values are UTF-8, so none of them is equal.
@@ -146,7 +145,7 @@ impl Events {
         F: FnMut(&RecordedEvent, &mut Rows) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + 'static,
     {
         let store = &self.inner.store;
-        let is_read_only = self.inner.topic.inner.context.read_only;
+        let is_read_only = self.inner.topic.inner.env.is_read_only();
         let mut topic = self.view_topic(name)?;
         if !is_read_only && !Position::read(&topic.partition(0)?)?.is_known(self)? {
             store.delete_topic(topic.name())?;
@@ -168,7 +167,7 @@ impl Events {
         match store.topic(&name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
-                let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+                let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
                 // Otherwise the size of the topic would depend on how many rows were deleted in a day.
                 let config = config.durability(Durability::PageCache).delete_retention_ms(0);
                 store.open_topic(&name, config.encrypted_if(self.is_encrypted()))
@@ -203,9 +202,9 @@ impl View {
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
         loop {
             let unstored = self.prepare_read()?;
-            let exchanges = self.inner.partition.log()?.exchanges();
+            let exchanges = self.inner.partition.log()?.compaction.exchanges();
             let mut all = self.all_stored()?;
-            if self.inner.partition.log()?.exchanges() != exchanges {
+            if self.inner.partition.log()?.compaction.exchanges() != exchanges {
                 // Compaction may have removed the tombstone of a value that was read.
                 continue;
             }

@@ -79,7 +79,7 @@ pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
-pub use retention::{AgedBy, Fate, GroupPositions};
+pub use retention::{AgeBasis, GroupPositions, RetentionDecision};
 pub(crate) use stats::LogStats;
 pub(crate) use unopened::UnopenedStats;
 pub(crate) use verify::findings::readable;

@@ -115,7 +115,7 @@ impl LogCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Cleanup;
+    use crate::config::CleanupPolicy;
 
     const MIB: u64 = 1 << 20;
 
@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     fn segments_of_a_compacted_topic_grow_with_its_state() {
-        let compacted = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).retention_bytes(1);
+        let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).retention_bytes(1);
         assert_eq!(roll_bytes(&compacted, None, 0), MIB);
         assert_eq!(roll_bytes(&compacted, None, 400 * MIB), 100 * MIB);
         assert_eq!(roll_bytes(&compacted, None, 1 << 40), 1 << 30);

@@ -12,7 +12,7 @@ use crate::record::{BatchBuilder, Compression, Sealed, TimestampType};
 use crate::storage::{Disk, EntryKind, File, Open, SimDisk, Storage, read_small};
 use crate::sync::{AtomicBool, Mutex, OnceLock, Ordering};
 use crate::time::{Clock, ManualClock};
-use crate::types::{Durability, ReadOnly, TopicName};
+use crate::types::{Durability, ReadVisibility, TopicName};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -1020,7 +1020,7 @@ fn a_reader_beside_a_broker_sees_a_transaction_once_it_has_ended() {
         ];
         bench.plant(0, &batches[..1]);
         let env = bench.env(Mode::Reader {
-            shows: ReadOnly::Committed,
+            shows: ReadVisibility::Committed,
             watcher: Some(Watcher::new(&bench.storage, false)),
         });
         let (name, config) = (TopicName::new("t").unwrap(), Arc::new(page_cache()));

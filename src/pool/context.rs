@@ -279,12 +279,7 @@ impl PoolContext {
 
     /// Sleeps until it is woken, or until `left` has passed on the store's clock. It may return earlier.
     fn sleep(&self, on: &Condvar, state: &mut MutexGuard<'_, PoolState>, left: Option<Duration>) {
-        match left {
-            Some(left) => {
-                let _ = on.wait_until(state, Instant::now() + left.min(CLOCK_CHECK_INTERVAL));
-            }
-            None => on.wait(state),
-        }
+        on.wait_until(state, left.map(|left| Instant::now() + left.min(CLOCK_CHECK_INTERVAL)));
     }
 
     // ───────── for the owner of the pool
@@ -358,10 +353,7 @@ impl PoolContext {
             state.watchers += 1;
             let mut in_time = true;
             while in_time && state.moves == moves && !self.is_stopping() {
-                match deadline {
-                    Some(deadline) => in_time = self.moved.wait_until(&mut state, deadline),
-                    None => self.moved.wait(&mut state),
-                }
+                in_time = self.moved.wait_until(&mut state, deadline);
             }
             state.watchers -= 1;
             if !in_time {

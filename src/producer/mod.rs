@@ -35,7 +35,7 @@ use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, 
 use crate::time::Clock;
 use crate::topic::partitioner::partition_of;
 use crate::topic::weak_list::WeakList;
-use crate::topic::{BatchReceipt, Record, To, TopicInner, Topics};
+use crate::topic::{BatchReceipt, Record, TopicInner, TopicRef, Topics};
 use crate::txn::TxnSlot;
 use crate::types::{Acks, Offset};
 use by_topic::ByTopic;
@@ -193,8 +193,8 @@ impl Producer {
     ///   more partitions since
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
         match record.to {
-            To::Handle(topic) => self.0.send(&topic.inner, record),
-            To::Name(name) => self.0.send(&self.0.topics.get(name)?, record),
+            TopicRef::Handle(topic) => self.0.send(&topic.inner, record),
+            TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record),
         }
     }
 

@@ -51,14 +51,14 @@ use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use offset_files::OffsetFiles;
 
-pub use broker::{OpenTransaction, Transfer};
+pub use broker::{OpenTransaction, TransferReport};
 pub use checkpoint::Checkpoint;
-pub use maintenance::Maintained;
+pub use maintenance::MaintenanceReport;
 pub use maintenance::explain::{PartitionRetention, RetentionReport, SegmentRetention};
 pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
-pub use stats::{Figures, PartitionStats, Stats, TopicStats};
+pub use stats::{PartitionMetrics, PartitionStats, Stats, TopicStats};
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
 /// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
@@ -385,7 +385,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the first error. The remaining work is done nevertheless.
-    pub fn maintain(&self) -> Result<Maintained> {
+    pub fn maintain(&self) -> Result<MaintenanceReport> {
         self.shared().check_open()?;
         self.shared().scheduler.maintain(self.shared())
     }

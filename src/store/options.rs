@@ -15,7 +15,7 @@ use crate::log::key_index::RUN_ENTRIES;
 use crate::storage::{Disk, SimDisk, Storage};
 use crate::sync::{Arc, UserClock};
 use crate::time::{Clock, SystemClock};
-use crate::types::ReadOnly;
+use crate::types::ReadVisibility;
 
 /// Who does the maintenance work: sending batches after `linger.ms`, syncing after `flush.ms`, offset
 /// files, and retention.
@@ -39,7 +39,7 @@ pub struct StoreOptions {
     file_mode: Option<u32>,
     pub(super) lock_timeout: Duration,
     pub(super) producer_id_expiration_ms: u64,
-    pub(super) shows: ReadOnly,
+    pub(super) shows: ReadVisibility,
     pub(super) compactor: CompactorOptions,
     /// `None` unless the program has set it.
     pub(super) retention_check_interval: Option<Duration>,
@@ -64,7 +64,7 @@ impl Default for StoreOptions {
             file_mode: None,
             lock_timeout: Duration::ZERO,
             producer_id_expiration_ms: 86_400_000,
-            shows: ReadOnly::Committed,
+            shows: ReadVisibility::Committed,
             compactor: CompactorOptions::default(),
             retention_check_interval: None,
             max_store_bytes: None,
@@ -192,6 +192,27 @@ impl StoreOptions {
         self
     }
 
+    /// `log.cleaner.dedupe.buffer.size`: how much memory a compaction can use for the keys of one partition.
+    /// Each key needs 24 bytes. Default 128 MiB, which is enough for five million keys.
+    ///
+    /// The memory is allocated only during a compaction, and only as much as its records can need. If a
+    /// partition has more new keys, it is compacted in several passes.
+    #[must_use]
+    #[doc(alias = "log.cleaner.dedupe.buffer.size")]
+    pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
+        self.compactor.dedupe_buffer_bytes = bytes;
+        self
+    }
+
+    /// `log.cleaner.io.max.bytes.per.second`: how much data a compaction reads and writes per second.
+    /// Default: no limit.
+    #[must_use]
+    #[doc(alias = "log.cleaner.io.max.bytes.per.second")]
+    pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
+        self.compactor.bytes_per_second = Some(bytes);
+        self
+    }
+
     /// The maximum size of the uncompressed records of one compressed batch, in bytes. At least 256 MiB (less
     /// counts as that), at most 4 GiB. Default 256 MiB.
     ///
@@ -215,12 +236,12 @@ impl StoreOptions {
     }
 
     /// Which records a store returns that is opened with [`StoreOptions::open_read_only`]. Default
-    /// [`ReadOnly::Committed`].
+    /// [`ReadVisibility::Committed`].
     ///
-    /// [`ReadOnly::Written`] includes records that are lost if the writer crashes, so a reader may act on
+    /// [`ReadVisibility::Written`] includes records that are lost if the writer crashes, so a reader may act on
     /// records that disappear.
     #[must_use]
-    pub fn read_only(mut self, shows: ReadOnly) -> Self {
+    pub fn read_only(mut self, shows: ReadVisibility) -> Self {
         self.shows = shows;
         self
     }

@@ -45,7 +45,7 @@ pub struct Stats {
     /// The number of open files, without directories and the lock file. A store in memory has none.
     /// [`StoreOptions::max_open_files`](crate::StoreOptions::max_open_files) limits it.
     pub open_files: usize,
-    /// The sum of [`Figures::pinned_bytes`] over all partitions, including those of deleted topics.
+    /// The sum of [`PartitionMetrics::pinned_bytes`] over all partitions, including those of deleted topics.
     pub pinned_bytes: u64,
     /// The number of transactions that have written something and are not complete, without those that a broker has
     /// left.
@@ -91,14 +91,14 @@ pub struct PartitionStats {
     /// One past the last record that was written.
     pub log_end: Offset,
     /// The amount of data, and the counters.
-    pub figures: Figures,
+    pub figures: PartitionMetrics,
     instance: u64,
 }
 
 /// The amount of data and the counters of a partition, or a sum of them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Figures {
+pub struct PartitionMetrics {
     /// The number of offsets from the start of the log to its end. This is the number of records, unless
     /// compaction or transactions left gaps.
     pub records: u64,
@@ -138,9 +138,9 @@ impl Stats {
     }
 
     /// Returns the sum over all topics. It includes [`Stats::pinned_bytes`].
-    pub fn total(&self) -> Figures {
+    pub fn total(&self) -> PartitionMetrics {
         let sum = sum(self.topics.iter().flat_map(|topic| &topic.partitions));
-        Figures { pinned_bytes: self.pinned_bytes, ..sum }
+        PartitionMetrics { pinned_bytes: self.pinned_bytes, ..sum }
     }
 
     /// Returns the same metrics, but with counters that cover only the time since `earlier`.
@@ -175,7 +175,7 @@ impl Stats {
 
 impl TopicStats {
     /// Returns the sum over the partitions.
-    pub fn total(&self) -> Figures {
+    pub fn total(&self) -> PartitionMetrics {
         sum(self.partitions.iter())
     }
 
@@ -185,8 +185,8 @@ impl TopicStats {
     }
 }
 
-fn sum<'p>(partitions: impl Iterator<Item = &'p PartitionStats>) -> Figures {
-    let mut sum = Figures::default();
+fn sum<'p>(partitions: impl Iterator<Item = &'p PartitionStats>) -> PartitionMetrics {
+    let mut sum = PartitionMetrics::default();
     for partition in partitions {
         let more = &partition.figures;
         sum.records += more.records;
@@ -222,7 +222,7 @@ impl PartitionStats {
             last_stable_offset: -1,
             high_watermark: -1,
             log_end: -1,
-            figures: Figures::default(),
+            figures: PartitionMetrics::default(),
             instance: 0,
         };
         match found {
@@ -231,7 +231,11 @@ impl PartitionStats {
                 (stats.log_start, stats.high_watermark, stats.log_end) =
                     (rest.log_start, rest.log_end, rest.log_end);
                 stats.last_stable_offset = rest.log_end;
-                stats.figures = Figures { bytes: rest.bytes, segments: rest.segments, ..Figures::default() };
+                stats.figures = PartitionMetrics {
+                    bytes: rest.bytes,
+                    segments: rest.segments,
+                    ..PartitionMetrics::default()
+                };
             }
             PartitionStatus::Damaged(error) => stats.failure = Some(error),
             PartitionStatus::Open(log) => {
@@ -241,7 +245,7 @@ impl PartitionStats {
                 (stats.log_start, stats.high_watermark, stats.log_end) =
                     (log.log_start, log.high_watermark, log.log_end);
                 stats.last_stable_offset = log.last_stable_offset;
-                stats.figures = Figures {
+                stats.figures = PartitionMetrics {
                     bytes: log.bytes,
                     segments: log.segments,
                     pinned_bytes: log.pinned_bytes,
@@ -253,7 +257,7 @@ impl PartitionStats {
                     deleted: log.deleted,
                     missed: log.missed,
                     syncs: log.syncs,
-                    ..Figures::default()
+                    ..PartitionMetrics::default()
                 };
             }
         }
@@ -347,7 +351,7 @@ impl Stats {
     fn row(
         &self,
         name: String,
-        figures: &Figures,
+        figures: &PartitionMetrics,
         partition: Option<&PartitionStats>,
     ) -> [String; COLUMNS.len()] {
         let offset =

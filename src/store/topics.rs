@@ -15,7 +15,7 @@ use std::ops::{Deref, DerefMut};
 
 use super::dirs::remove_partition_dir;
 use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
-use crate::config::{Cleanup, TopicConfig};
+use crate::config::{CleanupPolicy, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
@@ -221,7 +221,7 @@ impl Store {
 /// synced, because a commit that has returned must survive a power failure.
 fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
     match [OFFSETS_TOPIC, STATE_TOPIC].contains(&name.as_str()) {
-        true => config.cleanup_policy(Cleanup::COMPACT).durability(Durability::Disk),
+        true => config.cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::Disk),
         false => config,
     }
 }
@@ -322,7 +322,7 @@ impl StoreInner {
         {
             config.check_stays_encrypted(&before)?;
         }
-        config.index.note_partitions(&before.index, partitions.start, partitions.end);
+        config.index.record_partitions(&before.index, partitions.start, partitions.end);
         if name == OFFSETS_TOPIC && !partitions.is_empty() {
             let why = "it cannot be changed for this topic, because each group's offsets are in the partition \
                        given by the hash of its name";

@@ -4,7 +4,7 @@ use std::ops::RangeBounds;
 
 use super::{Partition, Topic, partitioner};
 use crate::error::Result;
-use crate::log::key_index::OfKey;
+use crate::log::key_index::KeyRecords;
 use crate::log::{SearchTerm, SharedRecord};
 use crate::types::{Offset, offset_range};
 
@@ -65,7 +65,7 @@ impl Partition {
         &self,
         key: &K,
         offsets: impl RangeBounds<Offset>,
-    ) -> Result<OfKey> {
+    ) -> Result<KeyRecords> {
         self.log()?.key_index().find(
             SearchTerm::Key(key.as_ref().to_vec()),
             offset_range(&offsets),
@@ -94,7 +94,7 @@ impl Partition {
         name: &str,
         value: &V,
         offsets: impl RangeBounds<Offset>,
-    ) -> Result<OfKey> {
+    ) -> Result<KeyRecords> {
         let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
         self.log()?.key_index().find(wanted, offset_range(&offsets), self.isolation_level)
     }
@@ -128,7 +128,7 @@ impl Topic {
         &self,
         key: &K,
         offsets: impl RangeBounds<Offset>,
-    ) -> Result<OfKey> {
+    ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let of = |partition| self.partition(partition)?.of_key(key, offsets.clone());
         let mut partitions = self.partitions_of_key(key.as_ref()).into_iter();
@@ -157,7 +157,7 @@ impl Topic {
         name: &str,
         value: &V,
         offsets: impl RangeBounds<Offset>,
-    ) -> Result<OfKey> {
+    ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let of = |partition| self.partition(partition)?.of_header(name, value, offsets.clone());
         let partitions = 1..i32::try_from(self.partitions()).unwrap_or(i32::MAX);

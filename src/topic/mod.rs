@@ -36,7 +36,7 @@ use catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use table::Table;
 
 pub use partition::{BatchReceipt, Partition, Scan};
-pub use record::{Record, To};
+pub use record::{Record, TopicRef};
 pub(crate) use registry::Topics;
 pub(crate) use stats::PartitionStatus;
 

@@ -5,28 +5,28 @@ use crate::record::{Header, Headers, HeadersIn};
 
 /// The topic of a record: a name, or a handle, which saves looking up the name.
 #[derive(Clone, Copy, Debug)]
-pub enum To<'a> {
+pub enum TopicRef<'a> {
     /// The name of the topic.
     Name(&'a str),
     /// A handle of the topic.
     Handle(&'a Topic),
 }
 
-impl<'a> From<&'a str> for To<'a> {
+impl<'a> From<&'a str> for TopicRef<'a> {
     fn from(name: &'a str) -> Self {
-        To::Name(name)
+        TopicRef::Name(name)
     }
 }
 
-impl<'a> From<&'a String> for To<'a> {
+impl<'a> From<&'a String> for TopicRef<'a> {
     fn from(name: &'a String) -> Self {
-        To::Name(name)
+        TopicRef::Name(name)
     }
 }
 
-impl<'a> From<&'a Topic> for To<'a> {
+impl<'a> From<&'a Topic> for TopicRef<'a> {
     fn from(topic: &'a Topic) -> Self {
-        To::Handle(topic)
+        TopicRef::Handle(topic)
     }
 }
 
@@ -44,7 +44,7 @@ impl<'a> From<&'a Topic> for To<'a> {
 /// ```
 #[derive(Clone, Copy, Debug)]
 pub struct Record<'a> {
-    pub(crate) to: To<'a>,
+    pub(crate) to: TopicRef<'a>,
     pub(crate) partition: Option<i32>,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) value: Option<&'a [u8]>,
@@ -55,7 +55,7 @@ pub struct Record<'a> {
 
 impl<'a> Record<'a> {
     /// Creates a record for a topic, given by name or by handle.
-    pub fn to(topic: impl Into<To<'a>>) -> Self {
+    pub fn to(topic: impl Into<TopicRef<'a>>) -> Self {
         Record {
             to: topic.into(),
             partition: None,

@@ -99,7 +99,7 @@ fn a_duration_sets_the_same_as_its_milliseconds() {
     }
     assert_same_settings! { ConsumerConfig:
         fetch_max_wait => fetch_max_wait_ms,
-        max_poll_interval_duration => max_poll_interval_ms,
+        max_poll_interval => max_poll_interval_ms,
         session_timeout => session_timeout_ms,
         auto_commit_interval => auto_commit_interval_ms,
     }

@@ -64,7 +64,7 @@ impl TopicConfig {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Cleanup, ErrorKind, Record, Store};
+    use crate::{CleanupPolicy, ErrorKind, Record, Store};
 
     #[test]
     fn an_append_only_topic_refuses_settings_that_delete_records() {
@@ -73,9 +73,9 @@ mod tests {
         assert!(config.has_no_retention());
         assert!(config.clone().retention_ms(5).validate().is_err());
         assert!(config.clone().retention_bytes(5).validate().is_err());
-        assert!(config.clone().cleanup_policy(Cleanup::COMPACT).validate().is_err());
+        assert!(config.clone().cleanup_policy(CleanupPolicy::COMPACT).validate().is_err());
         assert!(TopicConfig::default().retention_ms(5).append_only().validate().is_err());
-        config.cleanup_policy(Cleanup::NONE).validate().unwrap();
+        config.cleanup_policy(CleanupPolicy::NONE).validate().unwrap();
         let read = TopicConfig::from_properties([(APPEND_ONLY, "true")]).unwrap();
         assert_eq!(read, TopicConfig::default().append_only());
         assert!(TopicConfig::from_properties([(APPEND_ONLY, "true"), ("retention.ms", "5")]).is_err());

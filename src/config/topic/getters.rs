@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{NO_LIMIT_MS, TopicConfig};
-use crate::config::Cleanup;
+use crate::config::CleanupPolicy;
 use crate::types::{Compression, Durability, TimestampType};
 
 impl TopicConfig {
@@ -18,7 +18,7 @@ impl TopicConfig {
     }
 
     /// Returns the setting of [`TopicConfig::cleanup_policy`].
-    pub fn get_cleanup_policy(&self) -> Cleanup {
+    pub fn get_cleanup_policy(&self) -> CleanupPolicy {
         self.cleanup
     }
 

@@ -77,7 +77,7 @@ impl IndexedBy {
     }
 
     /// Remembers that the topic had `partitions` until now.
-    pub(crate) fn note_partitions(&mut self, before: &IndexedBy, partitions: u32, now: u32) {
+    pub(crate) fn record_partitions(&mut self, before: &IndexedBy, partitions: u32, now: u32) {
         self.earlier_partitions.clone_from(&before.earlier_partitions);
         if before.keys && partitions != now {
             self.earlier_partitions.push(partitions);

@@ -8,7 +8,7 @@ mod retention;
 
 use std::collections::BTreeSet;
 
-use super::{Cleanup, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
+use super::{CleanupPolicy, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_HEADER_BYTES, PARTITIONS_MAX, SEGMENT_BYTES_MAX, UNSYNCED_BYTES_MAX,
@@ -48,7 +48,7 @@ pub struct TopicConfig {
     pub(crate) timestamp_after_max_ms: u64,
     /// `None` if each producer decides.
     pub(crate) compression: Option<Compression>,
-    pub(crate) cleanup: Cleanup,
+    pub(crate) cleanup: CleanupPolicy,
     pub(crate) min_cleanable_dirty_ratio: Ratio,
     pub(crate) min_compaction_lag_ms: u64,
     pub(crate) max_compaction_lag_ms: u64,
@@ -103,7 +103,7 @@ impl Default for TopicConfig {
             timestamp_before_max_ms: NO_LIMIT_MS,
             timestamp_after_max_ms: NO_LIMIT_MS,
             compression: None,
-            cleanup: Cleanup::DELETE,
+            cleanup: CleanupPolicy::DELETE,
             min_cleanable_dirty_ratio: Ratio(0.5),
             min_compaction_lag_ms: 0,
             max_compaction_lag_ms: NO_LIMIT_MS,
@@ -152,7 +152,7 @@ impl TopicConfig {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn keep_all() -> Self {
-        TopicConfig::default().cleanup_policy(Cleanup::DELETE).retention_ms(None).retention_bytes(None)
+        TopicConfig::default().cleanup_policy(CleanupPolicy::DELETE).retention_ms(None).retention_bytes(None)
     }
 
     /// Remembers that the program set this setting.
@@ -288,12 +288,12 @@ impl TopicConfig {
         self.name("message.timestamp.type")
     }
 
-    /// `cleanup.policy`: how old records are removed. Default [`Cleanup::DELETE`].
+    /// `cleanup.policy`: how old records are removed. Default [`CleanupPolicy::DELETE`].
     ///
     /// A topic with compaction accepts only records that have a key, as in Kafka.
     #[doc(alias = "cleanup.policy")]
     #[must_use]
-    pub fn cleanup_policy(mut self, cleanup: Cleanup) -> Self {
+    pub fn cleanup_policy(mut self, cleanup: CleanupPolicy) -> Self {
         self.cleanup = cleanup;
         self.name("cleanup.policy")
     }
@@ -616,7 +616,7 @@ mod tests {
             .timestamp_before_max_ms(5)
             .timestamp_after_max_ms(6)
             .compression(Compression::None)
-            .cleanup_policy(Cleanup::COMPACT_DELETE)
+            .cleanup_policy(CleanupPolicy::COMPACT_DELETE)
             .min_cleanable_dirty_ratio(0.125)
             .min_compaction_lag_ms(7)
             .max_compaction_lag_ms(8)
@@ -655,7 +655,7 @@ mod tests {
     #[test]
     fn what_keeps_all_has_no_retention() {
         assert!(TopicConfig::keep_all().has_no_retention());
-        assert!(TopicConfig::default().cleanup_policy(Cleanup::COMPACT).has_no_retention());
+        assert!(TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).has_no_retention());
         assert!(!TopicConfig::default().has_no_retention());
         assert!(!TopicConfig::keep_all().retention_bytes(1).has_no_retention());
         assert_eq!(TopicConfig::keep_all().partitions, TopicConfig::default().partitions);
@@ -668,7 +668,7 @@ mod tests {
         assert!(config.set("segment.bytes", "many").is_err());
         assert!(config.set("cleanup.policy", "compact,shred").is_err());
         config.set("cleanup.policy", "delete , compact").unwrap();
-        assert_eq!(config.cleanup, Cleanup::COMPACT_DELETE);
+        assert_eq!(config.cleanup, CleanupPolicy::COMPACT_DELETE);
         assert!(TopicConfig::default().min_cleanable_dirty_ratio(f64::NAN).validate().is_err());
         assert!(TopicConfig::default().min_cleanable_dirty_ratio(1.5).validate().is_err());
         assert!(TopicConfig::default().min_compaction_lag_ms(2).max_compaction_lag_ms(1).validate().is_err());

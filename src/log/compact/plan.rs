@@ -141,14 +141,14 @@ pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::Cleanup;
+    use crate::config::CleanupPolicy;
 
     fn pieces(bases: &[Offset]) -> Vec<SegmentInfo> {
         bases.iter().map(|base| SegmentInfo { base: *base, bytes: 100, ..SegmentInfo::default() }).collect()
     }
 
     fn config() -> TopicConfig {
-        TopicConfig::default().cleanup_policy(Cleanup::COMPACT)
+        TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)
     }
 
     fn view(closed: &[SegmentInfo], active_base: Offset) -> CleanerView<'_> {

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{Encryption, TOPIC_KEYS};
-use crate::cipher::{Found, KeyId, LogCipher, key_ids};
+use crate::cipher::{KeyId, KeyLookup, LogCipher, key_ids};
 use crate::error::{ErrorKind, Result};
 use crate::log::{Log, LogCore, LogEnv, LogSnapshot};
 use crate::segment::name::SegmentFile;
@@ -136,7 +136,7 @@ struct KeySearch<'s> {
 impl KeySearch<'_> {
     fn any_of(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<bool> {
         for id in ids {
-            if self.unknown.insert(id) && !matches!(self.cipher.find(id)?, Found::Unknown) {
+            if self.unknown.insert(id) && !matches!(self.cipher.find(id)?, KeyLookup::Unknown) {
                 return Ok(true);
             }
         }

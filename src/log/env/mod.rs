@@ -20,7 +20,7 @@ use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, ThreadPool, Timer, Weak, callback};
 use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
-use crate::types::ReadOnly;
+use crate::types::ReadVisibility;
 use cleaner::CleanerQueue;
 use hooks::{Need, StoreHooks};
 use opened::OpenedLogs;
@@ -62,7 +62,7 @@ pub(crate) enum Mode {
     },
     Reader {
         /// Which records are returned.
-        shows: ReadOnly,
+        shows: ReadVisibility,
         /// Finds new records for waiting readers. Logs that nobody waits for have none.
         watcher: Option<Arc<Watcher>>,
     },
@@ -134,7 +134,7 @@ impl LogEnv {
 
     /// Returns the environment for logs of the same store that are read from another disk, such as one that does not
     /// change, or that show other records.
-    pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadOnly) -> LogEnv {
+    pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadVisibility) -> LogEnv {
         LogEnv::new(EnvOptions {
             storage,
             clock: Arc::clone(&self.clock),
@@ -161,7 +161,7 @@ impl LogEnv {
     }
 
     /// Returns true if this is a read-only store that returns these records.
-    pub(super) fn shows(&self, records: ReadOnly) -> bool {
+    pub(super) fn shows(&self, records: ReadVisibility) -> bool {
         matches!(self.mode, Mode::Reader { shows, .. } if shows == records)
     }
 

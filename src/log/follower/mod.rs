@@ -36,7 +36,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment, Step};
 use crate::storage::{File, Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
-use crate::types::{Durability, Offset, ReadOnly};
+use crate::types::{Durability, Offset, ReadVisibility};
 
 /// How long the names in a directory are not checked again while a reader is active.
 pub(super) const NAMES_AGE: Duration = Duration::from_secs(1);
@@ -216,7 +216,7 @@ impl<'l> Follower<'l> {
     /// Adds what comes after the known end, or returns why the files must be opened again.
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         (state.has_committed_end, state.lacks_committed_end) = (false, false);
-        if !self.log.contiguous || self.log.env.shows(ReadOnly::Written) {
+        if !self.log.contiguous || self.log.env.shows(ReadVisibility::Written) {
             return self.take_written(state);
         }
         let slot = self.read_slot(state)?;

@@ -27,7 +27,7 @@ use crate::storage::{
     Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small, with_sum,
 };
 use crate::sync::Arc;
-use crate::types::{Offset, ReadOnly, TopicName};
+use crate::types::{Offset, ReadVisibility, TopicName};
 
 /// How often the files are listed again because the writer has changed them meanwhile.
 const ATTEMPTS: usize = 1_000;
@@ -64,7 +64,7 @@ pub(crate) fn open_snapshot(
             Err(error) => return Err(error),
         };
         let env_of_snapshot = Arc::new(
-            env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), ReadOnly::Committed),
+            env.with_storage(Arc::new(SnapshotStorage::new(storage, &dir, files)), ReadVisibility::Committed),
         );
         let hints = OpenHints { clean: false, ..hints.clone() };
         let opened =
@@ -95,7 +95,7 @@ pub(crate) fn open_written(
     partition: i32,
     config: Arc<TopicConfig>,
 ) -> Result<Arc<Log>> {
-    let all = Arc::new(env.with_storage(Arc::clone(&env.storage), ReadOnly::Written));
+    let all = Arc::new(env.with_storage(Arc::clone(&env.storage), ReadVisibility::Written));
     let hints = OpenHints { contiguous: true, ..OpenHints::default() };
     let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
     sync_unproven(&log, 0)?;

@@ -177,7 +177,7 @@ impl KeyIndex<'_> {
         wanted: SearchTerm,
         offsets: Range<Offset>,
         isolation_level: IsolationLevel,
-    ) -> Result<OfKey> {
+    ) -> Result<KeyRecords> {
         self.check_indexed(&wanted)?;
         let offsets = offsets.start.max(self.log.log_start())..offsets.end;
         let state = self.up_to_date()?;
@@ -197,7 +197,7 @@ impl KeyIndex<'_> {
             next = unread.end;
         }
         searches.push_back(search(next..offsets.end, true));
-        Ok(OfKey { searches })
+        Ok(KeyRecords { searches })
     }
 
     fn check_indexed(&self, wanted: &SearchTerm) -> Result<()> {
@@ -360,14 +360,14 @@ impl Search {
 /// [`Topic::of_header`]: crate::Topic::of_header
 #[derive(Debug)]
 #[must_use = "records are read when the iterator returns them"]
-pub struct OfKey {
+pub struct KeyRecords {
     /// In the order of the partitions and their offsets.
     searches: VecDeque<Search>,
 }
 
-impl OfKey {
+impl KeyRecords {
     /// Adds the records of another partition after these.
-    pub(crate) fn and(mut self, other: OfKey) -> OfKey {
+    pub(crate) fn and(mut self, other: KeyRecords) -> KeyRecords {
         self.searches.extend(other.searches);
         self
     }
@@ -391,7 +391,7 @@ impl OfKey {
     }
 }
 
-impl Iterator for OfKey {
+impl Iterator for KeyRecords {
     type Item = Result<SharedRecord>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -399,10 +399,10 @@ impl Iterator for OfKey {
     }
 }
 
-impl DoubleEndedIterator for OfKey {
+impl DoubleEndedIterator for KeyRecords {
     fn next_back(&mut self) -> Option<Self::Item> {
         self.take(true)
     }
 }
 
-impl FusedIterator for OfKey {}
+impl FusedIterator for KeyRecords {}

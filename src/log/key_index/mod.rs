@@ -39,7 +39,7 @@ use memory::BUILDERS;
 use tail::RecentEntries;
 use unread::UnreadRanges;
 
-pub use find::OfKey;
+pub use find::KeyRecords;
 pub(crate) use memory::IndexMemory;
 
 /// How many entries a new file has. Smaller ones are replaced when more entries follow.

@@ -28,7 +28,7 @@ use crate::record::Invalid;
 use crate::segment::{Found, Segment, SegmentConfig, name};
 use crate::storage::{Open, detach};
 use crate::sync::{Arc, in_parallel};
-use crate::types::{Offset, ReadOnly, TopicName};
+use crate::types::{Offset, ReadVisibility, TopicName};
 
 /// The file in the root of a store that marks an orderly stop.
 const CLEAN_MARK: &str = ".kafka_cleanshutdown";
@@ -150,7 +150,7 @@ impl<'c> Opening<'c> {
             (_, Some(told)) if hints.clean => told,
             (point, told) => point.max(told).unwrap_or(0),
         };
-        let is_told = slot.is_some() && env.shows(ReadOnly::Committed);
+        let is_told = slot.is_some() && env.shows(ReadVisibility::Committed);
         // Nobody has opened the store for writing since the machine has restarted, so the log ends where a recovery
         // would end it.
         let is_outlived = is_told && is_outlived(env.storage.as_ref(), &dir)?;

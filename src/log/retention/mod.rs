@@ -48,7 +48,7 @@ pub(crate) struct SegmentView {
 /// What determines the age of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum AgedBy {
+pub enum AgeBasis {
     /// The largest timestamp of its records.
     Records,
     /// The time of the last write to its file, because no record has a timestamp.
@@ -68,7 +68,7 @@ pub enum AgedBy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stamp {
     pub(crate) ms: i64,
-    pub(crate) by: AgedBy,
+    pub(crate) by: AgeBasis,
 }
 
 /// Returns the time that determines a segment's age. As in Kafka, this is the largest timestamp, or else the
@@ -85,14 +85,14 @@ pub(crate) fn stamp(
     let youngest = youngest.into();
     let sane = |ms: i64| ms <= now_ms.saturating_add(FUTURE_MS);
     if let Some(ms) = youngest.filter(|youngest| *youngest >= 0 && sane(*youngest)) {
-        return Ok(Stamp { ms, by: AgedBy::Records });
+        return Ok(Stamp { ms, by: AgeBasis::Records });
     }
     let modified_ms = modified_ms()?;
     Ok(match youngest {
-        _ if !sane(modified_ms) => Stamp { ms: opened_ms.min(now_ms), by: AgedBy::Opened },
-        None => Stamp { ms: modified_ms, by: AgedBy::FileSinceDamaged },
-        Some(claimed_ms @ 0..) => Stamp { ms: modified_ms, by: AgedBy::FileSinceFuture { claimed_ms } },
-        Some(_) => Stamp { ms: modified_ms, by: AgedBy::File },
+        _ if !sane(modified_ms) => Stamp { ms: opened_ms.min(now_ms), by: AgeBasis::Opened },
+        None => Stamp { ms: modified_ms, by: AgeBasis::FileSinceDamaged },
+        Some(claimed_ms @ 0..) => Stamp { ms: modified_ms, by: AgeBasis::FileSinceFuture { claimed_ms } },
+        Some(_) => Stamp { ms: modified_ms, by: AgeBasis::File },
     })
 }
 
@@ -150,7 +150,7 @@ impl RetentionRules {
 /// Why a segment is deleted or stays.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Fate {
+pub enum RetentionDecision {
     /// Deleted: it is completely below the log's start
     /// ([`Store::delete_records`](crate::Store::delete_records)).
     BelowLogStart,
@@ -184,28 +184,37 @@ pub enum Fate {
     Active,
 }
 
-impl Fate {
+impl RetentionDecision {
     /// Returns true if the segment will be deleted the next time that the store looks.
     pub fn goes(&self) -> bool {
-        matches!(self, Fate::BelowLogStart | Fate::OverBytes | Fate::TooOld)
+        matches!(
+            self,
+            RetentionDecision::BelowLogStart | RetentionDecision::OverBytes | RetentionDecision::TooOld
+        )
     }
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for RetentionDecision {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Fate::BelowLogStart => "will be deleted: it is below the start of the log",
-            Fate::OverBytes => "will be deleted: retention.bytes remain without it",
-            Fate::TooOld => "will be deleted: it is older than retention.ms",
-            Fate::Young => "it is newer than retention.ms",
-            Fate::WithinBytes => "less than retention.bytes would remain",
-            Fate::Unlimited => "the topic has no retention limit",
-            Fate::NotDeleted => "cleanup.policy does not include delete",
-            Fate::NotCommitted => "it is not committed yet",
-            Fate::Held { group, position: -1 } => return write!(f, "group {group} has read nothing"),
-            Fate::Held { group, position } => return write!(f, "group {group} has read up to {position}"),
-            Fate::BehindOlder { base } => return write!(f, "the earlier segment {base} is kept"),
-            Fate::Active => "it is active and empty",
+            RetentionDecision::BelowLogStart => "will be deleted: it is below the start of the log",
+            RetentionDecision::OverBytes => "will be deleted: retention.bytes remain without it",
+            RetentionDecision::TooOld => "will be deleted: it is older than retention.ms",
+            RetentionDecision::Young => "it is newer than retention.ms",
+            RetentionDecision::WithinBytes => "less than retention.bytes would remain",
+            RetentionDecision::Unlimited => "the topic has no retention limit",
+            RetentionDecision::NotDeleted => "cleanup.policy does not include delete",
+            RetentionDecision::NotCommitted => "it is not committed yet",
+            RetentionDecision::Held { group, position: -1 } => {
+                return write!(f, "group {group} has read nothing");
+            }
+            RetentionDecision::Held { group, position } => {
+                return write!(f, "group {group} has read up to {position}");
+            }
+            RetentionDecision::BehindOlder { base } => {
+                return write!(f, "the earlier segment {base} is kept");
+            }
+            RetentionDecision::Active => "it is active and empty",
         })
     }
 }
@@ -213,7 +222,7 @@ impl fmt::Display for Fate {
 /// The decision about a segment, and the time that determined its age, if that mattered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentDecision {
-    pub(crate) fate: Fate,
+    pub(crate) fate: RetentionDecision,
     pub(crate) stamp: Option<Stamp>,
     /// When it will be deleted for its age, if nothing else changes.
     pub(crate) until_ms: Option<i64>,
@@ -236,12 +245,16 @@ pub(crate) fn decide(
         let is_last = i + 1 == segments.len();
         let mut one = decide_one(rules, segment, is_last, total, || stamp(i))?;
         match older {
-            Some(base) if one.fate.goes() => one.fate = Fate::BehindOlder { base },
+            Some(base) if one.fate.goes() => one.fate = RetentionDecision::BehindOlder { base },
             None if one.fate.goes() => total -= segment.bytes,
             None => older = Some(segment.base),
             Some(_) => {}
         }
-        let own = if matches!(one.fate, Fate::BehindOlder { .. }) { Some(i64::MIN) } else { one.until_ms };
+        let own = if matches!(one.fate, RetentionDecision::BehindOlder { .. }) {
+            Some(i64::MIN)
+        } else {
+            one.until_ms
+        };
         if older.is_some() {
             one.until_ms = free_at.zip(own).map(|(free, own)| free.max(own));
             free_at = one.until_ms;
@@ -264,16 +277,16 @@ fn decide_one(
 ) -> Result<SegmentDecision> {
     let untimed = |fate| Ok(SegmentDecision { fate, stamp: None, until_ms: None });
     if is_last && segment.bytes == 0 {
-        return untimed(Fate::Active);
+        return untimed(RetentionDecision::Active);
     }
     if rules.high_watermark < segment.end {
-        return untimed(Fate::NotCommitted);
+        return untimed(RetentionDecision::NotCommitted);
     }
     if !is_last && segment.end <= rules.log_start {
-        return untimed(Fate::BelowLogStart);
+        return untimed(RetentionDecision::BelowLogStart);
     }
     if !rules.delete {
-        return untimed(Fate::NotDeleted);
+        return untimed(RetentionDecision::NotDeleted);
     }
     // Returns true if at least `limit` bytes remain without this segment.
     let leaves = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
@@ -297,17 +310,20 @@ fn decide_one(
         && !over_bytes
         && !is_past(Some(old_at))
     {
-        return decisions(Fate::Young, holds.map_or(Some(old_at), |end| end.map(|end| end.max(old_at))));
+        return decisions(
+            RetentionDecision::Young,
+            holds.map_or(Some(old_at), |end| end.map(|end| end.max(old_at))),
+        );
     }
     let why = match rules.retention_bytes {
-        _ if over_bytes => Fate::OverBytes,
-        _ if old_at.is_some() => Fate::TooOld,
-        Some(_) => return untimed(Fate::WithinBytes),
-        None => return untimed(Fate::Unlimited),
+        _ if over_bytes => RetentionDecision::OverBytes,
+        _ if old_at.is_some() => RetentionDecision::TooOld,
+        Some(_) => return untimed(RetentionDecision::WithinBytes),
+        None => return untimed(RetentionDecision::Unlimited),
     };
     match held {
         Some(held) if !is_past(holds.flatten()) => {
-            let fate = Fate::Held { group: held.group.clone(), position: held.position };
+            let fate = RetentionDecision::Held { group: held.group.clone(), position: held.position };
             decisions(fate, holds.flatten())
         }
         _ => decisions(why, None),
@@ -339,14 +355,14 @@ mod tests {
     }
 
     fn at(ms: i64) -> impl FnMut(usize) -> Result<Stamp> {
-        move |_| Ok(Stamp { ms, by: AgedBy::Records })
+        move |_| Ok(Stamp { ms, by: AgeBasis::Records })
     }
 
     fn fates(
         rules: &RetentionRules,
         segments: &[SegmentView],
         stamp: impl FnMut(usize) -> Result<Stamp>,
-    ) -> Vec<Fate> {
+    ) -> Vec<RetentionDecision> {
         decide(rules, segments, true, stamp).unwrap().into_iter().map(|decisions| decisions.fate).collect()
     }
 
@@ -388,7 +404,7 @@ mod tests {
         let compacted = RetentionRules { delete: false, ..rules.clone() };
         assert_eq!(
             fates(&compacted, &three(), at(0)),
-            [Fate::BelowLogStart, Fate::NotDeleted, Fate::NotDeleted]
+            [RetentionDecision::BelowLogStart, RetentionDecision::NotDeleted, RetentionDecision::NotDeleted]
         );
         assert_eq!(count(&rules, &three(), at(0)), 3);
     }
@@ -413,10 +429,10 @@ mod tests {
     #[test]
     fn a_young_segment_keeps_all_later_ones() {
         let rules = RetentionRules { retention_ms: Some(1), ..rules() };
-        let stamp = |i: usize| Ok(Stamp { ms: if i == 1 { NOW } else { 0 }, by: AgedBy::Records });
+        let stamp = |i: usize| Ok(Stamp { ms: if i == 1 { NOW } else { 0 }, by: AgeBasis::Records });
         assert_eq!(
             fates(&rules, &three(), stamp),
-            [Fate::TooOld, Fate::Young, Fate::BehindOlder { base: 5 }]
+            [RetentionDecision::TooOld, RetentionDecision::Young, RetentionDecision::BehindOlder { base: 5 }]
         );
     }
 
@@ -424,8 +440,8 @@ mod tests {
     fn an_active_segment_stays_if_it_is_empty_and_is_deleted_if_it_is_old() {
         let rules = RetentionRules { retention_ms: Some(0), retention_bytes: Some(0), ..rules() };
         let empty = [SegmentView { base: 15, end: 15, bytes: 0 }];
-        assert_eq!(fates(&rules, &empty, at(0)), [Fate::Active]);
-        assert_eq!(fates(&rules, &three()[2..], at(0)), [Fate::OverBytes]);
+        assert_eq!(fates(&rules, &empty, at(0)), [RetentionDecision::Active]);
+        assert_eq!(fates(&rules, &three()[2..], at(0)), [RetentionDecision::OverBytes]);
     }
 
     #[test]
@@ -438,7 +454,7 @@ mod tests {
             SegmentView { base: 10, end: 15, bytes: 1 },
         ];
         let rules = RetentionRules { retention_ms: Some(1), retention_bytes: Some(900), ..rules() };
-        let stamp = |i: usize| Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgedBy::Records });
+        let stamp = |i: usize| Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records });
         assert_eq!(count(&rules, &segments, stamp), 1);
     }
 
@@ -448,7 +464,7 @@ mod tests {
         let rules = RetentionRules { retention_ms: Some(1), ..rules() };
         let decisions = decide(&rules, &three(), false, |i| {
             asked.push(i);
-            Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgedBy::Records })
+            Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records })
         });
         assert_eq!((decisions.unwrap().len(), asked), (2, vec![0, 1]));
     }
@@ -461,10 +477,14 @@ mod tests {
             ..rules()
         };
         let old = NOW - 10 * DAY;
-        let kept = Fate::Held { group: "g".to_owned(), position: 7 };
+        let kept = RetentionDecision::Held { group: "g".to_owned(), position: 7 };
         assert_eq!(
             fates(&held(7, Some(u64::MAX), None), &three(), at(old)),
-            [Fate::TooOld, kept.clone(), Fate::Held { group: "g".to_owned(), position: 7 }]
+            [
+                RetentionDecision::TooOld,
+                kept.clone(),
+                RetentionDecision::Held { group: "g".to_owned(), position: 7 }
+            ]
         );
         // The group has read everything, so nothing is held.
         assert_eq!(count(&held(15, Some(u64::MAX), None), &three(), at(old)), 3);
@@ -477,7 +497,7 @@ mod tests {
         assert_eq!((&decisions[1].fate, decisions[1].until_ms), (&kept, Some(NOW + DAY + 1)));
         // What no limit would delete is not held: it stays anyway.
         let young = RetentionRules { retention_ms: Some(100 * DAY as u64), ..held(-1, Some(0), None) };
-        assert_eq!(fates(&young, &three(), at(old))[0], Fate::Young);
+        assert_eq!(fates(&young, &three(), at(old))[0], RetentionDecision::Young);
         // Segments below the start are deleted even if a group has not read them.
         let below = RetentionRules { log_start: 5, ..held(-1, Some(u64::MAX), None) };
         assert_eq!(count(&below, &three(), at(old)), 1);
@@ -501,18 +521,18 @@ mod tests {
     fn a_future_timestamp_does_not_keep_a_segment_for_ever() {
         let stamp = |youngest, modified: i64| stamp(youngest, || Ok(modified), NOW - 3 * DAY, NOW).unwrap();
         let of = |youngest, modified| stamp(Some(youngest), modified);
-        assert_eq!(of(NOW - 5, NOW), Stamp { ms: NOW - 5, by: AgedBy::Records });
+        assert_eq!(of(NOW - 5, NOW), Stamp { ms: NOW - 5, by: AgeBasis::Records });
         // A timestamp counts if it is only as far ahead as clocks usually differ, as in Kafka.
-        assert_eq!(of(NOW + FUTURE_MS, 0), Stamp { ms: NOW + FUTURE_MS, by: AgedBy::Records });
+        assert_eq!(of(NOW + FUTURE_MS, 0), Stamp { ms: NOW + FUTURE_MS, by: AgeBasis::Records });
         let claimed_ms = NOW + FUTURE_MS + 1;
         assert_eq!(
             of(claimed_ms, NOW - DAY),
-            Stamp { ms: NOW - DAY, by: AgedBy::FileSinceFuture { claimed_ms } }
+            Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceFuture { claimed_ms } }
         );
-        assert_eq!(of(claimed_ms, NOW + 2 * DAY), Stamp { ms: NOW - 3 * DAY, by: AgedBy::Opened });
-        assert_eq!(of(-1, NOW - DAY), Stamp { ms: NOW - DAY, by: AgedBy::File });
-        let largest = AgedBy::FileSinceFuture { claimed_ms: i64::MAX };
+        assert_eq!(of(claimed_ms, NOW + 2 * DAY), Stamp { ms: NOW - 3 * DAY, by: AgeBasis::Opened });
+        assert_eq!(of(-1, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::File });
+        let largest = AgeBasis::FileSinceFuture { claimed_ms: i64::MAX };
         assert_eq!(of(i64::MAX, NOW - DAY), Stamp { ms: NOW - DAY, by: largest });
-        assert_eq!(stamp(None, NOW - DAY), Stamp { ms: NOW - DAY, by: AgedBy::FileSinceDamaged });
+        assert_eq!(stamp(None, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceDamaged });
     }
 }

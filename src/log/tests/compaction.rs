@@ -1,14 +1,14 @@
 //! Tests of compaction, and of opening a log when the replacement of segments was interrupted.
 
 use super::*;
-use crate::config::{Cleanup, IsolationLevel};
+use crate::config::{CleanupPolicy, IsolationLevel};
 use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::record::{BatchFields, BatchHeader, ControlType, header};
 use crate::segment::AbortedTxn;
 use crate::sync::AtomicU64;
 
 fn compacted() -> TopicConfig {
-    page_cache().cleanup_policy(Cleanup::COMPACT)
+    page_cache().cleanup_policy(CleanupPolicy::COMPACT)
 }
 
 const UNCOMMITTED: IsolationLevel = IsolationLevel::ReadUncommitted;

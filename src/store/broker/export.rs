@@ -22,7 +22,7 @@ use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{EntryKind, Open, write_new};
 use crate::store::Store;
-use crate::store::broker::{Broker, SegmentCopier, SegmentSource, Transfer};
+use crate::store::broker::{Broker, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::{list_root, parse_dir};
 use crate::store::open::CLEAN_SHUTDOWN;
@@ -84,13 +84,13 @@ impl Store {
     /// - [`ErrorKind::UnknownTopic`](crate::ErrorKind::UnknownTopic)
     ///
     /// [`ErrorKind::Full`](crate::ErrorKind::Full) means that there is not enough space.
-    pub fn hand_to_broker(&self, topic: &str, log_dir: impl AsRef<Path>) -> Result<Transfer> {
+    pub fn hand_to_broker(&self, topic: &str, log_dir: impl AsRef<Path>) -> Result<TransferReport> {
         callback::check_outside("Store::hand_to_broker")?;
         self.shared().check_writable()?;
         let topic = self.shared().topics.get(topic)?;
         let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
         broker.check_target(&topic)?;
-        let mut done = Transfer { partitions: topic.partitions(), ..Transfer::default() };
+        let mut done = TransferReport { partitions: topic.partitions(), ..TransferReport::default() };
         let prepared = broker.prepare(&topic, &mut done);
         if prepared.is_err() {
             broker.remove_copies(topic.partitions());
@@ -186,7 +186,7 @@ impl Broker<'_> {
     }
 
     /// Copies all partitions, under file names that the broker deletes when it starts.
-    fn prepare(&self, topic: &TopicInner, done: &mut Transfer) -> Result<Vec<Prepared>> {
+    fn prepare(&self, topic: &TopicInner, done: &mut TransferReport) -> Result<Vec<Prepared>> {
         (0..topic.partitions())
             .map(|partition| {
                 let log = topic.log(i32::try_from(partition).unwrap_or(i32::MAX))?;
@@ -195,7 +195,7 @@ impl Broker<'_> {
             .collect()
     }
 
-    fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut Transfer) -> Result<Prepared> {
+    fn prepare_one(&self, log: &Arc<Log>, partition: u32, done: &mut TransferReport) -> Result<Prepared> {
         let snapshot = LogSnapshot::take(log)?;
         let stable = log.read_end(IsolationLevel::ReadCommitted)?;
         if stable < snapshot.end {

@@ -14,7 +14,7 @@ use crate::log::OpenHints;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Entry, Open, read_small, write_new};
-use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, Transfer};
+use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
@@ -36,7 +36,7 @@ impl Store {
     /// No topic can be created or deleted during this call.
     ///
     /// If a transaction was open when the broker stopped, it cannot be ended here.
-    /// [`Transfer::open_transaction`] reports it, because consumers that read only committed records would
+    /// [`TransferReport::open_transaction`] reports it, because consumers that read only committed records would
     /// stop before it. If the broker can still be started, end the transaction there (`kafka-transactions.sh
     /// abort`) and stop the broker. Then delete the topic here and call this again.
     ///
@@ -68,7 +68,7 @@ impl Store {
         log_dir: impl AsRef<Path>,
         topic: &str,
         config: TopicConfig,
-    ) -> Result<Transfer> {
+    ) -> Result<TransferReport> {
         let taken = self.shared().take_from_broker(log_dir.as_ref(), &TopicName::new(topic)?, config)?;
         self.shared().topics.notify_change();
         Ok(taken)
@@ -76,7 +76,7 @@ impl Store {
 }
 
 impl StoreInner {
-    fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<Transfer> {
+    fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<TransferReport> {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
         self.groups.forget_topic(name.as_str())?;
@@ -90,7 +90,7 @@ impl StoreInner {
         let entry = CatalogEntry { id, state: TopicState::Deleting, config };
         catalog.topics.insert(name.clone(), entry.clone());
         let taken = catalog.write(broker.storage).and_then(|()| {
-            let mut done = Transfer { partitions, ..Transfer::default() };
+            let mut done = TransferReport { partitions, ..TransferReport::default() };
             let topic = self.take(&broker, &entry, &mut done)?;
             let entry = CatalogEntry { state: TopicState::Foreign, ..entry.clone() };
             catalog.topics.insert(name.clone(), entry);
@@ -115,7 +115,7 @@ impl StoreInner {
         &self,
         broker: &Broker<'_>,
         entry: &CatalogEntry,
-        done: &mut Transfer,
+        done: &mut TransferReport,
     ) -> Result<Arc<TopicInner>> {
         let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
         let mut kept = Offsets::new();
@@ -201,7 +201,7 @@ impl Broker<'_> {
         log_start: Option<Offset>,
         id: &TopicId,
         to: &Path,
-        done: &mut Transfer,
+        done: &mut TransferReport,
     ) -> Result<()> {
         let (storage, from) = (self.storage, self.dir(partition));
         let files = self.files(partition)?;

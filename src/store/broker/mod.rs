@@ -30,7 +30,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 /// [`Store::take_from_broker`](crate::Store::take_from_broker) has copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Transfer {
+pub struct TransferReport {
     /// The number of partitions, including empty ones.
     pub partitions: u32,
     /// The number of segments.
@@ -58,9 +58,9 @@ pub struct OpenTransaction {
     pub first_offset: i64,
 }
 
-impl fmt::Display for Transfer {
+impl fmt::Display for TransferReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Transfer { partitions, segments, batches, bytes, open_transaction } = self;
+        let TransferReport { partitions, segments, batches, bytes, open_transaction } = self;
         write!(f, "{partitions} partitions, {segments} segments, {batches} batches, {bytes} bytes")?;
         open_transaction.iter().try_for_each(|open| {
             let OpenTransaction { partition, producer_id, first_offset } = *open;
@@ -172,7 +172,7 @@ pub(super) struct SegmentCopier<'s> {
     pub(super) contiguous: bool,
     /// The next expected offset, or `None` before the first segment.
     pub(super) expected: Option<Offset>,
-    pub(super) done: &'s mut Transfer,
+    pub(super) done: &'s mut TransferReport,
 }
 
 impl SegmentCopier<'_> {

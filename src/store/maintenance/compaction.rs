@@ -13,8 +13,8 @@ use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::env::hooks::Need;
 use crate::log::{Log, LogEnv};
+use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
-use crate::store::{Store, StoreOptions};
 use crate::sync::{Arc, Mutex};
 use crate::topic::Topics;
 
@@ -56,27 +56,6 @@ impl Default for CompactorOptions {
     }
 }
 
-impl StoreOptions {
-    /// `log.cleaner.dedupe.buffer.size`: how much memory a compaction can use for the keys of one partition.
-    /// Each key needs 24 bytes. Default 128 MiB, which is enough for five million keys.
-    ///
-    /// The memory is allocated only during a compaction, and only as much as its records can need. If a
-    /// partition has more new keys, it is compacted in several passes.
-    #[must_use]
-    pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
-        self.compactor.dedupe_buffer_bytes = bytes;
-        self
-    }
-
-    /// `log.cleaner.io.max.bytes.per.second`: how much data a compaction reads and writes per second.
-    /// Default: no limit.
-    #[must_use]
-    pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
-        self.compactor.bytes_per_second = Some(bytes);
-        self
-    }
-}
-
 impl Store {
     /// Compacts a topic now, regardless of its `min.cleanable.dirty.ratio`. Only the last record of each key
     /// is kept.
@@ -87,7 +66,7 @@ impl Store {
     /// compacted before since it was opened. If a compaction is already running, this waits for it.
     ///
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
-    /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`].
+    /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`](crate::StoreOptions::cleaner_dedupe_buffer_bytes).
     ///
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///

@@ -4,9 +4,9 @@ use std::fmt;
 use std::time::Duration;
 
 use super::retention::Cleaner;
-use crate::config::Cleanup;
+use crate::config::CleanupPolicy;
 use crate::error::{Error, Result};
-use crate::log::{AgedBy, Fate};
+use crate::log::{AgeBasis, RetentionDecision};
 use crate::store::Store;
 use crate::store::stats::{size, table};
 use crate::topic::TopicInner;
@@ -19,7 +19,7 @@ pub struct RetentionReport {
     /// The name of the topic.
     pub topic: String,
     /// Its `cleanup.policy`.
-    pub cleanup: Cleanup,
+    pub cleanup: CleanupPolicy,
     /// Its `retention.ms`, or `None` if there is no limit.
     pub retention_ms: Option<u64>,
     /// Its `retention.bytes`, or `None` if there is no limit.
@@ -59,12 +59,12 @@ pub struct SegmentRetention {
     /// The size of the segment in bytes.
     pub bytes: u64,
     /// Whether the segment is deleted, or why it is kept.
-    pub fate: Fate,
+    pub fate: RetentionDecision,
     /// The timestamp from which the segment's age was calculated, in milliseconds since 1970. `None` if the
     /// age did not matter.
     pub aged_ms: Option<i64>,
     /// The source of that timestamp.
-    pub aged_by: Option<AgedBy>,
+    pub aged_by: Option<AgeBasis>,
     /// When the segment becomes old enough to be deleted, in milliseconds since 1970, if nothing else
     /// changes. The first retention check after that deletes it. `None` if it is not deleted because of its
     /// age.
@@ -177,11 +177,11 @@ impl fmt::Display for RetentionReport {
 impl SegmentRetention {
     fn row(&self) -> [String; COLUMNS.len()] {
         let aged_by = match self.aged_by {
-            Some(AgedBy::File) => " (file)",
-            Some(AgedBy::FileSinceFuture { .. }) => " (file: its records are from the future)",
-            Some(AgedBy::FileSinceDamaged) => " (file: it is damaged)",
-            Some(AgedBy::Opened) => " (opened: records and file are from the future)",
-            Some(AgedBy::Records) | None => "",
+            Some(AgeBasis::File) => " (file)",
+            Some(AgeBasis::FileSinceFuture { .. }) => " (file: its records are from the future)",
+            Some(AgeBasis::FileSinceDamaged) => " (file: it is damaged)",
+            Some(AgeBasis::Opened) => " (opened: records and file are from the future)",
+            Some(AgeBasis::Records) | None => "",
         };
         let at = |ms: Option<i64>| ms.map_or("-".to_owned(), date);
         [
@@ -267,7 +267,8 @@ mod tests {
     #[test]
     fn records_may_have_any_timestamp() {
         let store = Store::in_memory().unwrap();
-        let config = TopicConfig::default().retention_ms(u64::MAX).cleanup_policy(Cleanup::COMPACT_DELETE);
+        let config =
+            TopicConfig::default().retention_ms(u64::MAX).cleanup_policy(CleanupPolicy::COMPACT_DELETE);
         for (i, timestamp) in [-1, 0, i64::MAX - 1, i64::MAX].into_iter().enumerate() {
             let name = format!("t{i}");
             let topic = store.create_topic(&name, config.clone()).unwrap();
@@ -279,9 +280,9 @@ mod tests {
             for closed in [false, true] {
                 let report = store.explain_retention(&name).unwrap();
                 let by = match timestamp {
-                    -1 => AgedBy::File,
-                    0 => AgedBy::Records,
-                    claimed_ms => AgedBy::FileSinceFuture { claimed_ms },
+                    -1 => AgeBasis::File,
+                    0 => AgeBasis::Records,
+                    claimed_ms => AgeBasis::FileSinceFuture { claimed_ms },
                 };
                 assert_eq!(report.partitions[0].segments[0].aged_by, Some(by), "{timestamp}, {closed}");
                 assert!(!report.to_string().contains("damaged"), "{report}");

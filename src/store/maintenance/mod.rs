@@ -28,7 +28,7 @@ const EXPIRATION_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The result of [`Store::maintain`](crate::Store::maintain).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Maintained {
+pub struct MaintenanceReport {
     /// How long until the next work is due, if any is known.
     pub next_due: Option<Duration>,
 }
@@ -150,15 +150,15 @@ impl Scheduler {
     }
 
     /// Does all work that is due, on the caller's thread.
-    pub(super) fn maintain(&self, store: &StoreInner) -> Result<Maintained> {
+    pub(super) fn maintain(&self, store: &StoreInner) -> Result<MaintenanceReport> {
         if let Some(watcher) = store.env.watcher() {
             watcher.check_unwatched();
-            return Ok(Maintained { next_due: watcher.next_due() });
+            return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
         let (jobs, _) = self.due(store);
         each(jobs.iter().map(|job| job.run(store))).and(self.clean(&|| false))?;
         let clean = self.cleaning_due().saturating_sub(store.env.clock.monotonic());
         let next = self.due(store).1;
-        Ok(Maintained { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
+        Ok(MaintenanceReport { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
     }
 }

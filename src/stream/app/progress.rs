@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 use super::plan::find_topic;
 use crate::stream::clock::Clock;
 use crate::{
-    Acks, Cleanup, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic, TopicConfig,
+    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic,
+    TopicConfig,
 };
 
 /// The key of the description. The keys of metadata contain a slash.
@@ -81,7 +82,7 @@ pub(super) fn metadata_key(state: &str, partition: i32) -> String {
 /// The settings of this topic and of changelogs. Only the application reads them, so compaction need not keep
 /// the records that delete a key.
 pub(super) fn compacted(config: TopicConfig) -> TopicConfig {
-    config.cleanup_policy(Cleanup::COMPACT).delete_retention_ms(0)
+    config.cleanup_policy(CleanupPolicy::COMPACT).delete_retention_ms(0)
 }
 
 /// Opens the topic, or creates it.
