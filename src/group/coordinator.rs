@@ -89,7 +89,7 @@ pub(crate) struct JoinSettings {
     pub(crate) signal: Arc<Signal>,
 }
 
-/// What a member is to do next.
+/// The next step of a member.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Nothing,
@@ -110,7 +110,7 @@ pub(crate) enum RemovalReason {
     Fenced,
 }
 
-/// What a member is doing, which decides when it expires.
+/// The activity of a member, which decides when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MemberActivity {
     /// It is in a poll and cannot expire.

@@ -102,7 +102,7 @@ pub(crate) struct AssignedPartition {
     place: PartitionRef,
 }
 
-/// What a member has to do next.
+/// The partitions that a member has to give back or take.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum AssignmentChange {
     Nothing,

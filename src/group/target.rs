@@ -19,7 +19,7 @@ pub(crate) struct Plan {
     members: Vec<MemberNo>,
 }
 
-/// What happened to the result of an assignor.
+/// Whether the result of an assignor was used.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Installed {
     Followed,

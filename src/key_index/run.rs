@@ -55,7 +55,7 @@ impl Mark {
     pub(crate) const NONE: Mark = Mark { base_offset: -1, crc: 0 };
 }
 
-/// What a run says about itself. The offsets of its entries are less than 2^32 above `from`.
+/// The header of a run. The offsets of its entries are less than 2^32 above `from`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
     pub(crate) from: Offset,

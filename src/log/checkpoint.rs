@@ -79,7 +79,7 @@ pub(crate) struct LogSnapshot {
     pub(crate) producer_snapshot: Vec<u8>,
 }
 
-/// What was noted of a log. It becomes a [`LogSnapshot`] when it is synced.
+/// The state of a log that may not be durable yet. It becomes a [`LogSnapshot`] when it is synced.
 #[derive(Debug)]
 pub(crate) struct PendingSnapshot {
     log: Arc<Log>,

@@ -17,7 +17,7 @@ use crate::types::{Offset, TopicName};
 /// The file in the first partition of an encrypted topic that names one of its keys.
 pub(crate) const TOPIC_KEYS: &str = "logstead-keys";
 
-/// What an encrypted log needs.
+/// The cipher of an encrypted log.
 #[derive(Debug)]
 pub(super) struct Encryption {
     cipher: LogCipher,

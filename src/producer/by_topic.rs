@@ -1,7 +1,7 @@
-//! The lanes of a producer, by topic.
+//! The queues of a producer, by topic.
 //!
 //! Invariants:
-//! - A sender finds the lanes of a topic without a lock. The exception is a topic whose place in the table
+//! - A sender finds the queues of a topic without a lock. The exception is a topic whose place in the table
 //!   was used by an earlier topic.
 //! - Memory use depends on the topics that exist now. A new topic reuses the place of a deleted one.
 
@@ -17,7 +17,7 @@ use crate::topic::TopicInner;
 use crate::topic::partitioner::Sticky;
 use crate::topic::table::Table;
 
-/// The lanes to the partitions of one topic. Each is created when it is first used.
+/// The queues to the partitions of one topic. Each is created when it is first used.
 #[derive(Debug)]
 pub(super) struct TopicQueues {
     shared: Arc<ProducerShared>,
@@ -42,7 +42,7 @@ impl TopicQueues {
         }
     }
 
-    /// Returns the lane of a partition, or `None` if there is no such partition.
+    /// Returns the queue of a partition, or `None` if there is no such partition.
     #[inline]
     pub(super) fn queue(&self, partition: u32) -> Option<&Arc<PartitionQueue>> {
         if partition >= self.topic.partitions() {
@@ -79,7 +79,7 @@ impl TopicQueues {
     }
 }
 
-/// The lanes to all topics to which a producer has sent records.
+/// The queues to all topics to which a producer has sent records.
 #[derive(Debug)]
 pub(super) struct ByTopic {
     /// By the place of the topic. Entries stay as long as the producer exists.
@@ -95,13 +95,13 @@ impl Default for ByTopic {
 }
 
 impl ByTopic {
-    /// Returns the lanes to a topic, if they exist and no earlier topic had the same place.
+    /// Returns the queues to a topic, if they exist and no earlier topic had the same place.
     #[inline]
     pub(super) fn get(&self, topic: &Arc<TopicInner>) -> Option<&TopicQueues> {
         self.first.get(topic.place()).filter(|queues| queues.is_of(topic)).map(|queues| &**queues)
     }
 
-    /// Returns the lanes to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
+    /// Returns the queues to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
     pub(super) fn get_or_make(
         &self,
         shared: &Arc<ProducerShared>,

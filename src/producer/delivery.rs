@@ -58,7 +58,7 @@ impl Refused {
     }
 }
 
-/// Connects a batch to the lane that appends it.
+/// Connects a batch to the queue that appends it.
 pub(super) trait BatchQueue: fmt::Debug + Send + Sync {
     fn partition(&self) -> i32;
     fn topic_name(&self) -> Arc<str>;

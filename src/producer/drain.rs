@@ -1,13 +1,13 @@
-//! Appends the queued batches of a lane to the log.
+//! Appends the queued batches of a queue to the log.
 //!
 //! Invariants:
-//! - Batches of a lane are appended in the order in which they were opened, by one thread at a time
+//! - Batches of a queue are appended in the order in which they were opened, by one thread at a time
 //!   (`draining`).
-//! - Batches are sealed (compressed, checksummed) and appended with the lane unlocked.
+//! - Batches are sealed (compressed, checksummed) and appended with the queue unlocked.
 //! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk,
-//!   because the thread that leads a sync may be waiting for the lane. A batch that needs one of these stays
-//!   in the lane, sealed. A thread that may wait does so after it has drained, and then drains again
-//!   ([`PartitionQueue::append_left`]). Batches that a delivery hook or the leader of a sync left in the lane are
+//!   because the thread that leads a sync may be waiting for the queue. A batch that needs one of these stays
+//!   in the queue, sealed. A thread that may wait does so after it has drained, and then drains again
+//!   ([`PartitionQueue::append_left`]). Batches that a delivery hook or the leader of a sync left in the queue are
 //!   appended by the timer, or by the next thread that waits, flushes or fills a batch.
 //! - A producer with a name stores the records of a partition without gaps. After a batch has failed, all
 //!   later ones fail too.
@@ -67,7 +67,7 @@ impl PartitionQueue {
 
     /// Waits for a sync or frees space, whichever is `left`, and drains again until nothing is left. Only for
     /// a thread that may wait and does not lead a sync. Returns `false` on timeout. On an error the batches
-    /// stay in the lane.
+    /// stay in the queue.
     pub(super) fn append_left(
         &self,
         mut left: Blocked,
@@ -165,7 +165,7 @@ impl PartitionQueue {
         };
         state.draining = false;
         if !state.appender.is_empty() && !std::mem::replace(&mut state.listed, true) {
-            // The lane may have been removed from the list of lanes with due batches while this thread held
+            // The queue may have been removed from the list of queues with due batches while this thread held
             // the batches.
             self.shared.list(self, std::time::Duration::ZERO, std::time::Duration::ZERO);
         }

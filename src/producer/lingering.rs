@@ -1,9 +1,9 @@
-//! The lists of lanes and producers that have a batch waiting to become due.
+//! The lists of queues and producers that have a batch waiting to become due.
 //!
 //! The timer checks only these lists, so other open producers cost it nothing.
 //!
 //! Invariants:
-//! - A lane or a producer is listed before the timer is woken for its batch.
+//! - A queue or a producer is listed before the timer is woken for its batch.
 //! - The thread that finds no waiting batch removes the entry from the list, once. The next batch adds it
 //!   again.
 
@@ -15,7 +15,7 @@ use super::queue::PartitionQueue;
 use crate::sync::{Arc, Mutex, Ordering};
 use crate::topic::weak_list::WeakList;
 
-/// The producers of a store that have lanes with waiting batches.
+/// The producers of a store that have queues with waiting batches.
 #[derive(Debug, Default)]
 pub(crate) struct Lingering(Mutex<WeakList<ProducerShared>>);
 
@@ -59,7 +59,7 @@ impl ProducerShared {
         lingering.is_empty() && self.listed.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds a lane whose batch is due at `due`. Called with the lane locked.
+    /// Adds a queue whose batch is due at `due`. Called with the queue locked.
     pub(super) fn list(&self, queue: &Arc<PartitionQueue>, now: Duration, due: Duration) {
         {
             let mut lingering = self.lingering.lock();
@@ -73,7 +73,7 @@ impl ProducerShared {
 
     /// Appends the batches that are due.
     pub(crate) fn drain_due(&self, now: Duration) {
-        // The lanes stay in the list for now, so that `close` and senders that need memory can find them.
+        // The queues stay in the list for now, so that `close` and senders that need memory can find them.
         let queues = self.lingering.lock().clone();
         queues.iter().for_each(|queue| queue.drain_due(now));
         self.due_or_delist(&queues);
@@ -85,7 +85,7 @@ impl ProducerShared {
         self.due_or_delist(&queues)
     }
 
-    /// Returns when the first batch of these lanes is due. Lanes without a batch are removed from the list.
+    /// Returns when the first batch of these queues is due. Queues without a batch are removed from the list.
     /// Their next batch adds them again and wakes the timer.
     fn due_or_delist(&self, queues: &[Arc<PartitionQueue>]) -> Option<Duration> {
         let mut first = None;
@@ -98,7 +98,7 @@ impl ProducerShared {
             }
         }
         if !empty.is_empty() {
-            // Each lane is removed only once. One that was added again in the meantime is in the list twice.
+            // Each queue is removed only once. One that was added again in the meantime is in the list twice.
             self.lingering.lock().retain(|queue| !empty.remove(&Arc::as_ptr(queue)));
         }
         first

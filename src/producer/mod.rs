@@ -1,6 +1,6 @@
 //! The producer: it collects records into batches and appends these to the logs of partitions.
 //!
-//! `send` encodes a record into the open batch of its partition's lane. The lane seals full batches and
+//! `send` encodes a record into the open batch of its partition's queue. The queue seals full batches and
 //! appends them to the log. The returned [`Delivery`] waits for that.
 
 mod appended;
@@ -48,7 +48,7 @@ pub(crate) use resume::{FILE_NAME as PARTITION_COUNTS, read_partition_counts, sa
 pub(crate) use session::Session;
 pub use writer::Writer;
 
-/// The state that a producer's lanes and handles share.
+/// The state that a producer's queues and handles share.
 #[derive(Debug)]
 pub(crate) struct ProducerShared {
     config: ProducerConfig,
@@ -56,9 +56,9 @@ pub(crate) struct ProducerShared {
     env: Arc<crate::log::LogEnv>,
     closed: AtomicBool,
     buffered_bytes: AtomicUsize,
-    /// The lanes that have a batch waiting, approximately in the order in which the batches were opened.
+    /// The queues that have a batch waiting, approximately in the order in which the batches were opened.
     lingering: Mutex<Vec<Arc<PartitionQueue>>>,
-    /// The store's list of producers that have such lanes.
+    /// The store's list of producers that have such queues.
     among: Arc<Lingering>,
     /// `true` while this producer is in that list. Changed only with `lingering` locked.
     listed: AtomicBool,
@@ -75,11 +75,11 @@ pub(crate) struct ProducerShared {
     slot: Option<Arc<TxnSlot>>,
     /// Another producer has opened with the same name.
     fenced: AtomicBool,
-    /// Full batches of a lane are collected up to this size and appended with one write.
+    /// Full batches of a queue are collected up to this size and appended with one write.
     gather_bytes: usize,
-    /// All lanes of the producer. Closing it uses this list.
+    /// All queues of the producer. Closing it uses this list.
     queues: Mutex<WeakList<PartitionQueue>>,
-    /// Empty buffers for the next batches, as many as one combined write releases. So idle lanes need no
+    /// Empty buffers for the next batches, as many as one combined write releases. So idle queues need no
     /// memory.
     spare: (Sender<Vec<u8>>, Receiver<Vec<u8>>),
 }
@@ -386,7 +386,7 @@ impl ProducerInner {
 
 impl Drop for ProducerInner {
     fn drop(&mut self) {
-        // This thread may be the one that drains the lane. In that case it appends the rest later, or the
+        // This thread may be the one that drains the queue. In that case it appends the rest later, or the
         // timer or the closing of the store does.
         if !callback::may_wait() {
             return;
@@ -394,7 +394,7 @@ impl Drop for ProducerInner {
         for queue in self.by_topic.queues() {
             queue.drain_for_good();
         }
-        // The lanes refer to the producer and would keep it in memory.
+        // The queues refer to the producer and would keep it in memory.
         self.shared.lingering.lock().clear();
     }
 }
@@ -535,7 +535,7 @@ impl ProducerShared {
         self.closed.store(true, Ordering::SeqCst);
     }
 
-    /// Checked with a lane locked. The thread that closes the producer locks every lane after it has set this
+    /// Checked with a queue locked. The thread that closes the producer locks every queue after it has set this
     /// flag. So a record is either rejected or appended.
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::SeqCst)

@@ -1,8 +1,8 @@
-//! A lane holds the open batch and the full batches of one producer for one partition. The module `drain`
+//! A queue holds the open batch and the full batches of one producer for one partition. The module `drain`
 //! appends them to the log.
 //!
 //! Invariant: a full batch is due at once. When all full batches are large enough for one write
-//! (`GATHER_BYTES`), a helper appends them, or the thread that filled the last one. Until then, they may be
+//! (`GATHER_BYTES`), a thread of the pool appends them, or the thread that filled the last one. Until then, they may be
 //! appended by a thread that waits for a delivery, by the timer, by `maintain`, or by a sender that needs
 //! memory.
 
@@ -31,7 +31,7 @@ pub(super) struct PartitionQueue {
     pub(super) state: Mutex<QueueState>,
     /// Whether there is an open batch. Senders read this before they lock the state.
     has_open: AtomicBool,
-    /// The number of the sync during which a waiting thread last appended the batches of this lane.
+    /// The number of the sync during which a waiting thread last appended the batches of this queue.
     appended_during: AtomicU64,
     pub(super) drained: Condvar,
 }
@@ -47,13 +47,13 @@ pub(super) struct QueueState {
     /// Set if the batches in `appender` have to fail with this error.
     pub(super) refused: Option<Error>,
     pub(super) draining: bool,
-    /// A helper was asked to append the full batches, and has not begun to do so.
+    /// A thread of the pool was asked to append the full batches, and has not begun to do so.
     is_drain_queued: bool,
     /// A sender has waited for the draining thread, which has not taken the full batches since. No other one does.
     pub(super) is_ahead: bool,
     /// Asks the draining thread to append the open batch too.
     pub(super) open_wanted: bool,
-    /// The lane is in the list of lanes with waiting batches.
+    /// The queue is in the list of queues with waiting batches.
     pub(super) listed: bool,
     pub(super) appended: Appended,
     pub(super) failure: Failure,
@@ -62,7 +62,7 @@ pub(super) struct QueueState {
     pub(super) stopped: Option<Error>,
 }
 
-/// What the batches that were not appended wait for.
+/// The reason why batches were not appended.
 #[derive(Debug)]
 pub(super) enum Blocked {
     Nothing,
@@ -73,7 +73,7 @@ pub(super) enum Blocked {
     ForRoom(Error),
 }
 
-/// What belongs to a batch: its deliveries, and the memory that was reserved for it.
+/// The deliveries of a batch, and the memory that was reserved for it.
 #[derive(Debug)]
 pub(super) struct BatchOwner {
     pub(super) cell: Arc<BatchCell>,
@@ -141,7 +141,7 @@ impl PartitionQueue {
         record: Incoming<'_>,
         sticky: Option<&Sticky>,
     ) -> Result<Option<Delivery>> {
-        // A new batch is prepared with the lane unlocked. So usually the lane is locked only once.
+        // A new batch is prepared with the queue unlocked. So usually the queue is locked only once.
         let mut state = match self.has_open.load(Ordering::Relaxed) {
             true => self.state.lock(),
             false => self.open_batch(record)?,
@@ -191,8 +191,8 @@ impl PartitionQueue {
         }
     }
 
-    /// Asks a helper to append the queue, so that this thread can fill the next batches. This thread appends the
-    /// queue itself if there are no helpers, or if a helper was asked before and has not begun.
+    /// Asks the pool to append the full batches, so that this thread can fill the next batches. This thread appends the
+    /// batches itself if the pool has no threads, or if it was asked before and has not begun.
     #[cold]
     fn drain_full(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         let was_asked = std::mem::take(&mut state.is_drain_queued);
@@ -237,7 +237,7 @@ impl PartitionQueue {
         let reserved_bytes = batch_size.max(with_header);
         // The hook is read before the check whether the producer is closed, because closing removes the hook.
         let hook = self.shared.hook.get();
-        // The lane is not locked here: the first use of a partition opens it, which may require a recovery.
+        // The queue is not locked here: the first use of a partition opens it, which may require a recovery.
         let log = self.log()?;
         if let Some(failure) = log.failure() {
             return Err(failure.clone());
@@ -248,7 +248,7 @@ impl PartitionQueue {
         self.shared.env.check_room()?;
         let (mut state, now) = loop {
             let reserved = self.shared.reserve(reserved_bytes);
-            // The clock may be the user's code, so the lane must not be locked.
+            // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
             let mut state = self.state.lock();
             let is_closed = self.shared.is_closed();
@@ -359,8 +359,8 @@ impl PartitionQueue {
         self.state.lock().due()
     }
 
-    /// Returns when the oldest batch is due. Without a batch, the lane is marked as removed from the list of
-    /// lanes with waiting batches. The error value `true` tells the caller to remove it there.
+    /// Returns when the oldest batch is due. Without a batch, the queue is marked as removed from the list of
+    /// queues with waiting batches. The error value `true` tells the caller to remove it there.
     pub(super) fn due_or_delist(&self) -> Result<Duration, bool> {
         let mut state = self.state.lock();
         state.due().ok_or_else(|| std::mem::take(&mut state.listed))
@@ -423,7 +423,7 @@ impl BatchQueue for PartitionQueue {
     }
 
     fn append_soon(&self) {
-        // The lane is listed for the timer since the batch was opened.
+        // The queue is listed for the timer since the batch was opened.
         if let Some(open) = &mut self.state.lock().open {
             open.due = Duration::ZERO;
         }

@@ -33,7 +33,7 @@ pub(crate) const FILE_NAME: &str = "logstead-spread";
 
 const VERSION_LINE: &str = "logstead-spread 1";
 
-/// What a producer knows about its entry in that file, for one topic.
+/// The state of a producer's entry in that file, for one topic.
 #[derive(Debug)]
 pub(super) struct PartitionCounts {
     /// The program has called `last_offset` for this topic, so it resumes.
@@ -166,14 +166,14 @@ impl Producer {
         let queues = self.0.by_topic.get_or_make(shared, &topic)?;
         let partition = partition_of(key.as_ref(), queues.partition_counts.among(shared, &topic)?);
         // The result must stay valid even if the topic gets more partitions before the record is sent.
-        // Creating the lane tells `save_partition_counts` about this producer.
+        // Creating the queue tells `save_partition_counts` about this producer.
         queues.queue(partition);
         Ok(partition as i32)
     }
 }
 
 impl ProducerShared {
-    /// Returns `true` if the producer has a lane to this topic.
+    /// Returns `true` if the producer has a queue to this topic.
     fn sends_to(&self, topic: &TopicInner) -> bool {
         let queues = self.queues.lock().all();
         queues.iter().any(|queue| std::ptr::eq(Arc::as_ptr(&queue.topic), topic))

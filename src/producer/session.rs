@@ -1,4 +1,4 @@
-//! What a transaction writes with: lanes under an id of its own. The next transaction takes them over.
+//! The queues of a transaction, which have an id of their own. The next transaction takes them over.
 //!
 //! After a commit, an id waits for two syncs ([`Awaits`]). The next two transactions usually do these syncs anyway, so
 //! a thread that commits one transaction after another uses three sessions in turn.

@@ -120,7 +120,7 @@ impl Digest {
     }
 }
 
-/// What the file of a digest says about its segment.
+/// The state of a segment according to its digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Digested {
     /// It was never compacted.

@@ -75,7 +75,7 @@ impl From<Error> for Fault {
     }
 }
 
-/// What an index says about an offset.
+/// The result of looking up an offset in an index.
 #[derive(Debug)]
 enum Hint {
     Nothing,

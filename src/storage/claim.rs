@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags};
 
 use super::retry::retry;
 
-/// What a directory is used for. Each use locks a different byte. Directories have no bytes, but record locks
+/// The use of a directory. Each use locks a different byte. Directories have no bytes, but record locks
 /// do not need them to exist.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Use {

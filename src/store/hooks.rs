@@ -1,4 +1,4 @@
-//! What the store does when the layers below it ask.
+//! Answers the calls that lower layers make to the store.
 
 use super::StoreInner;
 use crate::config::TopicConfig;

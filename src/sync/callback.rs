@@ -1,8 +1,8 @@
 //! Keeps track of what a thread is doing, so that user code cannot make it wait for itself.
 //!
-//! - A thread that runs a user's function ([`run`]) may be leading a sync or draining a lane, and others may
+//! - A thread that runs a user's function ([`run`]) may be leading a sync or draining a queue, and others may
 //!   wait for that. So each call that waits first calls [`check_outside`], which returns an error there.
-//! - A thread that leads a sync, drains a lane or runs a user's function is [`Busy`]: closing a store would
+//! - A thread that leads a sync, drains a queue or runs a user's function is [`Busy`]: closing a store would
 //!   wait for it. The user's values that it drops ([`drop_user_value`]) may own the last handle of a store. The store
 //!   is then closed when the thread is idle ([`when_idle`]).
 //! - A thread that holds a lock under which no user code may run has a [`DelayedNotifications`]. It calls hooks and wakes

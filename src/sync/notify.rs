@@ -1,4 +1,4 @@
-//! Wakes readers when a partition has new records. Each reader has a bell, which is rung by the thread that
+//! Wakes readers when a partition has new records. Each reader has a [`Notify`], which is notified by the thread that
 //! moves the high watermark.
 //!
 //! That thread stores the high watermark and then reads the number of sleepers. A reader raises this number
@@ -11,7 +11,7 @@ use std::time::Instant;
 use super::callback;
 use crate::sync::{Arc, AtomicUsize, Condvar, Mutex, Ordering, Weak};
 
-/// What a reader waits on, either as a thread or as an async task.
+/// Wakes one reader, which is a thread or an async task.
 #[derive(Debug, Default)]
 pub(crate) struct Notify {
     state: Mutex<NotifyState>,
@@ -38,14 +38,14 @@ impl Notify {
         }
     }
 
-    /// Waits until the bell is rung or the time is up. If it was rung before, the wait ends at once.
+    /// Waits until this is notified or the time is up. If it was notified before, the wait ends at once.
     pub(crate) fn wait_until(&self, deadline: Instant) {
         let mut state = self.state.lock();
         while !state.is_notified && self.notified.wait_until(&mut state, deadline) {}
         state.is_notified = false;
     }
 
-    /// Wakes the task at the next ring.
+    /// Wakes the task at the next notification.
     pub(crate) fn wake_task(&self, task: &task::Waker) {
         // Cloning and dropping a waker runs code of the async runtime, so this happens without the lock.
         let task = Some(task.clone());
@@ -65,7 +65,7 @@ impl callback::Listener for Notify {
 }
 
 impl Drop for Notify {
-    /// Dropping the waker runs code of the async runtime, possibly on the thread that rang last.
+    /// Dropping the waker runs code of the async runtime, possibly on the thread that notified it last.
     fn drop(&mut self) {
         let task = self.state.lock().task.take();
         if let Some(task) = task {
@@ -74,7 +74,7 @@ impl Drop for Notify {
     }
 }
 
-/// The bells of one partition.
+/// The readers of one partition.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
     waiting: AtomicUsize,
@@ -82,7 +82,7 @@ pub(crate) struct Waiters {
 }
 
 impl Waiters {
-    /// Adds a bell. It is removed after its owner was dropped.
+    /// Adds a reader. It is removed after its owner was dropped.
     pub(crate) fn add(&self, notify: &Arc<Notify>) {
         let mut waiters = self.waiters.lock();
         waiters.retain(|notify| notify.strong_count() > 0);
@@ -108,7 +108,7 @@ impl Waiters {
         self.waiting.load(Ordering::SeqCst) > 0
     }
 
-    /// Rings the bells after the high watermark was stored. Costs nothing if no reader sleeps.
+    /// Wakes the readers after the high watermark was stored. Costs nothing if no reader sleeps.
     pub(crate) fn notify(&self) {
         if self.are_waiting() {
             let added: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();

@@ -30,15 +30,15 @@ pub(crate) enum Rank {
     Commits,
     /// A compaction of a log: `log::compact`.
     Compaction,
-    /// The lanes of a producer to topics that took the place of deleted ones: `producer::by_topic`.
+    /// The queues of a producer to topics that took the place of deleted ones: `producer::by_topic`.
     LaterTopics,
     /// A partition, while it is opened or closed: `topic::Slot`.
     Partition,
     /// The transactional ids of a store: `txn`.
     TransactionalIds,
-    /// The transaction of one such id: `txn::slot`. A thread that drains a lane takes it, and may do so while it
+    /// The transaction of one such id: `txn::slot`. A thread that drains a queue takes it, and may do so while it
     /// has the right to sync a log. Who holds it waits at most for a sync of `__transaction_state`, which has no
-    /// lanes.
+    /// queues.
     Transaction,
     /// The file names of closed segments, while they are removed or given to other files: `log::Log`.
     /// Retention locks those of several logs.
@@ -87,7 +87,7 @@ pub(crate) enum Rank {
     SegmentIndex,
     /// The memory map of a segment: `segment::read`.
     SegmentMap,
-    /// The lanes of a producer with batches that wait for `linger.ms`: `producer::lingering`.
+    /// The queues of a producer with batches that wait for `linger.ms`: `producer::lingering`.
     Lingering,
     /// What retention does next: `store::maintenance::retention`.
     Cleaner,

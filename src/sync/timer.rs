@@ -54,7 +54,7 @@ impl Timer {
             notice => time.min(Duration::from_micros(notice)),
         };
         let until = micros(now.saturating_add(time));
-        // If the thread was woken since the announcement, the bell has been rung.
+        // If the thread was woken since the announcement, the wait ends at once.
         let _ = self.until.compare_exchange(u64::MAX, until, Ordering::SeqCst, Ordering::SeqCst);
         self.notify.wait_until(std::time::Instant::now() + time);
         self.until.store(0, Ordering::SeqCst);
@@ -86,7 +86,7 @@ mod tests {
         wake.wake_by(at(1), at(1));
         wake.prepare_sleep();
         wake.wake_by(at(10), at(9_999));
-        // The bell was rung, so the sleep ends at once.
+        // The thread was woken, so the sleep ends at once.
         wake.sleep(at(10), at(3_600));
         assert_eq!(wake.until.load(Ordering::SeqCst), 0);
     }

@@ -247,7 +247,7 @@ impl TopicInner {
             .into()
     }
 
-    /// Returns the bells that wake readers of a partition. They outlive its log.
+    /// Returns the list of waiting readers of a partition. It outlives its log.
     pub(crate) fn waiters(&self, partition: i32) -> Result<&Arc<Waiters>> {
         Ok(&self.slot(partition)?.waiters)
     }

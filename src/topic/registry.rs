@@ -108,7 +108,7 @@ impl Topics {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Returns the bells that ring after such a change.
+    /// Returns the list of those who wait for such a change.
     pub(crate) fn changes(&self) -> &Waiters {
         &self.changes
     }

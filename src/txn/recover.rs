@@ -290,7 +290,7 @@ fn end_in(
     for (producer_id, entry) in open_in(log)? {
         let Some((kind, epoch)) = verdict(producer_id, &entry) else { continue };
         // Partitions refuse markers of an earlier coordinator.
-        Markers::append(&log, &[(producer_id, epoch)], kind, entry.coordinator_epoch.max(0))?;
+        Markers::append(log, &[(producer_id, epoch)], kind, entry.coordinator_epoch.max(0))?;
         ended.push(Ended { topic: log.topic().to_owned(), partition: log.partition(), producer_id });
     }
     if !ended.is_empty() {

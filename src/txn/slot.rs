@@ -100,7 +100,7 @@ struct TxnPartition {
     marker: Option<Offset>,
 }
 
-/// What the list of transactions shows.
+/// A transaction as the list of transactions shows it.
 pub(super) struct TxnSummary {
     pub(super) state: StateValue,
     /// How long the transaction has been open.

@@ -24,7 +24,7 @@ use crate::record::{
 };
 use crate::types::Offset;
 
-/// What happens to the records of closed segments.
+/// A change to the records of closed segments.
 #[cfg(any(feature = "events", feature = "encryption"))]
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change<'c> {
@@ -35,7 +35,7 @@ pub(super) enum Change<'c> {
     Encrypt(&'c LogCipher),
 }
 
-/// What a pass uses to filter all of its batches.
+/// The rules by which a pass filters all of its batches.
 #[derive(Debug)]
 pub(super) struct FilterRules<'r> {
     pub(super) map: &'r OffsetMap,

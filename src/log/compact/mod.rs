@@ -94,7 +94,7 @@ pub struct CompactionReport {
     pub time: Duration,
 }
 
-/// What a log remembers about its compactions.
+/// The state of a log's compactions.
 #[derive(Debug)]
 pub(crate) struct CompactionState {
     running: Mutex<()>,

@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::config::TopicConfig;
 use crate::types::Offset;
 
-/// What is needed to decide about a closed segment.
+/// The sizes and times of a closed segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SegmentInfo {
     pub(crate) base: Offset,

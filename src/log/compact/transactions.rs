@@ -7,7 +7,7 @@ use crate::record::{BatchHeader, ControlType};
 use crate::segment::AbortedTxn;
 use crate::types::Offset;
 
-/// What is known at the current offset. Batches are read from low offsets to high ones.
+/// The transactions at the current offset. Batches are read from low offsets to high ones.
 #[derive(Debug, Default)]
 pub(super) struct TransactionTracker {
     /// Aborted transactions that begin after the current offset, by their first offset.

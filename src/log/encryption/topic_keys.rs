@@ -28,7 +28,7 @@ const VERSION_LINE: &str = "logstead-keys 1";
 /// The search for a known key ends when it has found this many unknown ones.
 const UNKNOWN_MAX: usize = 1_024;
 
-/// What a log knows about the store's keyring.
+/// Whether a log has accepted the store's keyring.
 #[derive(Debug, Default)]
 pub(super) struct KeyringCheck {
     is_accepted: AtomicBool,

@@ -13,7 +13,7 @@ pub(crate) enum Need {
     Now,
 }
 
-/// What logs, topics, groups and transactions need from their store. They call it with no lock held.
+/// The calls of logs, topics, groups and transactions to their store. They are made with no lock held.
 pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes and compacts what it can, and waits for that. Returns true if this freed space.
     fn free_space(&self, need: Need) -> bool;

@@ -1,4 +1,4 @@
-//! What all logs of a store share.
+//! The state that all logs of a store share.
 
 pub(crate) mod cleaner;
 pub(crate) mod hooks;
@@ -96,7 +96,7 @@ pub(crate) struct FlushScheduler {
     pub(crate) timer: Timer,
 }
 
-/// What a store knows about all its producers.
+/// The producers of a store.
 #[derive(Debug, Default)]
 pub(crate) struct ProducerRegistry {
     pub(crate) names: Arc<ProducerNames>,

@@ -25,7 +25,7 @@ pub(crate) struct OpenedLog {
     pub(crate) again: bool,
 }
 
-/// What was noted and not handled yet, in order.
+/// The logs that were opened and not checked yet, in order.
 #[derive(Debug, Default)]
 struct UncheckedLogs {
     logs: Vec<OpenedLog>,

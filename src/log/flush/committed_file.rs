@@ -31,7 +31,7 @@ pub(crate) struct Committed {
     pub(crate) end_offset: Offset,
 }
 
-/// What the file tells a reader in another process.
+/// The content of the file, for a reader in another process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileContent {
     Absent,

@@ -36,7 +36,7 @@ struct RoundQueue {
 #[derive(Debug)]
 pub(crate) struct SyncRequest {
     parts: Vec<SyncTarget>,
-    /// Set once the goal is reached, or has failed.
+    /// Set once the request is met, or has failed.
     failed: OnceLock<Arc<SyncErrors>>,
 }
 
@@ -110,7 +110,7 @@ impl SyncTarget {
 }
 
 impl SyncRounds {
-    /// Waits until the goal is reached or has failed, and syncs for other threads too if no other thread does.
+    /// Waits until the request is met or has failed, and syncs for other threads too if no other thread does.
     /// Returns false if the time was up first.
     pub(in crate::log) fn sync(
         &self,
@@ -133,7 +133,7 @@ impl SyncRounds {
         queue.waiting.push(Arc::clone(request));
         while queue.is_syncing {
             let in_time = self.moved.wait_until(&mut queue, deadline);
-            // The round that has just ended may have included this goal, or synced the same records.
+            // The round that has just ended may have included this request, or synced the same records.
             let is_over = request.is_over();
             if is_over || !in_time {
                 queue.waiting.retain(|other| !Arc::ptr_eq(other, request));
@@ -148,7 +148,7 @@ impl SyncRounds {
         let round = Round { rounds: self, leader: request, requests, began: Instant::now() };
         let failed = Arc::new(sync_all_of(pool, &round.requests));
         for request in &round.requests {
-            // If the goal was reached already, this is ignored.
+            // If the request was met already, this is ignored.
             let _ = request.failed.set(Arc::clone(&failed));
         }
         true
@@ -181,7 +181,7 @@ impl Drop for Round<'_> {
     }
 }
 
-/// Syncs the logs of these goals, each log once.
+/// Syncs the logs of these requests, each log once.
 fn sync_all_of(pool: &ThreadPool, round: &[Arc<SyncRequest>]) -> SyncErrors {
     let mut parts: BTreeMap<u64, SyncTarget> = BTreeMap::new();
     for part in round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached()) {

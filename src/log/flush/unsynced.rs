@@ -42,7 +42,7 @@ const SEALED_MAX: usize = 16;
 /// A value of `since_ms`.
 const AT_ONCE: u64 = 1;
 
-/// What a sync is going to cover. It is put back if the sync cannot begin.
+/// The work that a sync has taken on. It is put back if the sync cannot begin.
 pub(in crate::log) struct Covered {
     since_ms: u64,
     pub(in crate::log) sealed: Vec<Arc<Segment>>,

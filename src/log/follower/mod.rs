@@ -53,7 +53,7 @@ const PAUSE: Duration = Duration::from_millis(1);
 /// How many indexes of closed segments are kept in memory if they cannot be mapped.
 const INDEXES_MAX: usize = 8;
 
-/// What a log needs to follow its writer.
+/// The state of a log that follows its writer.
 #[derive(Debug)]
 pub(super) struct FollowerState {
     state: Mutex<FollowerProgress>,

@@ -1,8 +1,8 @@
 //! Finds new records for waiting readers in a read-only store. No thread of this process writes there, so
-//! nothing else would ring their bells.
+//! nothing else would wake them.
 //!
 //! A thread (`logstead-follow`, which starts when a reader first waits) waits until the system reports a
-//! change in the directory of a log that has waiting readers. Then it checks the log and rings the bells.
+//! change in the directory of a log that has waiting readers. Then it checks the log and wakes them.
 //! Directories for which the system reports nothing are checked every [`FOLLOW_INTERVAL`]. On hosts without
 //! threads, waiting readers and `maintain` check them.
 //!

@@ -21,7 +21,7 @@ const MERGED: usize = 8;
 /// With more files than this, they are merged even if records arrive faster than they are indexed.
 const RUNS_MAX: usize = 64;
 
-/// What [`KeyIndex::maintain`] found.
+/// The result of [`KeyIndex::maintain`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct MaintenanceResult {
     /// Records were committed since the last call.

@@ -161,7 +161,7 @@ impl SearchTerm {
     }
 }
 
-/// What is indexed, and how it is hashed.
+/// The fields that are indexed, and their hash function.
 #[derive(Debug)]
 struct IndexSpec {
     by: IndexedBy,

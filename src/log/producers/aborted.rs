@@ -52,7 +52,7 @@ fn unknown(doubt: &Doubt, offsets: Range<Offset>) -> Error {
     ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into()
 }
 
-/// What the batches of one segment say about its transactions.
+/// The transactions of one segment, according to its batches.
 #[derive(Debug, Default)]
 pub(super) struct SegmentTransactions {
     aborted: Vec<AbortedTxn>,

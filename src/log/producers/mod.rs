@@ -57,7 +57,7 @@ pub(crate) struct Producers {
     lacks_aborted: AtomicBool,
 }
 
-/// What is known about a log's producers.
+/// The state of a log's producers, and its snapshots.
 #[derive(Debug)]
 pub(super) struct ProducerCache {
     /// The state at the end of the log, or `None` if it was not loaded yet.
@@ -81,7 +81,7 @@ impl ProducerCache {
     }
 }
 
-/// What an append does with its first batch.
+/// Whether the first batch of an append is new.
 pub(super) enum FirstBatch {
     Append,
     /// The log already contains it, from this offset on.

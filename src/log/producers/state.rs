@@ -112,7 +112,7 @@ impl ProducerEntry {
     }
 }
 
-/// What to do with a batch.
+/// Whether a batch is new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SequenceCheck {
     Append,

@@ -42,7 +42,7 @@ const CLOSED_MAX: usize = 64;
 /// The largest total size of these segments. Their indexes are in memory until they are written.
 const CLOSED_BYTES_MAX: u64 = 64 << 20;
 
-/// What the store knows about a partition before it is opened.
+/// Facts about a partition from the files in the root of its store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenHints {
     pub(crate) recovery_point: Option<Offset>,

@@ -36,7 +36,7 @@ pub trait GroupPositions: Send + Sync {
     fn position(&self, group: &str, topic: &str, partition: i32) -> Result<Option<Offset>>;
 }
 
-/// What retention knows about a segment.
+/// The offsets and the size of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentView {
     pub(crate) base: Offset,
@@ -96,7 +96,7 @@ pub(crate) fn stamp(
     })
 }
 
-/// What the decisions about a log depend on.
+/// The limits and the offsets on which the decisions about a log depend.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RetentionRules {
     /// Whether `cleanup.policy` contains `delete`.
@@ -109,7 +109,7 @@ pub(crate) struct RetentionRules {
     pub(crate) held: Option<Held>,
 }
 
-/// What a hold keeps for its slowest group.
+/// The slowest group of a hold, and the bounds of that hold.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Held {
     pub(crate) group: String,

@@ -33,7 +33,7 @@ use crate::types::Offset;
 /// The newest format that is written. Kafka reads later ones in the same way.
 const NEWEST_FORMAT: i8 = 2;
 
-/// What other files say about a partition.
+/// The state of a partition according to other files.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claims {
     /// Whether the store was closed in order, so that everything is committed.

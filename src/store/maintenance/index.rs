@@ -1,7 +1,7 @@
 //! Keeps the indexes by keys and headers close to the ends of their logs, on the thread that cleans.
 //!
 //! While records are committed, this looks at the logs ten times a second. When nothing is committed any more, it
-//! waits like a reader until a bell rings. So appends do nothing for the indexes, and an idle store does not wake up.
+//! waits like a reader until it is notified. So appends do nothing for the indexes, and an idle store does not wake up.
 
 use std::task::Wake;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(super) struct Indexer {
     due: Mutex<Duration>,
 }
 
-/// The partitions whose bells wake this work.
+/// The partitions that wake this work.
 #[derive(Default)]
 struct IndexWaiter {
     notify: Arc<Notify>,
@@ -75,14 +75,14 @@ impl Indexer {
         let pause = match (&done, has_more) {
             (Err(_), _) => PAUSE_AFTER_ERROR,
             (_, true) => Duration::ZERO,
-            // After an append that is not committed yet, a bell would ring again at the next one.
+            // After an append that is not committed yet, the next one would wake this thread again.
             _ if has_grown || was_requested => PAUSE,
             _ if logs.is_empty() => Duration::MAX,
             _ if !self.has_thread => PAUSE,
             _ => {
                 watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
                 watch.add(&logs);
-                // Records that were committed before the bells were hung have rung none.
+                // Records that were committed before this registration have woken nobody.
                 match logs.iter().any(|log| log.key_index().has_grown()) {
                     true => PAUSE,
                     false => Duration::MAX,
@@ -117,7 +117,7 @@ impl Drop for IndexWaiter {
     }
 }
 
-/// Wakes the thread that cleans when a bell rings.
+/// Wakes the thread that cleans when records are committed.
 struct RequestIndexing(Weak<LogEnv>);
 
 impl Wake for RequestIndexing {

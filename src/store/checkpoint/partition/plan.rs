@@ -18,7 +18,7 @@ const COMPARED_BYTES: u64 = 4_096;
 /// How much memory the indexes may have that the check makes on its way. Others are made again when they are written.
 const INDEX_BYTES_MAX: usize = 64 << 20;
 
-/// What happens to a segment in the copy.
+/// The way in which a segment gets into the copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Keep,
