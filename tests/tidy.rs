@@ -6,6 +6,7 @@
 //! - `unsafe` is allowed only in `storage/mmap.rs`, and file system calls only in `storage/`.
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
+//! - No two files import each other, and the features of a log do not add methods to `Log`.
 //! - No test sleeps. It waits for an event or uses a manual clock.
 //!
 //! The rules for layers and the file system do not apply to code under `#[cfg(test)]`; the others apply
@@ -13,6 +14,9 @@
 //! test modules.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "the test reads the source files")]
+
+#[path = "tidy/structure.rs"]
+mod structure;
 
 use std::fs;
 use std::path::{Path, PathBuf};
