@@ -52,7 +52,11 @@ fn all(store: &Store, topic: &str) -> BTreeMap<i64, (Vec<u8>, Vec<u8>)> {
 /// Writes the values in three ways, with few distinct keys, and reads them before and after a compaction.
 fn accepted_is_read(codec: Compression, level: Option<i32>, values: &[Vec<u8>]) {
     let store = Store::in_memory().unwrap();
-    let plain = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).max_message_bytes(64 << 20);
+    // With a size of its own no segment is closed, so only the test compacts.
+    let plain = TopicConfig::default()
+        .segment_bytes(1 << 29)
+        .cleanup_policy(Cleanup::COMPACT)
+        .max_message_bytes(64 << 20);
     let sent = store.create_topic("sent", plain.clone()).unwrap();
     // `Partition::append` compresses with the topic's codec.
     let appended = store.create_topic("appended", plain.clone().compression(codec)).unwrap();
