@@ -5,6 +5,8 @@ use std::ops::Range;
 
 use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::keyring::ask;
+#[cfg(feature = "events")]
+use super::prepared::Prepared;
 use super::{Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{
@@ -256,6 +258,26 @@ impl LogCipher {
 
     fn changed(&self, offset: Offset) -> Error {
         ErrorKind::Forged { topic: self.topic.to_string(), partition: self.partition, offset }.into()
+    }
+
+    #[cfg(feature = "events")]
+    pub(crate) fn prepare_keys<'k>(
+        &self,
+        record_keys: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Result<Prepared> {
+        let keys = record_keys.into_iter().map(|name| Ok((name.to_owned(), self.key_for(Some(name))?)));
+        Ok(Prepared::new(keys.collect::<Result<_>>()?))
+    }
+
+    /// Returns true if one of the keys was deleted since they were prepared.
+    #[cfg(feature = "events")]
+    pub(crate) fn is_outdated(&self, prepared: &Prepared) -> Result<bool> {
+        for key in prepared.keys() {
+            if matches!(self.find(key.id())?, KeyLookup::Erased) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 

@@ -6,8 +6,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 
-use super::{Key, KeyLookup, LogCipher};
-use crate::error::Result;
+use super::Key;
 use crate::sync::{Arc, thread_local};
 
 thread_local! {
@@ -20,6 +19,14 @@ thread_local! {
 pub(crate) struct Prepared(Option<Arc<HashMap<Vec<u8>, Key>>>);
 
 impl Prepared {
+    pub(super) fn new(keys: HashMap<Vec<u8>, Key>) -> Prepared {
+        Prepared(Some(Arc::new(keys)))
+    }
+
+    pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
+        self.0.iter().flat_map(|keys| keys.values())
+    }
+
     /// Returns the id of the key for this record key.
     pub(crate) fn id_of(&self, record_key: &[u8]) -> Option<[u8; 8]> {
         Some(self.0.as_ref()?.get(record_key)?.id().to_bytes())
@@ -43,24 +50,4 @@ impl Prepared {
 /// Returns the key for a record if this thread is inside [`Prepared::use_for`].
 pub(super) fn key_of(record_key: Option<&[u8]>) -> Option<Key> {
     IN_USE.try_with(|keys| keys.borrow().0.as_ref()?.get(record_key?).cloned()).ok().flatten()
-}
-
-impl LogCipher {
-    pub(crate) fn prepare_keys<'k>(
-        &self,
-        record_keys: impl IntoIterator<Item = &'k [u8]>,
-    ) -> Result<Prepared> {
-        let keys = record_keys.into_iter().map(|name| Ok((name.to_owned(), self.key_for(Some(name))?)));
-        Ok(Prepared(Some(Arc::new(keys.collect::<Result<_>>()?))))
-    }
-
-    /// Returns true if one of the keys was deleted since they were prepared.
-    pub(crate) fn is_outdated(&self, prepared: &Prepared) -> Result<bool> {
-        for key in prepared.0.iter().flat_map(|keys| keys.values()) {
-            if matches!(self.find(key.id())?, KeyLookup::Erased) {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
 }

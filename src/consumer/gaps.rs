@@ -55,7 +55,8 @@ impl Consumer {
     /// whenever retention or [`Store::delete_records`](crate::Store::delete_records) has passed the position in a
     /// partition.
     ///
-    /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::PartitionMetrics::missed) counts all of them.
+    /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::PartitionMetrics::missed)
+    /// counts all of them.
     ///
     /// ```
     /// # use std::time::Duration;

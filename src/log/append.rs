@@ -164,8 +164,8 @@ impl Log {
         appended
     }
 
-    /// Appends all batches like [`Log::append_without_notifying`], and waits for a sync where one has to come first. `end`
-    /// becomes the end of the last appended batch, also if a later one fails.
+    /// Appends all batches like [`Log::append_without_notifying`], and waits for a sync where one has to come first.
+    /// `end` becomes the end of the last appended batch, also if a later one fails.
     pub(crate) fn append_all_without_notifying(
         self: &Arc<Self>,
         batches: &mut [Sealed],

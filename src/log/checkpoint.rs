@@ -2,12 +2,12 @@
 //! a copy.
 //!
 //! Invariants:
-//! - A [`LogSnapshot`] is committed, and durable in its log too. So neither a crash nor a recovery removes anything that a
-//!   copy has.
+//! - A [`LogSnapshot`] is committed, and durable in its log too. So neither a crash nor a recovery removes anything
+//!   that a copy has.
 //! - It does not change: all segments but the last are closed, and the last one only grows after `position`. Segments
 //!   that retention or compaction remove later stay readable.
-//! - In a read-only store, only a log that [`open_snapshot`](super::open_snapshot) has opened is copied, because its files do not
-//!   change.
+//! - In a read-only store, only a log that [`open_snapshot`](super::open_snapshot) has opened is copied, because its
+//!   files do not change.
 
 use std::path::Path;
 

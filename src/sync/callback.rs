@@ -5,8 +5,8 @@
 //! - A thread that leads a sync, drains a queue or runs a user's function is [`Busy`]: closing a store would
 //!   wait for it. The user's values that it drops ([`drop_user_value`]) may own the last handle of a store. The store
 //!   is then closed when the thread is idle ([`when_idle`]).
-//! - A thread that holds a lock under which no user code may run has a [`DelayedNotifications`]. It calls hooks and wakes
-//!   readers when the hold ends.
+//! - A thread that holds a lock under which no user code may run has a [`DelayedNotifications`]. It calls hooks and
+//!   wakes readers when the hold ends.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;

@@ -7,8 +7,8 @@
 /// that stand below it. Locks without a rank of their own stand near the end, and a thread takes one of them
 /// at a time.
 ///
-/// The right to sync a log (`log::flush::group_commit::LeaderGuard`) is no lock and is not checked. A thread may wait for it while
-/// it holds locks down to [`Rank::FileNames`]. The thread that has it takes only locks below that one.
+/// The right to sync a log (`log::flush::group_commit::LeaderGuard`) is no lock and is not checked. A thread may wait
+/// for it while it holds locks down to [`Rank::FileNames`]. The thread that has it takes only locks below that one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     /// What an event store knows of its streams, while it appends: `events::heads`.

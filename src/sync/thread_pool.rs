@@ -50,8 +50,8 @@ impl ThreadPool {
         ThreadPool { handles: Some(Mutex::default()), ..ThreadPool::new(name, threads_max) }
     }
 
-    /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If some
-    /// fail, returns the error of the first such item.
+    /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If
+    /// some fail, returns the error of the first such item.
     pub(crate) fn for_each<T: Send + 'static>(
         &self,
         items: Vec<T>,

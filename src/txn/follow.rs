@@ -2,8 +2,9 @@
 //!
 //! The markers of a committed transaction are written after the decision, one partition after the other. If the
 //! writer is killed meanwhile, some are missing until a program opens the store for writing. So readers of committed
-//! records go by the decisions: see `log::producers::stable_offset`. As long as there is a writer, only those count that it has
-//! synced. If there is none, what it has written last counts too, after a sync, because a recovery would find it.
+//! records go by the decisions: see `log::producers::stable_offset`. As long as there is a writer, only those count
+//! that it has synced. If there is none, what it has written last counts too, after a sync, because a recovery would
+//! find it.
 
 use std::time::Duration;
 

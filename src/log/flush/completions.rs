@@ -52,8 +52,8 @@ impl Log {
         self.run_completions();
     }
 
-    /// Calls the completions whose outcome is known. If this thread has a [`callback::DelayedNotifications`], this happens
-    /// when it ends.
+    /// Calls the completions whose outcome is known. If this thread has a [`callback::DelayedNotifications`], this
+    /// happens when it ends.
     pub(crate) fn run_completions(self: &Arc<Self>) {
         // No completion is missed: the high watermark was moved before this, and a thread that adds a
         // completion reads it afterwards.

@@ -1,8 +1,9 @@
 //! Where readers of committed records stop: before the first transaction whose outcome is not shown yet.
 //!
-//! In a writable store, the outcome of a transaction is shown in all its partitions at one moment: [`show`](super::markers::show). A reader
-//! of several partitions can ask for all their ends at one moment, too: [`stable_ends`]. A commit counts even
-//! where its marker is missing, for example because the disk is full: [`show_commits`](super::markers::show_commits).
+//! In a writable store, the outcome of a transaction is shown in all its partitions at one moment:
+//! [`show`](super::markers::show). A reader of several partitions can ask for all their ends at one moment, too:
+//! [`stable_ends`]. A commit counts even where its marker is missing, for example because the disk is full:
+//! [`show_commits`](super::markers::show_commits).
 //!
 //! A read-only store reads the markers that another process has written. If that process was killed, some may be
 //! missing. So the store also asks which transactions are decided, and does not wait for their markers. If no process

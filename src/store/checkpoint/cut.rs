@@ -52,7 +52,8 @@ impl Checkpointer<'_> {
             PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
             (topics, usable(&catalog), pending)
         };
-        // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the errors.
+        // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the
+        // errors.
         let _ = self.env.pool.for_each(logs, |log| log.sync_all());
         let finish = |pending: Vec<Result<PendingSnapshot>>| {
             pending.into_iter().map(|pending| pending?.finish()).collect()

@@ -1,8 +1,8 @@
 //! Makes a copy of a store while it is being written to.
 //!
 //! This takes a [`cut`] of the store. For each of its partitions it checks the bytes that the copy lacks, creates hard
-//! links to the closed segments, and copies the rest ([`partition`]). Then it writes the files of the root directory, the
-//! catalog and the marker ([`target`]). Finally it removes what the cut does not have.
+//! links to the closed segments, and copies the rest ([`partition`]). Then it writes the files of the root directory,
+//! the catalog and the marker ([`target`]). Finally it removes what the cut does not have.
 //!
 //! Invariants:
 //! - While a partition is copied, only its file names are locked. Appends, commits and reads do not wait for this lock.

@@ -91,8 +91,8 @@ impl<'s> PartitionCopier<'s> {
         Ok(())
     }
 
-    /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id` is
-    /// that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
+    /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id`
+    /// is that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
     /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
     pub(super) fn copy_partition(
         &mut self,
