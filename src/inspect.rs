@@ -1,22 +1,57 @@
-//! For the command line tool: describes stored batches in the format of Kafka's `kafka-dump-log`, and reads
-//! encrypted topics without their keys. Other programs read records instead.
+//! For the command line tool: describes stored batches as Kafka's `kafka-dump-log` does or as JSON, reads encrypted
+//! topics without their keys, and makes headers whose names are any bytes. Other programs read records instead.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-use crate::Partition;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::control::coordinator_epoch;
 use crate::record::{
     BatchHeader, Compression, ControlType, RawRecord, RecordIter, check_records, decompress,
     increment_sequence, parse_zeroed, verify_crc,
 };
+use crate::{Headers, Partition};
 
 /// Returns a handle that also works without the keys of encrypted topics. Its methods `read`, `scan` and `last` return
 /// neither values nor headers there.
 pub fn without_values(mut partition: Partition) -> Partition {
     partition.without_values = true;
     partition
+}
+
+/// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot
+/// have a name that is not UTF-8, but these can.
+pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]) -> Vec<u8> {
+    fn length(out: &mut Vec<u8>, length: Option<usize>) {
+        let mut zigzag = length.map_or(1, |length| length << 1);
+        while zigzag >= 0x80 {
+            out.push(zigzag as u8 | 0x80);
+            zigzag >>= 7;
+        }
+        out.push(zigzag as u8);
+    }
+    // The attributes, the two deltas, and the lengths of the key and the value.
+    let mut body = vec![0, 0, 0, 1, 1];
+    length(&mut body, Some(headers.len()));
+    for (name, value) in headers {
+        for field in [Some(name.as_ref()), value.as_ref().map(V::as_ref)] {
+            length(&mut body, field.map(<[u8]>::len));
+            body.extend_from_slice(field.unwrap_or_default());
+        }
+    }
+    let mut record = Vec::new();
+    length(&mut record, Some(body.len()));
+    record.append(&mut body);
+    record
+}
+
+/// Returns the headers that [`encode_headers`] has encoded, or `None` for other bytes.
+pub fn decode_headers(encoded: &[u8]) -> Option<Headers<'_>> {
+    RecordIter::new(encoded).next().map(|record| record.headers).filter(|headers| headers.check().is_ok())
 }
 
 /// How much is printed about a batch.
@@ -92,28 +127,102 @@ pub fn describe_batch(bytes: &[u8], position: u64, detail: Detail, lines: &mut V
     describe_records(&header, bytes, detail, lines) && is_sound
 }
 
+/// Returns what [`describe_batch`] prints as a JSON object, with keys and values in base64. The field `valid` is
+/// `false` if the batch is damaged.
+pub fn batch_json(bytes: &[u8], position: u64, detail: Detail) -> Value {
+    let Some(header) = header_of(bytes) else { return json!({ "position": position, "valid": false }) };
+    let mut is_sound = verify_crc(bytes, &header).is_ok();
+    let mut batch = json!({
+        "position": position, "bytes": header.size(), "magic": header.magic, "crc": header.crc,
+        "last_offset": header.last_offset(), "max_timestamp": header.max_timestamp,
+        "timestamp_type": (header.magic > 0).then(|| header.timestamp_type().to_string()),
+        "compression": header.compression().to_string(),
+    });
+    if !header.is_legacy() {
+        for (name, value) in [
+            ("base_offset", json!(header.base_offset)),
+            ("count", json!(header.count)),
+            ("base_sequence", json!(header.base_sequence)),
+            ("producer_id", json!(header.producer_id)),
+            ("producer_epoch", json!(header.producer_epoch)),
+            ("leader_epoch", json!(header.leader_epoch)),
+            ("transactional", json!(header.is_transactional())),
+            ("control", json!(header.is_control())),
+            ("delete_horizon_ms", json!(header.delete_horizon())),
+        ] {
+            batch[name] = value;
+        }
+    }
+    if detail != Detail::Batch && !header.is_legacy() {
+        let mut records = Vec::new();
+        if let Err((_, why)) =
+            each_record(&header, bytes, |record| records.push(record_json(&header, record, detail)))
+        {
+            (batch["damage"], is_sound) = (why.into(), false);
+        }
+        batch["records"] = records.into();
+    }
+    batch["valid"] = is_sound.into();
+    batch
+}
+
+fn record_json(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail) -> Value {
+    let names: Vec<_> = record.headers.iter_bytes().map(|(name, _)| String::from_utf8_lossy(name)).collect();
+    let mut described = json!({
+        "offset": header.base_offset + i64::from(record.offset_delta),
+        "timestamp": header.timestamp(record.timestamp_delta), "header_names": names,
+        "key_bytes": record.key.map(<[u8]>::len), "value_bytes": record.value.map(<[u8]>::len),
+    });
+    if header.is_control() {
+        described["marker"] = marker(record).into();
+    } else if detail == Detail::Contents {
+        described["key"] = record.key.map(|key| STANDARD.encode(key)).into();
+        described["value"] = record.value.map(|value| STANDARD.encode(value)).into();
+    }
+    described
+}
+
 /// Describes the records of a batch up to the first one that cannot be read. Kafka's tool ends with an exception there;
 /// this adds a line with the cause. Returns `false` if the records are damaged.
 fn describe_records(header: &BatchHeader, bytes: &[u8], detail: Detail, lines: &mut Vec<u8>) -> bool {
-    let section = match header.compression() {
-        Compression::None => Ok(Cow::from(bytes.get(BATCH_HEADER_BYTES..header.size()).unwrap_or_default())),
-        _ => decompress(header, bytes).map(Cow::from),
-    };
-    let mut left = header.count;
-    let checked = section.and_then(|section| {
-        let records = RecordIter::new(&section).take(header.count as usize);
-        for record in records.take_while(|record| record.headers.check().is_ok()) {
-            describe_record(header, &record, detail, lines);
-            left -= 1;
-        }
-        check_records(header, &section)
-    });
-    if let (Err(why), 1..) = (&checked, left) {
+    let checked = each_record(header, bytes, |record| describe_record(header, record, detail, lines));
+    if let Err((left @ 1.., why)) = &checked {
         lines.extend_from_slice(
             format!("| {left} of {} records cannot be read: {why}\n", header.count).as_bytes(),
         );
     }
     checked.is_ok()
+}
+
+/// Calls `see` for the records of a batch. If they are damaged, it returns how many it has left out, and the cause.
+fn each_record(
+    header: &BatchHeader,
+    bytes: &[u8],
+    mut see: impl FnMut(&RawRecord<'_>),
+) -> Result<(), (i64, String)> {
+    let section = match header.compression() {
+        Compression::None => Ok(Cow::from(bytes.get(BATCH_HEADER_BYTES..header.size()).unwrap_or_default())),
+        _ => decompress(header, bytes).map(Cow::from),
+    };
+    let mut left = i64::from(header.count);
+    let checked = section.and_then(|section| {
+        let records = RecordIter::new(&section).take(header.count as usize);
+        for record in records.take_while(|record| record.headers.check().is_ok()) {
+            see(&record);
+            left -= 1;
+        }
+        check_records(header, &section)
+    });
+    checked.map(drop).map_err(|why| (left, why.to_string()))
+}
+
+/// Returns how a control record ends its transaction.
+fn marker(record: &RawRecord<'_>) -> Option<&'static str> {
+    match record.key.map(ControlType::parse) {
+        Some(Ok(ControlType::Abort)) => Some("ABORT"),
+        Some(Ok(ControlType::Commit)) => Some("COMMIT"),
+        _ => None,
+    }
 }
 
 /// Returns the sequence number of a record, or -1 if it has none. Only a damaged header has other negative numbers.
@@ -140,13 +249,8 @@ fn describe_record(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail,
         names.collect::<Vec<_>>().join(","),
     );
     if header.is_control() {
-        let marker = match record.key.map(ControlType::parse) {
-            Some(Ok(ControlType::Abort)) => Some("ABORT"),
-            Some(Ok(ControlType::Commit)) => Some("COMMIT"),
-            _ => None,
-        };
         let epoch = record.value.and_then(|value| coordinator_epoch(value).ok());
-        if let (Some(marker), Some(epoch)) = (marker, epoch) {
+        if let (Some(marker), Some(epoch)) = (marker(record), epoch) {
             let _ = write!(line, " endTxnMarker: {marker} coordinatorEpoch: {epoch}");
         }
     } else if detail == Detail::Contents {

@@ -1,16 +1,18 @@
 //! The commands `create`, `alter`, `delete`, `compact` and `retention`, which change topics. They lock the
 //! store, so no other program may have it open for writing.
 
-use logstead::{ErrorKind, Store, TopicConfig};
+use logstead::{ErrorKind, TopicConfig};
 use serde_json::json;
 
 use crate::Common;
 use crate::failure::{Done, Failure};
-use crate::output::{self, count, size};
+use crate::output::{self, count, said, size};
+use crate::settings::{APPEND_ONLY, ENCRYPTED, INDEX_HEADERS, INDEX_KEYS, Settings};
 use crate::topics::partitions;
-use crate::when::Point;
+use crate::when::{self, Point};
 
-const ENCRYPTED: &str = "logstead.encrypted";
+/// Only the topics that use these settings have them.
+const OPTIONAL: [&str; 4] = [ENCRYPTED, APPEND_ONLY, INDEX_KEYS, INDEX_HEADERS];
 
 /// Create a topic, and the store if it does not exist
 #[derive(Debug, clap::Args)]
@@ -33,10 +35,10 @@ pub(crate) struct Create {
 impl Create {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let config = with(&TopicConfig::default().partitions(self.partitions), &self.settings)?;
-        let store = Store::open(&common.dir)?;
+        let store = common.options()?.open(&common.dir)?;
         store.create_topic(&self.topic, config)?;
         store.close()?;
-        said(common, format!("created {}", self.topic), json!({ "created": self.topic }))
+        said(common.json, format!("created {}", self.topic), &json!({ "created": self.topic }))
     }
 }
 
@@ -63,45 +65,43 @@ impl Alter {
         }
         store.alter_topic(&self.topic, with(&config, &self.settings)?)?;
         store.close()?;
-        said(common, format!("changed {}", self.topic), json!({ "changed": self.topic }))
+        said(common.json, format!("changed {}", self.topic), &json!({ "changed": self.topic }))
     }
 }
 
 /// Returns a configuration with some settings replaced. Each has the form `NAME=VALUE`.
 fn with(config: &TopicConfig, settings: &[String]) -> Result<TopicConfig, Failure> {
-    let mut properties = config.properties();
+    // This setting also changes the default of retention.ms.
+    let is_append_only =
+        settings.iter().any(|setting| setting.replace(' ', "") == format!("{APPEND_ONLY}=true"));
+    let mut properties =
+        if is_append_only { config.clone().append_only() } else { config.clone() }.properties();
     for setting in settings {
         let (name, value) = setting.split_once('=').ok_or_else(|| {
             Failure::Usage(format!(
                 "{setting:?} is not a setting; write NAME=VALUE, like retention.ms=86400000"
             ))
         })?;
-        if let (true, Some(ms)) = (name.trim().ends_with(".ms"), duration_ms(value.trim())) {
+        let (name, value) = (name.trim(), value.trim());
+        if let (true, Ok(duration)) = (name.ends_with(".ms"), when::duration(value)) {
+            let ms = duration.as_millis();
             return Err(Failure::Usage(format!(
                 "{name} is a number of milliseconds; for {value}, write {name}={ms}"
             )));
         }
-        match properties.iter_mut().find(|(known, _)| *known == name.trim()) {
-            Some((_, old)) => *old = value.trim().to_owned(),
-            // Only encrypted topics have this property.
-            None if name.trim() == ENCRYPTED => properties.push((ENCRYPTED, value.trim().to_owned())),
-            None => {
-                let names: Vec<_> = properties.iter().map(|(name, _)| *name).collect();
-                return Err(Failure::Usage(format!(
-                    "there is no setting {name:?}, only {}",
-                    names.join(", ")
-                )));
-            }
+        let mut names: Vec<_> = properties.iter().map(|(known, _)| *known).collect();
+        names.extend(
+            OPTIONAL.iter().filter(|optional| properties.iter().all(|(known, _)| known != *optional)),
+        );
+        let Some(at) = names.iter().position(|known| *known == name) else {
+            return Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", "))));
+        };
+        match properties.get_mut(at) {
+            Some((_, old)) => *old = value.to_owned(),
+            None => properties.push((names[at], value.to_owned())),
         }
     }
     Ok(TopicConfig::from_properties(properties.iter().map(|(name, value)| (*name, value.as_str())))?)
-}
-
-/// Returns the milliseconds of a duration with a unit, such as `7d`.
-fn duration_ms(text: &str) -> Option<i64> {
-    let day = jiff::SpanRelativeTo::days_are_24_hours();
-    let duration = text.parse::<jiff::Span>().ok()?.to_duration(day).ok()?;
-    i64::try_from(duration.as_millis()).ok()
 }
 
 /// Delete a topic with all its records, or its records before an offset or a time
@@ -117,19 +117,27 @@ pub(crate) struct Delete {
     /// With --before: only in these partitions
     #[arg(short, long, value_name = "N", value_delimiter = ',', requires = "before")]
     partition: Vec<i32>,
+    /// Delete the topic even if it is append-only, as event stores are
+    #[arg(long, conflicts_with = "before")]
+    force: bool,
 }
 
 impl Delete {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_existing()?;
+        let topic = store.topic(&self.topic)?;
         let Some(before) = self.before else {
+            if !self.force && Settings::of(&topic.config()).is_on(APPEND_ONLY) {
+                let why = "is append-only, so its records are meant to stay; add --force to delete it";
+                return Err(Failure::Usage(format!("{} {why}", self.topic)));
+            }
             store.delete_topic(&self.topic)?;
             store.close()?;
-            return said(common, format!("deleted {}", self.topic), json!({ "deleted": self.topic }));
+            return said(common.json, format!("deleted {}", self.topic), &json!({ "deleted": self.topic }));
         };
-        let topic = store.topic(&self.topic)?;
         let numbers =
             if self.partition.is_empty() { partitions(&topic).collect() } else { self.partition.clone() };
+        // All partitions are checked first, so that a refusal has deleted nothing.
         let mut starts = Vec::new();
         for number in numbers {
             let partition = topic.partition(number)?;
@@ -138,7 +146,10 @@ impl Delete {
                 Point::Offset(offset) => offset.min(end),
                 Point::Time(ms) => partition.offset_for_time(ms)?.map_or(end, |(offset, _)| offset),
             };
-            starts.push((number, store.delete_records(&self.topic, number, before)?));
+            starts.push((number, before));
+        }
+        for (number, start) in &mut starts {
+            *start = store.delete_records(&self.topic, *number, *start)?;
         }
         drop(topic);
         store.close()?;
@@ -219,13 +230,9 @@ impl Retention {
         let run = store.run_retention_now()?;
         store.close()?;
         said(
-            common,
+            common.json,
             format!("deleted {} segments, {}", run.segments, size(run.bytes)),
-            json!({ "segments": run.segments, "bytes": run.bytes }),
+            &json!({ "segments": run.segments, "bytes": run.bytes }),
         )
     }
-}
-
-fn said(common: &Common, text: String, value: serde_json::Value) -> Done {
-    if common.json { output::json(&value) } else { output::line(text) }
 }

@@ -132,7 +132,7 @@ impl FromKafka {
             _ => error.into(),
         })?;
         drop(broker);
-        let store = Store::open(&common.dir)?;
+        let store = common.options()?.open(&common.dir)?;
         let copied = store.take_from_broker(&self.log_dir, &self.topic, TopicConfig::keep_all())?;
         store.close()?;
         told(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))

@@ -2,11 +2,14 @@
 //! so that `diff` can compare the two.
 
 use std::fs::File;
-use std::io::{BufReader, IsTerminal as _, Read, Write as _};
+use std::io::{self, BufReader, BufWriter, IsTerminal as _, Read, StdoutLock, Write as _};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
-use logstead::inspect::{Detail, batch_size, describe_batch};
+use logstead::inspect::{Detail, batch_json, batch_size, describe_batch};
+use serde_json::{Value, json};
 
+use crate::Common;
 use crate::failure::{Done, Failure};
 use crate::output;
 
@@ -16,11 +19,13 @@ use crate::output;
 /// incomplete or its checksum is wrong. The checksum does not cover the offset, the leader epoch and the format of a
 /// batch; `logstead verify` checks more. Records that cannot be read are reported, and the output ends at a header
 /// without a valid size. Of message formats 0 and 1 only the batches are shown.
+///
+/// With --json each line is an object. Control characters are escaped if the output can reach a terminal.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead dump-log data/orders-0/00000000000000000000.log
   logstead dump-log data/orders-0/*.log --print-data-log
-  diff <(logstead dump-log X.log) <(kafka-dump-log.sh --files X.log)")]
+  diff <(logstead dump-log --raw X.log) <(kafka-dump-log.sh --files X.log)")]
 pub(crate) struct DumpLog {
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -30,53 +35,93 @@ pub(crate) struct DumpLog {
     /// Print a line for each record, with its key and its value
     #[arg(long)]
     print_data_log: bool,
+    /// Print control characters as Kafka's tool does, also to a terminal
+    #[arg(long)]
+    raw: bool,
+}
+
+/// Prints either Kafka's lines or JSON.
+struct Lines {
+    out: BufWriter<StdoutLock<'static>>,
+    is_json: bool,
+    is_escaped: bool,
+}
+
+impl Lines {
+    fn text(&mut self, lines: &[u8]) -> io::Result<()> {
+        if !self.is_escaped {
+            return self.out.write_all(lines);
+        }
+        let mut lines = lines.split_inclusive(|byte| *byte == b'\n');
+        lines.try_for_each(|line| {
+            writeln!(self.out, "{}", output::text(line.strip_suffix(b"\n").unwrap_or(line)))
+        })
+    }
+
+    fn json(&mut self, value: &Value) -> io::Result<()> {
+        writeln!(self.out, "{}", output::json_text(&value.to_string()))
+    }
+
+    fn either(&mut self, text: &str, value: &Value) -> io::Result<()> {
+        if self.is_json { self.json(value) } else { self.text(text.as_bytes()) }
+    }
+}
+
+/// Returns true if standard output is a terminal, or a pipe in a terminal, as in `| head`.
+fn may_reach_terminal() -> bool {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|out| File::from(out).metadata());
+    io::stdout().is_terminal() || io::stderr().is_terminal() && !stdout.is_ok_and(|out| out.is_file())
 }
 
 impl DumpLog {
-    pub(crate) fn run(&self) -> Done {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let is_escaped = !self.raw && may_reach_terminal();
+        let mut out = Lines { out: output::out(), is_json: common.json, is_escaped };
         let mut sound = true;
         for file in &self.files {
-            sound &= self.dump(file)?;
+            sound &= self.dump(file, &mut out)?;
+            out.out.flush()?;
         }
         if sound { Ok(()) } else { Err(Failure::Told) }
     }
 
-    fn dump(&self, file: &Path) -> Result<bool, Failure> {
+    fn dump(&self, file: &Path, out: &mut Lines) -> Result<bool, Failure> {
         let unusable = |why: String| Failure::Usage(format!("{}: {why}", file.display()));
         let name = file.file_name().and_then(|name| name.to_str()).and_then(|name| name.split_once('.'));
         let Some((Ok(base), kind @ ("log" | "index" | "timeindex"))) =
-            name.map(|(base, kind)| (base.parse(), kind))
+            name.map(|(base, kind)| (base.parse::<i64>(), kind))
         else {
             return Err(unusable("the name of a segment's file is like 00000000000000000000.log".to_owned()));
         };
         let input = File::open(file).map_err(|error| unusable(error.to_string()))?;
-        output::line(format_args!("Dumping {}", file.display()))?;
+        let start = if kind == "log" { format!("Log starting offset: {base}\n") } else { String::new() };
+        let described = json!({ "type": "file", "file": file.to_string_lossy(), "base_offset": base });
+        out.either(&format!("Dumping {}\n{start}", file.display()), &described)?;
         let mut input = BufReader::with_capacity(1 << 16, input);
+        let offset = |relative| base.saturating_add(u32::from_be_bytes(relative).into());
         match kind {
-            "log" => self.batches(file, base, &mut input),
-            "index" => entries(base, &mut input, |[a, b, c, d, p @ ..]: [u8; 8], base, first| {
-                let (offset, position) =
-                    (base + i64::from(u32::from_be_bytes([a, b, c, d])), u32::from_be_bytes(p));
-                (offset != base || first).then(|| format!("offset: {offset} position: {position}\n"))
+            "log" => return self.batches(file, &mut input, out),
+            "index" => entries(base, &mut input, out, |[a, b, c, d, p @ ..]: [u8; 8]| {
+                let (offset, position) = (offset([a, b, c, d]), u32::from_be_bytes(p));
+                let value = json!({ "type": "entry", "offset": offset, "position": position });
+                (offset, format!("offset: {offset} position: {position}\n"), value)
             }),
-            _ => entries(base, &mut input, |[a, b, c, d, e, f, g, h, o @ ..]: [u8; 12], base, first| {
-                let (time, offset) =
-                    (i64::from_be_bytes([a, b, c, d, e, f, g, h]), base + i64::from(u32::from_be_bytes(o)));
-                (offset != base || first).then(|| format!("timestamp: {time} offset: {offset}\n"))
+            _ => entries(base, &mut input, out, |[a, b, c, d, e, f, g, h, o @ ..]: [u8; 12]| {
+                let (time, offset) = (i64::from_be_bytes([a, b, c, d, e, f, g, h]), offset(o));
+                let value = json!({ "type": "entry", "offset": offset, "timestamp": time });
+                (offset, format!("timestamp: {time} offset: {offset}\n"), value)
             }),
-        }
+        }?;
+        Ok(true)
     }
 
-    fn batches(&self, file: &Path, base: i64, input: &mut impl Read) -> Result<bool, Failure> {
+    fn batches(&self, file: &Path, input: &mut impl Read, out: &mut Lines) -> Result<bool, Failure> {
         let detail = match (self.print_data_log, self.deep_iteration) {
             (true, _) => Detail::Contents,
             (_, true) => Detail::Records,
             _ => Detail::Batch,
         };
-        let unreadable = |error: std::io::Error| Failure::Data(format!("{}: {error}", file.display()));
-        let escaped = std::io::stdout().is_terminal();
-        let mut out = output::out();
-        writeln!(out, "Log starting offset: {base}")?;
+        let unreadable = |error: io::Error| Failure::Data(format!("{}: {error}", file.display()));
         let (mut position, mut batch, mut lines, mut sound) = (0, Vec::new(), Vec::new(), true);
         loop {
             let missing = HEADER_BYTES.saturating_sub(batch.len() as u64);
@@ -88,26 +133,27 @@ impl DumpLog {
             if batch.len() < size {
                 break;
             }
-            lines.clear();
-            sound &= describe_batch(&batch, position, detail, &mut lines);
-            if escaped {
-                for line in lines.split_inclusive(|byte| *byte == b'\n') {
-                    writeln!(out, "{}", output::text(line.strip_suffix(b"\n").unwrap_or(line)))?;
-                }
+            if out.is_json {
+                let mut described = batch_json(&batch, position, detail);
+                described["type"] = "batch".into();
+                sound &= described["valid"] == true;
+                out.json(&described)?;
             } else {
-                out.write_all(&lines)?;
+                lines.clear();
+                sound &= describe_batch(&batch, position, detail, &mut lines);
+                out.text(&lines)?;
             }
             position += size as u64;
             // Messages of old formats can be shorter than a header, so the buffer may already contain the
             // start of the next one.
             batch.drain(..size);
         }
-        let left = batch.len() as u64 + std::io::copy(input, &mut std::io::sink()).map_err(unreadable)?;
+        let left = batch.len() as u64 + io::copy(input, &mut io::sink()).map_err(unreadable)?;
         if left > 0 {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
-            writeln!(out, "Found {left} invalid bytes at the end of {name}")?;
+            let described = json!({ "type": "invalid", "position": position, "bytes": left });
+            out.either(&format!("Found {left} invalid bytes at the end of {name}\n"), &described)?;
         }
-        out.flush()?;
         Ok(sound && left == 0)
     }
 }
@@ -115,20 +161,22 @@ impl DumpLog {
 /// The size of a batch is in its header.
 const HEADER_BYTES: u64 = 61;
 
-/// Returns the entries of an index file. A broker can leave zeros after the last one, which are not returned.
+/// Prints the entries of an index file. `describe` returns the offset of one, its line and its JSON. A broker can leave
+/// zeros after the last entry, which are not printed.
 fn entries<const N: usize>(
     base: i64,
     input: &mut impl Read,
-    line: impl Fn([u8; N], i64, bool) -> Option<String>,
-) -> Result<bool, Failure> {
-    let mut out = output::out();
+    out: &mut Lines,
+    describe: impl Fn([u8; N]) -> (i64, String, Value),
+) -> Done {
     let (mut entry, mut first) = ([0; N], true);
-    while input.read_exact(&mut entry).is_ok()
-        && let Some(line) = line(entry, base, first)
-    {
-        out.write_all(line.as_bytes())?;
+    while input.read_exact(&mut entry).is_ok() {
+        let (offset, line, value) = describe(entry);
+        if offset == base && !first {
+            break;
+        }
+        out.either(&line, &value)?;
         first = false;
     }
-    out.flush()?;
-    Ok(true)
+    Ok(())
 }

@@ -1,10 +1,14 @@
 //! The errors of commands: the text for the user, and the exit code.
 
-use std::io;
+use std::fmt;
+use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
 use logstead::{Error, ErrorKind};
+
+use crate::output;
+use crate::rows::Refused;
 
 /// How a command ends.
 pub(crate) type Done = Result<(), Failure>;
@@ -35,6 +39,53 @@ impl From<io::Error> for Failure {
     }
 }
 
+impl From<Refused> for Failure {
+    fn from(why: Refused) -> Self {
+        Failure::Data(why.to_string())
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Failure::Store(error) => f.write_str(&explain(error).0),
+            Failure::Usage(text) | Failure::Data(text) => f.write_str(text),
+            Failure::Told => Ok(()),
+            Failure::Output(error) => write!(f, "standard output: {error}"),
+        }
+    }
+}
+
+/// Prints a line to standard error. It can quote the input, so control characters are escaped.
+pub(crate) fn warn(text: impl fmt::Display) {
+    let _ = writeln!(io::stderr(), "logstead: {}", output::text(text.to_string().as_bytes()));
+}
+
+/// Errors after which a command continues. Each is printed at once, and the exit code tells that there were some.
+#[derive(Default)]
+pub(crate) struct Problems {
+    last: Option<String>,
+}
+
+impl Problems {
+    pub(crate) fn tell(&mut self, problem: impl Into<Failure>) {
+        let text = problem.into().to_string();
+        if self.last.as_ref() != Some(&text) {
+            warn(&text);
+        }
+        self.last = Some(text);
+    }
+
+    /// Returns the value, or tells the error.
+    pub(crate) fn ok<T>(&mut self, result: logstead::Result<T>) -> Option<T> {
+        result.map_err(|error| self.tell(error)).ok()
+    }
+
+    pub(crate) fn end(self) -> Done {
+        if self.last.is_some() { Err(Failure::Told) } else { Ok(()) }
+    }
+}
+
 const DATA: u8 = 1;
 const USAGE: u8 = 2;
 
@@ -42,22 +93,21 @@ impl Failure {
     /// Prints the error to standard error and returns the exit code. If the reader of the output has closed
     /// the pipe, as `head` does, that is no error.
     pub(crate) fn tell(&self) -> ExitCode {
-        let (text, code) = match self {
+        let code = match self {
             Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => return ExitCode::SUCCESS,
             Failure::Told => return ExitCode::from(DATA),
-            Failure::Output(error) => (format!("standard output: {error}"), DATA),
-            Failure::Data(text) => (text.clone(), DATA),
-            Failure::Usage(text) => (text.clone(), USAGE),
-            Failure::Store(error) => explain(error),
+            Failure::Output(_) | Failure::Data(_) => DATA,
+            Failure::Usage(_) => USAGE,
+            Failure::Store(error) => explain(error).1,
         };
-        eprintln!("logstead: {text}");
+        warn(self);
         ExitCode::from(code)
     }
 }
 
 /// Returns the text of a library error for a shell user, and the exit code. The text says what to type next
 /// instead of which function to call.
-pub(crate) fn explain(error: &Error) -> (String, u8) {
+fn explain(error: &Error) -> (String, u8) {
     let text = match error.kind() {
         ErrorKind::UnknownTopic { topic } => {
             format!("there is no topic {topic:?}; \"logstead topics\" lists the existing topics")
@@ -70,8 +120,8 @@ pub(crate) fn explain(error: &Error) -> (String, u8) {
             format!("there is no group {group:?}; \"logstead groups\" lists the existing groups")
         }
         ErrorKind::Locked { path, holder } => format!(
-            "{} is in use by {holder}; this command needs the store for itself, so stop that program first \
-             (commands that only read, and \"logstead backup\", work at the same time)",
+            "{} is in use by {holder}; this command needs the store for itself, so stop that program first, or \
+             wait for its end with --wait 10s (commands that only read, and \"logstead backup\", work at the same time)",
             path.parent().unwrap_or(path).display()
         ),
         ErrorKind::NotAStore { path, why } => {
@@ -86,14 +136,25 @@ pub(crate) fn explain(error: &Error) -> (String, u8) {
         ),
         ErrorKind::InvalidTopic { .. }
         | ErrorKind::InvalidConfig { .. }
+        | ErrorKind::WrongKey { .. }
         | ErrorKind::GroupNotEmpty { .. }
         | ErrorKind::NotDeletable { .. }
         | ErrorKind::NotACheckpoint { .. }
         | ErrorKind::TransferRefused { .. }
         | ErrorKind::ReadOnly { .. } => error.to_string(),
+        ErrorKind::Damaged { topic, partition, why } => {
+            return (format!("{topic}-{partition} is damaged: {why}; restore its files from a backup"), DATA);
+        }
+        ErrorKind::TopicDeleted { topic } => return (format!("topic {topic:?} was deleted"), DATA),
+        ErrorKind::ProducerStopped { why, .. } => return (why.clone(), DATA),
         _ => return (error.to_string(), DATA),
     };
     (text, USAGE)
+}
+
+/// Returns true if the records are encrypted, and the command did not get their keys.
+pub(crate) fn lacks_key(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. })
 }
 
 pub(crate) fn not_a_store(path: &Path, why: &str) -> String {

@@ -2,40 +2,67 @@
 
 use std::str::FromStr;
 
-use logstead::{ErrorKind, GroupLag, ResetTo};
+use logstead::{ErrorKind, GroupLag, PartitionLag, ResetTo};
 use serde_json::json;
 
 use crate::Common;
-use crate::failure::{Done, Failure};
-use crate::output::{self, count};
+use crate::failure::{Done, Failure, Problems};
+use crate::output::{self, count, or_dash};
 use crate::when::Point;
 
-/// List the consumer groups, and how many records they are behind
+/// List the consumer groups and how many records they are behind, or delete one
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example:
-  logstead -d data groups")]
-pub(crate) struct Groups {}
+#[command(after_help = "Examples:
+  logstead -d data groups
+  logstead -d data groups --delete billing")]
+pub(crate) struct Groups {
+    /// Delete this group with its committed offsets
+    #[arg(long, value_name = "GROUP")]
+    delete: Option<String>,
+}
 
 impl Groups {
     pub(crate) fn run(&self, common: &Common) -> Done {
+        if let Some(group) = &self.delete {
+            let store = common.open_existing()?;
+            store.group(group).delete()?;
+            store.close()?;
+            return output::said(common.json, format!("deleted group {group}"), &json!({ "deleted": group }));
+        }
         let store = common.open_read_only()?;
-        let mut rows = Vec::new();
+        let (mut rows, mut problems) = (Vec::new(), Problems::default());
         for name in store.group_names()? {
-            let lag = store.group(&name).lag()?;
-            let mut topics: Vec<_> = lag.partitions.iter().map(|p| p.partition.topic.to_string()).collect();
-            topics.dedup();
-            rows.push((name, topics, lag.total));
+            let lag = problems.ok(store.group(&name).lag());
+            lag.iter().flat_map(unavailable).for_each(|why| problems.tell(why));
+            rows.push((name, lag.as_ref().map(topics_of).unwrap_or_default(), lag.as_ref().and_then(total)));
         }
         if common.json {
             let groups =
                 rows.iter().map(|(name, topics, lag)| json!({ "group": name, "topics": topics, "lag": lag }));
-            return output::json(&groups.collect());
+            output::json(&groups.collect())?;
+        } else {
+            output::table(
+                ["GROUP", ">LAG", "TOPICS"],
+                rows.into_iter().map(|(name, topics, lag)| [name, or_dash(lag.map(count)), topics.join(" ")]),
+            )?;
         }
-        output::table(
-            ["GROUP", ">LAG", "TOPICS"],
-            rows.into_iter().map(|(name, topics, lag)| [name, count(lag), topics.join(" ")]),
-        )
+        problems.end()
     }
+}
+
+pub(crate) fn topics_of(lag: &GroupLag) -> Vec<String> {
+    let mut topics: Vec<_> = lag.partitions.iter().map(|p| p.partition.topic.to_string()).collect();
+    topics.dedup();
+    topics
+}
+
+/// Returns `None` if the lag in some partition is not known.
+pub(crate) fn total(lag: &GroupLag) -> Option<u64> {
+    unavailable(lag).next().is_none().then_some(lag.total)
+}
+
+fn unavailable(lag: &GroupLag) -> impl Iterator<Item = Failure> {
+    lag.partitions.iter().filter_map(|partition| partition.unavailable.clone().map(Failure::Data))
 }
 
 /// Show how far a group has read in each partition
@@ -61,33 +88,37 @@ impl Lag {
         } else {
             lag_table(&lag)?
         }
-        let mut unavailable =
-            lag.partitions.iter().filter_map(|partition| partition.unavailable.as_ref()).peekable();
-        if unavailable.peek().is_none() {
-            return Ok(());
-        }
-        unavailable.for_each(|why| eprintln!("logstead: {why}"));
-        Err(Failure::Told)
+        let mut problems = Problems::default();
+        unavailable(&lag).for_each(|why| problems.tell(why));
+        problems.end()
     }
 }
 
 pub(crate) fn lag_json(lag: &GroupLag) -> serde_json::Value {
     let partitions = lag.partitions.iter().map(|p| {
+        let is_known = p.unavailable.is_none();
         json!({
             "topic": &*p.partition.topic, "partition": p.partition.partition, "committed": p.committed,
-            "start_offset": p.log_start_offset, "end_offset": p.end_offset, "lag": p.lag,
+            "start_offset": is_known.then_some(p.log_start_offset), "end_offset": is_known.then_some(p.end_offset),
+            "lag": is_known.then_some(p.lag),
         })
     });
-    json!({ "total": lag.total, "partitions": partitions.collect::<Vec<_>>() })
+    json!({ "total": total(lag), "partitions": partitions.collect::<Vec<_>>() })
+}
+
+/// Returns the committed offset, the end and the lag of a partition.
+pub(crate) fn lag_cells(p: &PartitionLag) -> [String; 3] {
+    let known = p.unavailable.is_none().then_some(p);
+    [or_dash(p.committed), or_dash(known.map(|p| p.end_offset)), or_dash(known.map(|p| count(p.lag)))]
 }
 
 fn lag_table(lag: &GroupLag) -> Done {
     let rows = lag.partitions.iter().map(|p| {
-        let committed = p.committed.map_or_else(|| "-".to_owned(), |offset| offset.to_string());
-        let end = if p.unavailable.is_some() { "-".to_owned() } else { p.end_offset.to_string() };
-        [p.partition.topic.to_string(), p.partition.partition.to_string(), committed, end, count(p.lag)]
+        let [committed, end, lag] = lag_cells(p);
+        [p.partition.topic.to_string(), p.partition.partition.to_string(), committed, end, lag]
     });
-    let total = ["total".to_owned(), String::new(), String::new(), String::new(), count(lag.total)];
+    let total =
+        ["total".to_owned(), String::new(), String::new(), String::new(), or_dash(total(lag).map(count))];
     output::table(["TOPIC", ">PARTITION", ">COMMITTED", ">END", ">LAG"], rows.chain([total]))
 }
 
@@ -150,9 +181,16 @@ impl Reset {
             let group = self.group.clone();
             return Err(logstead::Error::from(ErrorKind::UnknownGroup { group }).into());
         }
+        // All topics are checked first, so that a refusal has changed nothing.
+        let plans = topics.iter().map(|topic| group.plan_reset(topic, self.to.0));
+        let plans: Vec<_> = plans.collect::<Result<_, _>>()?;
+        let exists =
+            |number: i32| plans.iter().flat_map(|plan| &plan.moves).any(|m| m.partition.partition == number);
+        if let Some(number) = self.partition.iter().find(|number| !exists(**number)) {
+            return Err(Failure::Usage(format!("there is no partition {number} in {}", topics.join(" or "))));
+        }
         let mut moves = Vec::new();
-        for topic in &topics {
-            let mut plan = group.plan_reset(topic, self.to.0)?;
+        for mut plan in plans {
             let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
             plan.moves
                 .retain(|planned| is_meant(planned.partition.partition) && planned.from != Some(planned.to));
@@ -178,7 +216,7 @@ impl Reset {
         output::table(
             ["TOPIC", ">PARTITION", ">FROM", ">TO"],
             moves.iter().map(|m| {
-                let from = m.from.map_or_else(|| "-".to_owned(), |from| from.to_string());
+                let from = or_dash(m.from);
                 [m.partition.topic.to_string(), m.partition.partition.to_string(), from, m.to.to_string()]
             }),
         )?;

@@ -14,24 +14,32 @@
 
 mod admin;
 mod copies;
+mod dead_letters;
+mod decode;
 mod dump_log;
+mod events;
 mod failure;
 mod groups;
 mod keys;
 mod output;
+mod owners;
 mod read;
 mod records;
 mod report;
 mod rows;
+mod settings;
 mod topics;
+mod transactions;
 mod when;
 mod write;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::{Parser, Subcommand};
-use logstead::{Store, StoreOptions};
+use logstead::encryption::SubjectKeys;
+use logstead::{ErrorKind, Store, StoreOptions};
 
 use failure::{Done, Failure};
 
@@ -76,11 +84,14 @@ struct Common {
     /// A file with the keys of encrypted topics, 64 hexadecimal digits on each line. New records use the first key
     #[arg(long, global = true, display_order = 102, env = "LOGSTEAD_KEY_FILE", value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// If the command needs the store for itself, wait this long for another program to close it: 10s, 2m
+    #[arg(long, global = true, display_order = 103, value_name = "DURATION", value_parser = when::duration)]
+    wait: Option<Duration>,
 }
 
 impl Common {
     fn options(&self) -> Result<StoreOptions, Failure> {
-        let options = Store::options();
+        let options = Store::options().lock_timeout(self.wait.unwrap_or_default());
         Ok(match &self.key_file {
             Some(file) => options.keyring(keys::read(file)?),
             None => options,
@@ -91,6 +102,21 @@ impl Common {
     /// time.
     fn open_read_only(&self) -> Result<Store, Failure> {
         Ok(self.options()?.open_read_only(&self.dir)?)
+    }
+
+    /// Opens the store for reading. `vault` is the store with the keys of the subjects, if each has a key.
+    fn open_with_vault(&self, vault: Option<&Path>) -> Result<Store, Failure> {
+        let Some(vault) = vault else { return self.open_read_only() };
+        let keys = self.options()?.open_read_only(vault).and_then(|store| SubjectKeys::open(&store));
+        let keys = keys.map_err(|error| match error.kind() {
+            // The topic with the keys does not exist, and cannot be made here.
+            ErrorKind::NotAStore { .. } | ErrorKind::ReadOnly { .. } => Failure::Usage(format!(
+                "{} has no keys of subjects; name their store with --vault",
+                vault.display()
+            )),
+            _ => error.into(),
+        })?;
+        Ok(Store::options().keyring(keys).open_read_only(&self.dir)?)
     }
 
     /// Opens an existing store for writing. It never creates one, because a misspelt path would then create
@@ -108,9 +134,12 @@ enum Command {
     Stats(topics::Stats),
     Read(read::Read),
     Write(write::Write),
+    Events(events::Events),
     Groups(groups::Groups),
     Lag(groups::Lag),
     Reset(groups::Reset),
+    DeadLetters(dead_letters::DeadLetters),
+    Transactions(transactions::Transactions),
     Create(admin::Create),
     Alter(admin::Alter),
     Delete(admin::Delete),
@@ -157,13 +186,16 @@ fn main() -> ExitCode {
         Command::Groups(command) => command.run(&common),
         Command::Lag(command) => command.run(&common),
         Command::Reset(command) => command.run(&common),
+        Command::Events(command) => command.run(&common),
+        Command::DeadLetters(command) => command.run(&common),
+        Command::Transactions(command) => command.run(&common),
         Command::Create(command) => command.run(&common),
         Command::Alter(command) => command.run(&common),
         Command::Delete(command) => command.run(&common),
         Command::Compact(command) => command.run(&common),
         Command::Retention(command) => command.run(&common),
         Command::Verify(command) => command.run(&common),
-        Command::DumpLog(command) => command.run(),
+        Command::DumpLog(command) => command.run(&common),
         Command::Backup(command) => command.run(&common),
         Command::ToKafka(command) => command.run(&common),
         Command::FromKafka(command) => command.run(&common),

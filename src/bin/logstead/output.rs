@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
 
 use crate::failure::Done;
@@ -20,12 +21,42 @@ pub(crate) fn bytes(bytes: &[u8]) -> Done {
     Ok(out.flush()?)
 }
 
-pub(crate) fn line(text: impl std::fmt::Display) -> Done {
-    bytes(format!("{text}\n").as_bytes())
+pub(crate) fn line(line: impl std::fmt::Display) -> Done {
+    bytes(format!("{}\n", text(line.to_string().as_bytes())).as_bytes())
 }
 
 pub(crate) fn json(value: &Value) -> Done {
-    line(format_args!("{value:#}"))
+    bytes(json_text(&format!("{value:#}\n")).as_bytes())
+}
+
+/// Prints one of several JSON values, on one line.
+pub(crate) fn json_line(value: &Value) -> Done {
+    bytes(json_text(&format!("{value}\n")).as_bytes())
+}
+
+/// Escapes the control characters that JSON allows in its strings. The values stay the same.
+pub(crate) fn json_text(json: &str) -> Cow<'_, str> {
+    let is_control = |c: char| ('\u{7f}'..='\u{9f}').contains(&c);
+    // Their UTF-8 begins with one of these bytes.
+    if !json.as_bytes().contains(&0x7f) && !json.as_bytes().contains(&0xc2) {
+        return json.into();
+    }
+    let escaped = |c: char| if is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    json.chars().map(escaped).collect::<String>().into()
+}
+
+/// Prints what a command has done, for people or for programs.
+pub(crate) fn said(is_json: bool, text: impl std::fmt::Display, value: &Value) -> Done {
+    if is_json { json(value) } else { line(text) }
+}
+
+/// Returns a progress bar on standard error, until it is dropped. It is invisible if that is not a terminal.
+pub(crate) fn progress(total: u64, doing: &'static str) -> ProgressBar {
+    let bar = ProgressBar::new(total).with_message(doing).with_finish(ProgressFinish::AndClear);
+    match ProgressStyle::with_template("{msg} {wide_bar} {percent}%, {eta} left") {
+        Ok(style) => bar.with_style(style),
+        Err(_) => bar,
+    }
 }
 
 /// Prints a table with a header line. If the name of a column begins with `>`, the column is aligned to the
@@ -78,6 +109,17 @@ pub(crate) fn text(bytes: &[u8]) -> Cow<'_, str> {
     shown.into()
 }
 
+/// Returns the beginning of a text that is too long for a message.
+pub(crate) fn short(text: &str) -> Cow<'_, str> {
+    const CHARS_MAX: usize = 240;
+    text.char_indices().nth(CHARS_MAX).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]).into())
+}
+
+/// Returns `-` for a figure that is not known.
+pub(crate) fn or_dash(figure: Option<impl ToString>) -> String {
+    figure.map_or_else(|| "-".to_owned(), |figure| figure.to_string())
+}
+
 /// Formats a number of bytes, such as `12.3 MiB`.
 pub(crate) fn size(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
@@ -100,6 +142,7 @@ mod tests {
         assert_eq!(text(b"\x1b[31mred\x07\r\n"), "\\u{1b}[31mred\\u{7}\\r\\n");
         assert_eq!(text("\u{9b}2J".as_bytes()), "\\u{9b}2J");
         assert_eq!(text(b"caf\xe9 \xff"), "caf\\xe9 \\xff");
+        assert_eq!(json_text("\"\u{9b}2J\u{7f}\u{a0}\""), "\"\\u009b2J\\u007f\u{a0}\"");
     }
 
     #[test]

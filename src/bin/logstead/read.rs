@@ -4,19 +4,24 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use logstead::encryption::SubjectKeys;
-use logstead::{BatchRef, ErrorKind, Partition, RecordRef, SharedRecord, Store, Topic};
+use logstead::{
+    BatchRef, Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Partition, RecordRef, SharedRecord, Store,
+    Topic,
+};
 
 use crate::Common;
-use crate::failure::{Done, Failure, explain};
+use crate::decode::{Decoder, Decoding};
+use crate::failure::{Done, Failure, Problems, lacks_key, warn};
 use crate::records::{Field, Format, Printer};
-use crate::topics::partitions;
+use crate::topics::{open_partition, partitions, present_partitions};
 use crate::when::Point;
 
 /// Print the records of a topic
 ///
 /// Records come partition by partition, each in the order of its offsets; with --last they are merged by
 /// their times. Times without an offset are in your time zone; TZ=UTC before the command makes them UTC.
+///
+/// Records of aborted and open transactions are left out, except in JSON, where "committed" marks them.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data read orders                            all values
@@ -24,6 +29,8 @@ use crate::when::Point;
   logstead -d data read orders --from -2h --grep apples   those that say apples
   logstead -d data read orders --key alice --show all     with time, offset, key, …
   logstead -d data read orders --from '2026-01-02 15:04' --to 2026-01-03 --format csv > orders.csv
+  logstead -d data read orders --json --readable | jq .value.price
+  logstead -d data read traffic --show key --key-as window:text --value-as u64
 
 Formats:
   text  control characters and bytes that are not UTF-8 are shown as escapes like \\n and \\xff
@@ -59,112 +66,158 @@ pub(crate) struct Read {
     /// The fields to print before each value, as text
     #[arg(short, long, value_name = "FIELDS", value_delimiter = ',')]
     show: Vec<Field>,
+    /// Also print the records of aborted and open transactions. Text and CSV get a column with the state of each
+    #[arg(long)]
+    uncommitted: bool,
+    /// Print only committed records in JSON too
+    #[arg(long, conflicts_with = "uncommitted")]
+    committed: bool,
+    #[command(flatten)]
+    decoding: Decoding,
     /// The store with the keys of the subjects, if the topic has a key for each. --key-file has the keys of that store
     #[arg(long, value_name = "DIR")]
     vault: Option<PathBuf>,
 }
 
+/// A follower looks this often for new partitions.
+const LOOK_AGAIN: Duration = Duration::from_millis(500);
+
+/// The offsets of a partition that are read: the first, and one past the last.
+struct Range {
+    partition: Partition,
+    from: i64,
+    to: i64,
+}
+
+/// One run of the command.
+struct Reader<'r> {
+    options: &'r Read,
+    level: IsolationLevel,
+    decoder: &'r Decoder,
+    problems: Problems,
+    /// The number of partitions before the first one was opened.
+    known: i32,
+}
+
 impl Read {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = match &self.vault {
-            Some(vault) => {
-                let keys =
-                    common.options()?.open_read_only(vault).and_then(|store| SubjectKeys::open(&store));
-                let keys = keys.map_err(|error| match error.kind() {
-                    // The topic with the keys does not exist, and cannot be made here.
-                    ErrorKind::NotAStore { .. } | ErrorKind::ReadOnly { .. } => {
-                        let vault = vault.display();
-                        Failure::Usage(format!(
-                            "{vault} has no keys of subjects; name their store with --vault"
-                        ))
-                    }
-                    _ => error.into(),
-                })?;
-                Store::options().keyring(keys).open_read_only(&common.dir)?
-            }
-            None => common.open_read_only()?,
-        };
+        let store = common.open_with_vault(self.vault.as_deref())?;
         let topic = store.topic(&self.topic)?;
         let format = if common.json { Format::Json } else { self.format };
-        let mut printer = Printer::new(format, &self.show)?;
-        let mut damaged = false;
-        let mut ranges = Vec::new();
-        for partition in self.partitions(&topic)? {
-            match self.range(&partition) {
-                Ok((from, to)) => ranges.push((partition, from, to)),
-                // A broker's directory may contain only some partitions of a topic.
-                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
-                Err(error) => damaged |= tell(&error),
-            }
-        }
+        let shows_all = self.uncommitted || format == Format::Json && !self.committed;
+        let level = if shows_all { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
+        let decoder = Decoder::new(&store, &self.topic, &self.decoding);
+        let (problems, known) = (Problems::default(), partitions(&topic).end);
+        let mut reader = Reader { options: self, level, decoder: &decoder, problems, known };
+        let ranges = reader.ranges(&topic)?;
+        let mut printer = Printer::new(format, &self.show, shows_all, &decoder)?;
         match self.last {
             None => {
-                for (partition, from, to) in &ranges {
-                    damaged |= self.each(partition, *from, *to, |batch, record| {
+                for Range { partition, from, to } in &ranges {
+                    reader.each(partition, *from, *to, |batch, record| {
                         printer.print(partition, batch, record)
                     })?;
                 }
             }
-            Some(last) => damaged |= self.print_last(last, &ranges, &mut printer)?,
+            Some(last) => reader.print_last(last, &ranges, &mut printer)?,
         }
         printer.flush()?;
         if self.follow {
-            self.follow(&store, &ranges, &mut printer)?;
+            return reader.follow(&store, ranges, &mut printer);
         }
-        if damaged { Err(Failure::Told) } else { Ok(()) }
+        reader.tell_held_back(&ranges);
+        reader.problems.end()
     }
+}
 
-    fn partitions(&self, topic: &Topic) -> Result<Vec<Partition>, Failure> {
-        if self.partition.is_empty() {
-            return Ok(partitions(topic).filter_map(|number| topic.partition(number).ok()).collect());
-        }
-        self.partition.iter().map(|number| Ok(topic.partition(*number)?)).collect()
-    }
-
-    /// Returns the first offset to read, and one past the last.
-    fn range(&self, partition: &Partition) -> logstead::Result<(i64, i64)> {
-        let end = partition.try_high_watermark()?;
-        let start = partition.try_log_start_offset()?;
-        let offset = |point: Option<Point>, default: i64| -> logstead::Result<i64> {
-            Ok(match point {
-                None => default,
-                Some(Point::Offset(offset)) => offset.clamp(start, end),
-                Some(Point::Time(ms)) => partition.offset_for_time(ms)?.map_or(end, |(offset, _)| offset),
-            })
+impl Reader<'_> {
+    fn ranges(&mut self, topic: &Topic) -> Result<Vec<Range>, Failure> {
+        let chosen: Vec<_> = match self.options.partition.as_slice() {
+            [] => present_partitions(topic).collect(),
+            numbers => numbers.iter().map(|number| topic.partition(*number)).collect(),
         };
-        Ok((offset(self.from, start)?, offset(self.to, end)?))
+        let mut ranges = Vec::new();
+        for partition in chosen {
+            match partition.and_then(|partition| self.range(partition)) {
+                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
+                    return Err(error.into());
+                }
+                range => ranges.extend(self.problems.ok(range)),
+            }
+        }
+        Ok(ranges)
+    }
+
+    fn range(&self, partition: Partition) -> logstead::Result<Range> {
+        let partition = partition.isolation_level(self.level);
+        let start = partition.try_log_start_offset()?;
+        let end = match self.level {
+            IsolationLevel::ReadCommitted => partition.last_stable_offset()?.max(start),
+            _ => partition.try_high_watermark()?.max(start),
+        };
+        let from = match self.options.from {
+            None => start,
+            Some(Point::Offset(offset)) => offset.clamp(start, end),
+            // No record before this one is late enough. If damage prevents the search, reading finds and tells it.
+            Some(Point::Time(ms)) => {
+                partition.offset_for_time(ms).map_or(start, |found| found.map_or(end, |(offset, _)| offset))
+            }
+        };
+        // A record with an earlier time can come at any offset.
+        let to =
+            if let Some(Point::Offset(offset)) = self.options.to { offset.clamp(start, end) } else { end };
+        Ok(Range { partition, from, to })
+    }
+
+    /// Says where an open transaction has ended the reading.
+    fn tell_held_back(&self, ranges: &[Range]) {
+        for Range { partition, to, .. } in
+            ranges.iter().filter(|_| self.level == IsolationLevel::ReadCommitted)
+        {
+            if self.options.to != Some(Point::Offset(*to))
+                && partition.try_high_watermark().is_ok_and(|end| end > *to)
+                && partition.last_stable_offset().is_ok_and(|stable| stable == *to)
+            {
+                warn(format_args!(
+                    "{}-{}: the records from offset {to} on wait for an open transaction; --uncommitted prints them",
+                    self.options.topic,
+                    partition.number()
+                ));
+            }
+        }
     }
 
     fn takes(&self, record: &RecordRef<'_>) -> bool {
+        let Read { key, grep, from, to, .. } = self.options;
         let has = |bytes: Option<&[u8]>, text: &str| {
             bytes.is_some_and(|bytes| String::from_utf8_lossy(bytes).contains(text))
         };
-        self.key.as_ref().is_none_or(|key| record.key() == Some(key.as_bytes()))
-            && self.grep.as_ref().is_none_or(|text| has(record.value(), text) || has(record.key(), text))
+        !matches!(from, Some(Point::Time(ms)) if record.timestamp_ms() < *ms)
+            && !matches!(to, Some(Point::Time(ms)) if record.timestamp_ms() >= *ms)
+            && key.as_ref().is_none_or(|key| record.key().is_some_and(|own| self.decoder.is_key(own, key)))
+            && grep.as_ref().is_none_or(|text| has(record.value(), text) || has(record.key(), text))
     }
 
-    /// Calls `see` for the records of a range that match the filters. Returns `true` if some could not be
-    /// read. The command has printed an error for them.
+    /// Calls `see` for the records of a range that match the filters. It continues after damaged records.
     fn each(
-        &self,
+        &mut self,
         partition: &Partition,
         from: i64,
         to: i64,
         mut see: impl FnMut(&BatchRef<'_>, &RecordRef<'_>) -> Done,
-    ) -> Result<bool, Failure> {
-        let mut damaged = false;
+    ) -> Done {
         for records in partition.scan(from) {
             let records = match records {
                 Ok(records) => records,
                 Err(error) if lacks_key(&error) => return Err(error.into()),
                 Err(error) => {
-                    damaged |= tell(&error);
+                    self.problems.tell(error);
                     continue;
                 }
             };
             for batch in records.batches().filter(|batch| !batch.is_control()) {
                 if batch.base_offset() >= to {
-                    return Ok(damaged);
+                    return Ok(());
                 }
                 for record in batch.records().filter(|record| (from..to).contains(&record.offset())) {
                     if self.takes(&record) {
@@ -173,33 +226,26 @@ impl Read {
                 }
             }
         }
-        Ok(damaged)
+        Ok(())
     }
 
     /// Prints the last records of all partitions, sorted by time. Records of the same partition keep their
     /// order.
-    fn print_last(
-        &self,
-        count: usize,
-        ranges: &[(Partition, i64, i64)],
-        printer: &mut Printer,
-    ) -> Result<bool, Failure> {
-        let mut damaged = false;
+    fn print_last(&mut self, count: usize, ranges: &[Range], printer: &mut Printer<'_>) -> Done {
         let mut all: Vec<(i64, usize, SharedRecord)> = Vec::new();
-        for (at, (partition, from, to)) in ranges.iter().enumerate() {
+        for (at, Range { partition, from, to }) in ranges.iter().enumerate() {
             // Without a filter, this begins as many offsets before the end as records are wanted, or further
             // back if offsets are missing.
-            let filtered = self.key.is_some() || self.grep.is_some();
+            let filtered =
+                self.options.key.is_some() || self.options.grep.is_some() || self.options.to.is_some();
             let mut back = i64::try_from(count).unwrap_or(i64::MAX);
             let last = loop {
                 let begin = if filtered { *from } else { to.saturating_sub(back).max(*from) };
                 let mut last = VecDeque::new();
-                damaged |= self.each(partition, begin, *to, |_, record| {
-                    if last.len() == count {
+                self.each(partition, begin, *to, |_, record| {
+                    last.push_back(record.share());
+                    if last.len() > count {
                         last.pop_front();
-                    }
-                    if count > 0 {
-                        last.push_back(record.share());
                     }
                     Ok(())
                 })?;
@@ -216,68 +262,76 @@ impl Read {
         }
         all.sort_by_key(|(time, at, record)| (*time, *at, record.record().offset()));
         for (_, at, record) in all.iter().skip(all.len().saturating_sub(count)) {
-            let Some((partition, ..)) = ranges.get(*at) else { continue };
+            let Some(Range { partition, .. }) = ranges.get(*at) else { continue };
             let offset = record.record().offset();
             // The record is read again with its batch, because some formats print fields of the batch.
             self.each(partition, offset, offset + 1, |batch, record| {
                 printer.print(partition, batch, record)
             })?;
         }
-        Ok(damaged)
+        Ok(())
     }
 
-    fn follow(&self, store: &Store, ranges: &[(Partition, i64, i64)], printer: &mut Printer) -> Done {
-        let mut consumer = store.consumer()?;
-        consumer.assign(ranges.iter().map(|(partition, ..)| (self.topic.as_str(), partition.number())))?;
-        for (partition, _, to) in ranges {
-            consumer.seek(&self.topic, partition.number(), *to)?;
-        }
+    fn follow(&mut self, store: &Store, ranges: Vec<Range>, printer: &mut Printer<'_>) -> Done {
+        let name = self.options.topic.as_str();
+        let mut consumer = store.consumer_with(ConsumerConfig::default().isolation_level(self.level))?;
+        let mut followed: Vec<Partition> = Vec::new();
+        let mut new: Vec<(Partition, i64)> =
+            ranges.into_iter().map(|range| (range.partition, range.to)).collect();
         loop {
-            let records = match consumer.poll(Duration::from_secs(3_600)) {
-                Ok(records) => records,
-                Err(error) => match error.kind() {
-                    ErrorKind::Forged { partition, offset, .. } => {
-                        tell(&error);
-                        consumer.seek(&self.topic, *partition, offset + 1)?;
-                        continue;
-                    }
-                    ErrorKind::Corrupt { file, resume_at, .. } => {
-                        tell(&error);
-                        // The name of the directory shows to which partition the file belongs.
-                        let is_it = |partition: &&(Partition, i64, i64)| {
-                            file.parent().is_some_and(|dir| {
-                                dir.ends_with(format!("{}-{}", self.topic, partition.0.number()))
-                            })
-                        };
-                        let Some((partition, ..)) = ranges.iter().find(is_it) else {
-                            return Err(error.into());
-                        };
-                        consumer.seek(&self.topic, partition.number(), *resume_at)?;
-                        continue;
-                    }
-                    _ => return Err(error.into()),
-                },
-            };
-            for batch in records.batches().filter(|batch| !batch.is_control()) {
-                for record in batch.records().filter(|record| self.takes(record)) {
-                    let from = ranges.iter().find(|(partition, ..)| partition.number() == record.partition());
-                    if let Some((partition, ..)) = from {
-                        printer.print(partition, &batch, &record)?;
-                    }
-                }
+            if !new.is_empty() {
+                followed.extend(new.iter().map(|(partition, _)| partition.clone()));
+                consumer.assign(followed.iter().map(|partition| (name, partition.number())))?;
+                new.drain(..)
+                    .try_for_each(|(partition, from)| consumer.seek(name, partition.number(), from))?;
             }
-            printer.flush()?;
+            match consumer.poll(LOOK_AGAIN) {
+                Ok(records) => {
+                    for batch in records.batches().filter(|batch| !batch.is_control()) {
+                        for record in batch.records().filter(|record| self.takes(record)) {
+                            let mut from = followed.iter().filter(|from| from.number() == record.partition());
+                            from.next().map_or(Ok(()), |from| printer.print(from, &batch, &record))?;
+                        }
+                    }
+                    printer.flush()?;
+                }
+                Err(error) => self.go_past(error, &mut consumer)?,
+            }
+            for gap in consumer.take_gaps() {
+                let (partition, offsets) = (&gap.partition, &gap.offsets);
+                warn(format_args!("{partition}: offsets {offsets:?} were deleted before they were read"));
+            }
+            // This call notices the changes of another process.
+            let now = store.topic(name)?;
+            for number in self.known..partitions(&now).end {
+                if self.options.partition.is_empty()
+                    && followed.iter().all(|partition| partition.number() != number)
+                    && let Some(partition) = self.problems.ok(open_partition(&now, number)).flatten()
+                {
+                    let start = partition.try_log_start_offset()?;
+                    new.push((partition, start));
+                }
+                self.known = number + 1;
+            }
         }
     }
-}
 
-/// Whether the records are encrypted, and the command did not get their keys.
-fn lacks_key(error: &logstead::Error) -> bool {
-    matches!(error.kind(), ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. })
-}
-
-/// Prints an error about damaged records. Reading continues after them.
-fn tell(error: &logstead::Error) -> bool {
-    eprintln!("logstead: {}", explain(error).0);
-    true
+    /// Moves the consumer behind damaged records. Returns other errors.
+    fn go_past(&mut self, error: logstead::Error, consumer: &mut Consumer) -> Done {
+        let topic = &self.options.topic;
+        let next = match error.kind() {
+            ErrorKind::Forged { partition, offset, .. } => Some((*partition, offset + 1)),
+            // The name of the directory shows to which partition the file belongs.
+            ErrorKind::Corrupt { file, resume_at, .. } => consumer
+                .assignment()
+                .find(|(_, number)| {
+                    file.parent().is_some_and(|dir| dir.ends_with(format!("{topic}-{number}")))
+                })
+                .map(|(_, number)| (number, *resume_at)),
+            _ => None,
+        };
+        let Some((partition, offset)) = next else { return Err(error.into()) };
+        self.problems.tell(error);
+        Ok(consumer.seek(topic, partition, offset)?)
+    }
 }

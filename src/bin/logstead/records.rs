@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use logstead::{BatchRef, IsolationLevel, Partition, RecordRef};
 
+use crate::decode::{Decoded, Decoder};
 use crate::failure::{Done, Failure};
 use crate::output;
 use crate::rows::write_row;
@@ -32,7 +33,29 @@ pub(crate) enum Field {
     All,
 }
 
-pub(crate) struct Printer {
+/// Whether a record counts.
+#[derive(Clone, Copy, PartialEq)]
+enum State {
+    Committed,
+    Aborted,
+    /// It belongs to an open transaction, or comes behind one.
+    Waiting,
+}
+
+impl State {
+    fn name(self) -> &'static str {
+        match self {
+            State::Committed => "committed",
+            State::Aborted => "aborted",
+            State::Waiting => "waiting",
+        }
+    }
+}
+
+pub(crate) struct Printer<'d> {
+    decoder: &'d Decoder,
+    /// Whether records that are not committed are printed too.
+    shows_all: bool,
     format: Format,
     show: Vec<Field>,
     times: Times,
@@ -43,8 +66,16 @@ pub(crate) struct Printer {
     committed: Option<Committed>,
 }
 
-impl Printer {
-    pub(crate) fn new(format: Format, show: &[Field]) -> Result<Printer, Failure> {
+impl<'d> Printer<'d> {
+    pub(crate) fn new(
+        format: Format,
+        show: &[Field],
+        shows_all: bool,
+        decoder: &'d Decoder,
+    ) -> Result<Self, Failure> {
+        if format == Format::Raw && decoder.is_asked_for() {
+            return Err(Failure::Usage("--format raw prints bytes, and decodes nothing".to_owned()));
+        }
         if !show.is_empty() && format != Format::Text {
             return Err(Failure::Usage(
                 "--show is for --format text: json and csv always have all fields, and raw has none"
@@ -55,9 +86,15 @@ impl Printer {
         let show = if show.contains(&Field::All) { ALL.to_vec() } else { show.to_vec() };
         let mut out = output::out();
         if format == Format::Csv {
-            out.write_all(b"partition,offset,time,key,headers,value\n")?;
+            writeln!(
+                out,
+                "partition,offset,time,key,headers,value{}",
+                if shows_all { ",state" } else { "" }
+            )?;
         }
         Ok(Printer {
+            decoder,
+            shows_all,
             format,
             show,
             times: Times::local(),
@@ -78,10 +115,12 @@ impl Printer {
         batch: &BatchRef<'_>,
         record: &RecordRef<'_>,
     ) -> Done {
+        let is_marked = self.shows_all && self.format != Format::Raw;
+        let state = is_marked.then(|| self.state(partition, batch, record.offset())).transpose()?;
         match self.format {
-            Format::Text => self.text(record),
-            Format::Json => self.json(partition, batch, record),
-            Format::Csv => self.csv(record),
+            Format::Text => self.text(record, state),
+            Format::Json => self.json(batch, record, state.is_none_or(|state| state == State::Committed)),
+            Format::Csv => self.csv(record, state),
             Format::Raw => {
                 self.out.write_all(record.value().unwrap_or_default())?;
                 Ok(self.out.write_all(b"\n")?)
@@ -89,32 +128,32 @@ impl Printer {
         }
     }
 
-    fn text(&mut self, record: &RecordRef<'_>) -> Done {
-        let shown = |bytes: Option<&[u8]>| output::text(bytes.unwrap_or(b"null")).into_owned();
+    fn text(&mut self, record: &RecordRef<'_>, state: Option<State>) -> Done {
+        if let Some(state) = state {
+            write!(self.out, "{}\t", state.name())?;
+        }
         for field in &self.show {
             let field = match field {
                 Field::Time | Field::All => self.times.show(record.timestamp_ms()),
                 Field::Partition => record.partition().to_string(),
                 Field::Offset => record.offset().to_string(),
-                Field::Key => shown(record.key()),
+                Field::Key => self.decoder.key_line(record),
                 Field::Headers => headers(record),
             };
             write!(self.out, "{field}\t")?;
         }
-        let none: &[u8] = if record.is_erased() { b"erased" } else { b"null" };
-        let value = record.value().unwrap_or(none);
-        if output::is_plain(value) {
-            self.out.write_all(value)?;
-        } else {
-            self.out.write_all(output::text(value).as_bytes())?;
+        match record.value() {
+            Some(value) if self.decoder.keeps_values() && output::is_plain(value) => {
+                self.out.write_all(value)?
+            }
+            _ => self.out.write_all(self.decoder.value_line(record).as_bytes())?,
         }
         Ok(self.out.write_all(b"\n")?)
     }
 
     /// Prints the same lines as `examples/dump.rs`. The tests compare those with the output of Kafka's own
     /// classes.
-    fn json(&mut self, partition: &Partition, batch: &BatchRef<'_>, record: &RecordRef<'_>) -> Done {
-        let committed = self.is_committed(partition, batch, record.offset())?;
+    fn json(&mut self, batch: &BatchRef<'_>, record: &RecordRef<'_>, committed: bool) -> Done {
         let line = &mut self.line;
         line.clear();
         let (offset, timestamp) = (record.offset(), record.timestamp_ms());
@@ -123,9 +162,10 @@ impl Printer {
             line,
             r#"{{"type":"record","partition":{name},"offset":{offset},"timestamp":{timestamp},"key":"#
         );
-        encode(line, record.key());
+        let (decoder, asked) = (self.decoder, self.decoder.asked());
+        push_field(line, "key", record.key(), |key| asked.0.then(|| decoder.key(key)));
         line.push_str(r#","value":"#);
-        encode(line, record.value());
+        push_field(line, "value", record.value(), |value| asked.1.then(|| decoder.value(value)));
         line.push_str(r#","headers":["#);
         for (i, (name, value)) in record.headers().iter_bytes().enumerate() {
             let text = String::from_utf8_lossy(name);
@@ -139,40 +179,51 @@ impl Printer {
             line.push(']');
         }
         let kind = batch.timestamp_type();
-        let _ = writeln!(line, r#"],"timestamp_type":"{kind}","committed":{committed}}}"#);
-        Ok(self.out.write_all(line.as_bytes())?)
+        let erased = if record.is_erased() { r#","erased":true"# } else { "" };
+        let _ = writeln!(line, r#"],"timestamp_type":"{kind}","committed":{committed}{erased}}}"#);
+        Ok(self.out.write_all(output::json_text(line).as_bytes())?)
     }
 
-    fn is_committed(
-        &mut self,
-        partition: &Partition,
-        batch: &BatchRef<'_>,
-        offset: i64,
-    ) -> Result<bool, Failure> {
+    fn state(&mut self, partition: &Partition, batch: &BatchRef<'_>, offset: i64) -> Result<State, Failure> {
         let committed = match &mut self.committed {
             Some(committed) if committed.partition.number() == partition.number() => committed,
             other => other.insert(Committed::new(partition, offset)?),
         };
-        committed.has(offset, batch.is_transactional())
+        Ok(match committed.has(offset, batch.is_transactional())? {
+            true => State::Committed,
+            false if offset < committed.stable => State::Aborted,
+            false => State::Waiting,
+        })
     }
 
-    fn csv(&mut self, record: &RecordRef<'_>) -> Done {
-        let cell = |bytes: Option<&[u8]>| {
-            for_spreadsheets(String::from_utf8_lossy(bytes.unwrap_or_default()).into())
-        };
+    fn csv(&mut self, record: &RecordRef<'_>, state: Option<State>) -> Done {
+        let cell =
+            |decoded: Option<Decoded<'_>>| decoded.map(|decoded| cell(&decoded.bytes())).unwrap_or_default();
         let fields = [
             record.partition().to_string(),
             record.offset().to_string(),
             self.times.show(record.timestamp_ms()),
-            cell(record.key()),
+            cell(record.key().map(|key| self.decoder.key(key))),
             for_spreadsheets(headers(record)),
-            cell(record.value()),
+            cell(record.value().map(|value| self.decoder.value(value))),
         ];
         self.row.clear();
-        write_row(&mut self.row, fields.iter().map(String::as_str));
+        write_row(&mut self.row, fields.iter().map(String::as_str).chain(state.map(State::name)));
         self.row.push(b'\n');
         Ok(self.out.write_all(&self.row)?)
     }
+}
+
+/// Returns the text of a cell. Tabs and line ends stay, and other control characters become escapes.
+fn cell(bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(bytes.len());
+    for piece in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
+        let end =
+            ["\r\n", "\n", "\t"].into_iter().find(|end| piece.ends_with(end.as_bytes())).unwrap_or_default();
+        text += &output::text(&piece[..piece.len() - end.len()]);
+        text += end;
+    }
+    for_spreadsheets(text)
 }
 
 /// Puts a `'` in front of text that a spreadsheet would take for a formula and might run. Numbers are not
@@ -192,6 +243,22 @@ fn headers(record: &RecordRef<'_>) -> String {
 
 fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
+}
+
+/// Appends a key or a value as base64, or decoded and followed by a field that says as what.
+fn push_field<'b>(
+    line: &mut String,
+    name: &str,
+    bytes: Option<&'b [u8]>,
+    decode: impl FnOnce(&'b [u8]) -> Option<Decoded<'b>>,
+) {
+    match bytes.and_then(decode) {
+        None => encode(line, bytes),
+        Some(decoded) => {
+            let (json, kind) = decoded.json();
+            let _ = write!(line, r#"{json},"{name}_as":"{kind}""#);
+        }
+    }
 }
 
 fn encode(line: &mut String, bytes: Option<&[u8]>) {

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 
 use logstead::inspect::without_values;
-use logstead::{ErrorKind, PartitionStats, RetentionReport, Topic, TopicConfig};
+use logstead::{
+    ErrorKind, Partition, PartitionStats, RecoveryEvent, RetentionReport, Store, Topic, TopicConfig,
+};
 use serde_json::json;
 
 use crate::Common;
-use crate::failure::{Done, Failure};
-use crate::output::{self, count, size};
+use crate::failure::{Done, Problems, warn};
+use crate::output::{self, count, or_dash, size};
 use crate::when::Times;
 
 /// List the topics: partitions, records, bytes, and settings that differ from the defaults
@@ -31,12 +33,20 @@ impl Topics {
         let store = common.open_read_only()?;
         let rows = store.topics();
         let sized = self.sizes || rows.iter().map(Topic::partitions).sum::<u32>() <= OPENED;
+        let mut problems = Problems::default();
+        // The figures are complete only for partitions that are open.
+        let is_whole = |topic: &&Topic| {
+            let all = present_partitions(topic).collect::<Vec<_>>();
+            let count = all.len();
+            all.into_iter().filter_map(|partition| problems.ok(partition)).count() == count
+        };
+        let known: Vec<&str> = rows.iter().filter(|_| sized).filter(is_whole).map(Topic::name).collect();
+        if !sized {
+            tell_missing(&store, &mut problems);
+        }
         // Even without opening partitions, the figures need a listing of each directory.
-        let stats = sized.then(|| {
-            rows.iter().for_each(open_partitions);
-            store.stats()
-        });
-        let total = |name: &str| Some(stats.as_ref()?.topic(name)?.total());
+        let stats = sized.then(|| store.stats());
+        let total = |name: &str| Some(stats.as_ref()?.topic(name).filter(|_| known.contains(&name))?.total());
         let defaults = TopicConfig::default().properties();
         if common.json {
             let topics = rows.iter().map(|topic| {
@@ -48,7 +58,6 @@ impl Topics {
             });
             output::json(&topics.collect())?;
         } else {
-            let shown = |figure: Option<String>| figure.unwrap_or_else(|| "-".to_owned());
             output::table(
                 ["TOPIC", ">PARTITIONS", ">RECORDS", ">SIZE", "SETTINGS"],
                 rows.iter().map(|topic| {
@@ -56,8 +65,8 @@ impl Topics {
                     [
                         topic.name().to_owned(),
                         topic.partitions().to_string(),
-                        shown(total.as_ref().map(|total| count(total.records))),
-                        shown(total.as_ref().map(|total| size(total.bytes))),
+                        or_dash(total.as_ref().map(|total| count(total.records))),
+                        or_dash(total.as_ref().map(|total| size(total.bytes))),
                         line_of(changed(&topic.config(), &defaults)),
                     ]
                 }),
@@ -65,40 +74,65 @@ impl Topics {
         }
         if rows.is_empty() && !common.json {
             // Maybe the command was started in another directory than the one with the store.
-            eprintln!(
-                "logstead: there are no topics in {}; --dir names another directory",
+            warn(format_args!(
+                "there are no topics in {}; --dir names another directory",
                 common.dir.display()
-            );
+            ));
         }
-        stats.map_or(Ok(()), tell_failures)
+        problems.end()
+    }
+}
+
+/// Names the partitions that are found to be unusable without opening them.
+pub(crate) fn tell_missing(store: &Store, problems: &mut Problems) {
+    for report in &store.recovery_report().partitions {
+        for event in &report.events {
+            if let RecoveryEvent::Damaged { why } = event {
+                let (topic, partition, why) = (report.topic.clone(), report.partition, why.clone());
+                problems.tell(logstead::Error::from(ErrorKind::Damaged { topic, partition, why }));
+            }
+        }
     }
 }
 
 /// Show the partitions of a topic: offsets, records, bytes, and the times of the oldest and the newest record
+///
+/// Records need not be in the order of their times, so this reads all of them.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
   logstead -d data describe orders")]
 pub(crate) struct Describe {
     topic: String,
+    /// Leave out the times, and read no records
+    #[arg(long)]
+    no_times: bool,
 }
 
 impl Describe {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let topic = store.topic(&self.topic)?;
-        let ages = partition_ages(&topic);
+        let mut problems = Problems::default();
+        let (mut ages, mut failures) = (BTreeMap::new(), BTreeMap::new());
+        for number in partitions(&topic) {
+            let age = open_partition(&topic, number).and_then(|partition| {
+                partition.filter(|_| !self.no_times).map(oldest_and_newest).transpose()
+            });
+            failures.extend(age.as_ref().err().map(|error| (number, error.to_string())));
+            ages.extend(problems.ok(age).flatten().flatten().map(|age| (number, age)));
+        }
         let stats = store.stats();
         let partitions =
             stats.topic(&self.topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
-        let age = |p: &PartitionStats| ages.get(&p.partition).copied().unwrap_or_default();
+        let age = |p: &PartitionStats| ages.get(&p.partition).copied().unzip();
         if common.json {
             let partitions = partitions.iter().map(|p| {
-                let ((oldest, newest), figures) = (age(p), &p.figures);
+                let ((oldest, newest), known) = (age(p), p.opened.then_some(p));
                 json!({
-                    "partition": p.partition, "start_offset": p.log_start, "end_offset": p.high_watermark,
-                    "records": figures.records, "bytes": figures.bytes, "segments": figures.segments,
-                    "oldest_ms": oldest, "newest_ms": newest,
-                    "failure": p.failure.as_ref().map(|failure| failure.to_string()),
+                    "partition": p.partition, "start_offset": known.map(|p| p.log_start),
+                    "end_offset": known.map(|p| p.high_watermark), "records": known.map(|p| p.figures.records),
+                    "bytes": known.map(|p| p.figures.bytes), "segments": known.map(|p| p.figures.segments),
+                    "oldest_ms": oldest, "newest_ms": newest, "failure": failures.get(&p.partition),
                 })
             });
             let all: BTreeMap<_, _> = topic.config().properties().into_iter().collect();
@@ -110,26 +144,42 @@ impl Describe {
             let settings = if settings.is_empty() { "defaults" } else { &settings };
             output::line(format_args!("{}, settings: {settings}", self.topic))?;
             let times = Times::local();
-            let time = |ms: Option<i64>| ms.map_or_else(|| "-".to_owned(), |ms| times.show_seconds(ms));
+            let time = |ms: Option<i64>| or_dash(ms.map(|ms| times.show_seconds(ms)));
             output::table(
                 [">PARTITION", ">START", ">END", ">RECORDS", ">SIZE", ">SEGMENTS", "OLDEST", "NEWEST"],
                 partitions.iter().map(|p| {
-                    let ((oldest, newest), figures) = (age(p), &p.figures);
+                    let ((oldest, newest), known) = (age(p), p.opened.then_some(p));
                     [
                         p.partition.to_string(),
-                        p.log_start.to_string(),
-                        p.high_watermark.to_string(),
-                        count(figures.records),
-                        size(figures.bytes),
-                        figures.segments.to_string(),
+                        or_dash(known.map(|p| p.log_start)),
+                        or_dash(known.map(|p| p.high_watermark)),
+                        or_dash(known.map(|p| count(p.figures.records))),
+                        or_dash(known.map(|p| size(p.figures.bytes))),
+                        or_dash(known.map(|p| p.figures.segments)),
                         time(oldest),
                         time(newest),
                     ]
                 }),
             )?;
         }
-        tell_failures(stats)
+        problems.end()
     }
+}
+
+/// Returns the lowest and the highest timestamp, or `None` if no record has one.
+fn oldest_and_newest(partition: Partition) -> logstead::Result<Option<(i64, i64)>> {
+    let partition = without_values(partition);
+    let start = partition.try_log_start_offset()?;
+    let bar = output::progress(partition.try_high_watermark()?.abs_diff(start), "reading times");
+    let (mut oldest, mut newest) = (i64::MAX, -1);
+    for records in partition.scan(start) {
+        let records = records?;
+        for time in records.iter().map(|record| record.timestamp_ms()).filter(|time| *time >= 0) {
+            (oldest, newest) = (oldest.min(time), newest.max(time));
+        }
+        bar.inc(records.len() as u64);
+    }
+    Ok((newest >= 0).then_some((oldest, newest)))
 }
 
 /// Show what holds disk space, until when, and why
@@ -149,15 +199,12 @@ impl Stats {
         let store = common.open_read_only()?;
         let names = self.topic.clone().map_or_else(|| store.topic_names(), |topic| vec![topic]);
         let mut reports = Vec::new();
-        let mut failed = false;
+        let mut problems = Problems::default();
         for name in names {
             match store.explain_retention(&name) {
                 Ok(report) => reports.push(report),
                 Err(error) if self.topic.is_some() => return Err(error.into()),
-                Err(error) => {
-                    eprintln!("logstead: {name}: {error}");
-                    failed = true;
-                }
+                Err(error) => problems.tell(error),
             }
         }
         reports.sort_by_key(|report| std::cmp::Reverse(bytes_of(report)));
@@ -168,7 +215,7 @@ impl Stats {
         } else {
             topics_table(&reports)?;
         }
-        if failed { Err(Failure::Told) } else { Ok(()) }
+        problems.end()
     }
 }
 
@@ -192,7 +239,7 @@ fn topics_table(reports: &[RetentionReport]) -> Done {
             report.topic.clone(),
             size(bytes_of(report)),
             segments().count().to_string(),
-            next.map_or_else(|| "-".to_owned(), |ms| times.show_seconds(ms)),
+            or_dash(next.map(|ms| times.show_seconds(ms))),
             reasons.join("; "),
         ]
     });
@@ -202,7 +249,7 @@ fn topics_table(reports: &[RetentionReport]) -> Done {
 
 fn segments_table(reports: &[RetentionReport]) -> Done {
     let times = Times::local();
-    let time = |ms: Option<i64>| ms.map_or_else(|| "-".to_owned(), |ms| times.show_seconds(ms));
+    let time = |ms: Option<i64>| or_dash(ms.map(|ms| times.show_seconds(ms)));
     let segments = reports.iter().flat_map(|report| &report.partitions);
     let segments =
         segments.flat_map(|partition| partition.segments.iter().map(move |s| (partition.partition, s)));
@@ -235,7 +282,7 @@ pub(crate) fn segments_json(report: &RetentionReport) -> serde_json::Value {
     json!({ "topic": report.topic, "bytes": bytes_of(report), "segments": segments.collect::<Vec<_>>() })
 }
 
-fn bytes_of(report: &RetentionReport) -> u64 {
+pub(crate) fn bytes_of(report: &RetentionReport) -> u64 {
     report.partitions.iter().flat_map(|partition| &partition.segments).map(|segment| segment.bytes).sum()
 }
 
@@ -244,26 +291,17 @@ pub(crate) fn partitions(topic: &Topic) -> std::ops::Range<i32> {
     0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
 }
 
-/// Opens all partitions, because [`Store::stats`] has complete figures only for those that are open.
-fn open_partitions(topic: &Topic) {
-    for partition in partitions(topic) {
-        // If a partition cannot be opened, the figures contain the reason.
-        let _ = topic.partition(partition).map(|partition| partition.log_start_offset());
+/// Opens a partition. Returns `None` if a broker keeps it in another directory.
+pub(crate) fn open_partition(topic: &Topic, number: i32) -> logstead::Result<Option<Partition>> {
+    match topic.partition(number).and_then(|partition| partition.try_log_start_offset().map(|_| partition)) {
+        Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => Ok(None),
+        opened => opened.map(Some),
     }
 }
 
-/// Opens the partitions, and returns the timestamps of the first and the last record of each, if they can be
-/// read.
-pub(crate) fn partition_ages(topic: &Topic) -> BTreeMap<i32, (Option<i64>, Option<i64>)> {
-    let ages = partitions(topic).filter_map(|number| {
-        let partition = without_values(topic.partition(number).ok()?);
-        let first = partition.read(partition.log_start_offset(), 1).ok();
-        let last = partition.last(1).ok();
-        let time =
-            |records: Option<logstead::Records>| records?.iter().next().map(|record| record.timestamp_ms());
-        Some((number, (time(first), time(last))))
-    });
-    ages.collect()
+/// Opens the partitions that belong in this directory.
+pub(crate) fn present_partitions(topic: &Topic) -> impl Iterator<Item = logstead::Result<Partition>> {
+    partitions(topic).filter_map(|number| open_partition(topic, number).transpose())
 }
 
 type Properties = Vec<(&'static str, String)>;
@@ -280,18 +318,4 @@ pub(crate) fn settings(config: &TopicConfig) -> String {
 
 fn line_of(settings: BTreeMap<&'static str, String>) -> String {
     settings.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
-}
-
-/// Prints an error for each partition that cannot be used.
-fn tell_failures(stats: logstead::Stats) -> Done {
-    let mut failed = false;
-    for topic in stats.topics {
-        for failure in topic.partitions.into_iter().filter_map(|partition| partition.failure) {
-            if !matches!(failure.kind(), ErrorKind::UnknownPartition { .. }) {
-                eprintln!("logstead: {failure}");
-                failed = true;
-            }
-        }
-    }
-    if failed { Err(Failure::Told) } else { Ok(()) }
 }

@@ -1,6 +1,7 @@
 //! Parses and prints times and offsets. Times without a UTC offset are in the user's time zone (`TZ`).
 
 use std::str::FromStr;
+use std::time::Duration;
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -44,12 +45,27 @@ fn time(text: &str, now: &ZonedDateTime) -> Result<i64, String> {
         .to_owned())
 }
 
+/// Parses a duration with a unit, such as `10s` or `7d`.
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    let day = jiff::SpanRelativeTo::days_are_24_hours();
+    let duration = text.parse::<Span>().ok().and_then(|span| span.to_duration(day).ok()?.try_into().ok());
+    duration.ok_or_else(|| "write a duration with its unit, such as 500ms, 10s or 2m".to_owned())
+}
+
+pub(crate) fn now_ms() -> i64 {
+    Timestamp::now().as_millisecond()
+}
+
 /// Formats milliseconds since 1970 as dates in a time zone.
 pub(crate) struct Times(TimeZone);
 
 impl Times {
     pub(crate) fn local() -> Self {
         Times(TimeZone::system())
+    }
+
+    pub(crate) fn zone(&self) -> &TimeZone {
+        &self.0
     }
 
     /// Formats a time, such as `2026-01-02 15:04:05.678`. The timestamp of a record can be any number, so one

@@ -1,0 +1,148 @@
+//! The command `events`, which shows the streams and the events of an event store.
+
+use std::collections::BTreeMap;
+use std::io::Write as _;
+use std::path::PathBuf;
+
+use logstead::events::{self, Query, Recorded};
+use serde_json::json;
+
+use crate::Common;
+use crate::decode::{Decoder, Decoding};
+use crate::failure::{Done, Failure};
+use crate::output;
+use crate::settings::Settings;
+use crate::when::Times;
+
+/// List the streams of an event store with their versions, or print events
+///
+/// A stream, --kind, --tag or --last chooses events. Each is printed on one line: position, time, stream, version,
+/// kind, tags and data.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data events bank                         the streams
+  logstead -d data events bank account-1               the events of one stream
+  logstead -d data events bank --kind withdrawn --tag customer:ada --last 10")]
+pub(crate) struct Events {
+    /// The event store
+    name: String,
+    /// Print the events of this stream
+    stream: Option<String>,
+    /// Print events that have one of these kinds
+    #[arg(long)]
+    kind: Vec<String>,
+    /// Print events that have all of these tags
+    #[arg(long)]
+    tag: Vec<String>,
+    /// Print only the last N of the events
+    #[arg(short = 'n', long, value_name = "N")]
+    last: Option<usize>,
+    /// The store with the keys of the subjects, if each has a key. --key-file has the keys of that store
+    #[arg(long, value_name = "DIR")]
+    vault: Option<PathBuf>,
+}
+
+impl Events {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let store = common.open_with_vault(self.vault.as_deref())?;
+        if !Settings::of(&store.topic(&self.name)?.config()).is_event_store() {
+            let name = &self.name;
+            return Err(Failure::Usage(format!(
+                "{name} is no event store; \"logstead read {name}\" prints its records"
+            )));
+        }
+        let events = events::Events::open(&store, &self.name)?;
+        let query = match &self.stream {
+            Some(stream) if events.version(stream)? == 0 => {
+                let name = &self.name;
+                return Err(Failure::Usage(format!(
+                    "there is no stream {stream:?}; \"logstead events {name}\" lists them"
+                )));
+            }
+            Some(stream) => Query::stream(stream),
+            None if self.kind.is_empty() && self.tag.is_empty() && self.last.is_none() => {
+                return streams(common, &events);
+            }
+            None => {
+                Query::matching(self.kind.iter().map(String::as_str), self.tag.iter().map(String::as_str))
+            }
+        };
+        let takes =
+            |event: &logstead::Result<Recorded>| event.as_ref().map_or(true, |event| self.takes(event));
+        let from = match self.last {
+            None => 0,
+            Some(last) => {
+                let mut newest = events.read(&query, ..)?.rev().filter(takes).take(last);
+                newest.try_fold(i64::MAX, |_, event| event.map(|event| event.position()))?
+            }
+        };
+        let (decoder, times) = (Decoder::new(&store, &self.name, &Decoding::readable()), Times::local());
+        let mut out = output::out();
+        for event in events.read(&query, from..)?.filter(takes).take(self.last.unwrap_or(usize::MAX)) {
+            let event = event?;
+            let line =
+                if common.json { event_json(&event, &decoder) } else { event_line(&event, &decoder, &times) };
+            writeln!(out, "{line}")?;
+        }
+        Ok(out.flush()?)
+    }
+
+    /// A query has either a stream, or kinds and tags.
+    fn takes(&self, event: &Recorded) -> bool {
+        (self.kind.is_empty() || self.kind.iter().any(|kind| kind == event.kind()))
+            && self.tag.iter().all(|tag| event.tags().any(|own| own == tag))
+    }
+}
+
+fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
+    let tags = event.tags().collect::<Vec<_>>().join(",");
+    let [stream, kind, tags] =
+        [event.stream(), event.kind(), &tags].map(|text| output::text(text.as_bytes()));
+    let (time, data) = (times.show(event.timestamp_ms()), decoder.value_line(&event.record()));
+    format!("{}\t{time}\t{stream}\t{}\t{kind}\t{tags}\t{data}", event.position(), event.version())
+}
+
+fn event_json(event: &Recorded, decoder: &Decoder) -> String {
+    let (data, data_as) = decoder.value(event.data()).json();
+    let fields = json!({
+        "position": event.position(), "timestamp": event.timestamp_ms(), "stream": event.stream(),
+        "version": event.version(), "kind": event.kind(), "tags": event.tags().collect::<Vec<_>>(), "data_as": data_as,
+    });
+    // The data is added as text, so that its numbers keep all their digits.
+    output::json_text(&fields.to_string().replacen('{', &format!("{{\"data\":{data},"), 1)).into_owned()
+}
+
+/// The last event of a stream.
+struct Last {
+    version: u64,
+    position: i64,
+    time_ms: i64,
+    kind: String,
+}
+
+fn streams(common: &Common, events: &events::Events) -> Done {
+    let mut streams = BTreeMap::new();
+    for event in events.read(&Query::all(), ..)?.rev() {
+        let event = event?;
+        if !streams.contains_key(event.stream()) {
+            let (version, position, time_ms) = (event.version(), event.position(), event.timestamp_ms());
+            streams.insert(
+                event.stream().to_owned(),
+                Last { version, position, time_ms, kind: event.kind().to_owned() },
+            );
+        }
+    }
+    if common.json {
+        let streams = streams.iter().map(|(stream, Last { version, position, time_ms, kind })| {
+            json!({
+                "stream": stream, "version": version, "last_position": position, "last_ms": time_ms, "last_kind": kind,
+            })
+        });
+        return output::json(&streams.collect());
+    }
+    let times = Times::local();
+    let row = |(stream, last): (String, Last)| {
+        [stream, last.version.to_string(), times.show_seconds(last.time_ms), last.kind]
+    };
+    output::table(["STREAM", ">VERSION", "LAST EVENT", "ITS KIND"], streams.into_iter().map(row))
+}

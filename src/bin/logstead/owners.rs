@@ -1,0 +1,91 @@
+//! Tells from the names and settings of topics which of them belong to an application, an event store or another topic.
+
+use std::collections::BTreeSet;
+
+use logstead::{IsolationLevel, Store, Topic};
+use serde_json::Value;
+
+use crate::dead_letters::JOURNAL;
+use crate::settings::Settings;
+use crate::write::POSITION;
+
+const PROGRESS: &str = "-stream-progress";
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Owner {
+    /// The topic has the records of a program.
+    User,
+    /// The command keeps a position in it, for the topic with this name.
+    Topic(String),
+    /// It has the events, a view or the snapshots of this event store.
+    EventStore(String),
+    Application(String),
+    /// It has offsets of groups, transactions, or the key of the store.
+    Store,
+}
+
+pub(crate) struct Owners {
+    topics: BTreeSet<String>,
+    event_stores: Vec<String>,
+    applications: Vec<String>,
+}
+
+impl Owners {
+    pub(crate) fn of(topics: &[Topic]) -> Owners {
+        let name = |topic: &Topic| topic.name().to_owned();
+        let event_stores = topics.iter().filter(|topic| Settings::of(&topic.config()).is_event_store());
+        let applications = topics.iter().filter_map(|topic| topic.name().strip_suffix(PROGRESS));
+        Owners {
+            topics: topics.iter().map(name).collect(),
+            event_stores: event_stores.map(name).collect(),
+            applications: applications.map(str::to_owned).collect(),
+        }
+    }
+
+    pub(crate) fn owner(&self, topic: &str) -> Owner {
+        // Of the names `shop` and `shop-eu`, the longer one owns `shop-eu-totals-changelog`.
+        let longest = |names: &[String], owns: fn(&str) -> bool| {
+            let owners = names.iter().filter(|name| topic.strip_prefix(name.as_str()).is_some_and(owns));
+            owners.max_by_key(|name| name.len()).cloned()
+        };
+        let events = longest(&self.event_stores, |rest| {
+            rest.is_empty() || rest.starts_with(".view.") || rest.starts_with(".snapshots")
+        });
+        let application = longest(&self.applications, |rest| {
+            rest == PROGRESS
+                || rest.starts_with('-') && ["-changelog", "-repartition"].iter().any(|e| rest.ends_with(e))
+        });
+        let served = [POSITION, JOURNAL].iter().find_map(|part| Some(topic.rsplit_once(part)?.0));
+        match (events, application, served.filter(|served| self.topics.contains(*served))) {
+            _ if ["__consumer_offsets", "__transaction_state", "passphrase-key"].contains(&topic) => {
+                Owner::Store
+            }
+            (Some(name), ..) => Owner::EventStore(name),
+            (_, Some(name), _) => Owner::Application(name),
+            (.., Some(name)) if self.owner(name) == Owner::User => Owner::Topic(name.to_owned()),
+            _ => Owner::User,
+        }
+    }
+}
+
+/// Returns how the rows of a table are computed, if the topic is its changelog and the description can be read.
+pub(crate) fn meaning_of_changelog(store: &Store, topic: &str) -> Option<String> {
+    let name = topic.strip_suffix("-changelog")?;
+    name.rmatch_indices('-').find_map(|(at, _)| {
+        let description = description(store, &name[..at])?;
+        let state = description["states"].as_array()?.iter().find(|state| state["name"] == name[at + 1..])?;
+        state["meaning"].as_str().map(str::to_owned)
+    })
+}
+
+fn description(store: &Store, application: &str) -> Option<Value> {
+    let partition = store.topic(&format!("{application}{PROGRESS}")).ok()?.partition(0).ok()?;
+    let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
+    let mut last = None;
+    for records in partition.scan(partition.try_log_start_offset().ok()?) {
+        for record in records.ok()?.iter().filter(|record| record.key() == Some(b"description")) {
+            last = serde_json::from_slice(record.value().unwrap_or_default()).ok();
+        }
+    }
+    last
+}

@@ -1,0 +1,163 @@
+//! The charts of the report: how many records have their times in each of several equal periods.
+
+use std::fmt::Write as _;
+
+use jiff::civil::{Date, DateTime};
+use jiff::{Span, Timestamp};
+use logstead::Partition;
+
+use crate::when::{Times, now_ms};
+
+/// The number of columns in a chart.
+const COLUMNS: i64 = 60;
+const SECOND: i64 = 1_000;
+const MINUTE: i64 = 60 * SECOND;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+
+/// The times of all records of a topic, or of some that are evenly spread over its offsets.
+#[derive(Default)]
+pub(super) struct Sample {
+    times: Vec<i64>,
+    /// For how many records each time stands.
+    weight: u64,
+    /// How many records of the sample have no timestamp, or one in the future, which would stretch the axis.
+    pub(super) outside: u64,
+}
+
+impl Sample {
+    pub(super) fn of(partitions: &[Partition], size: i64) -> logstead::Result<Sample> {
+        let range = |p: &Partition| Ok(p.try_log_start_offset()?..p.try_high_watermark()?);
+        let ranges = partitions.iter().map(range).collect::<logstead::Result<Vec<_>>>()?;
+        let all: i64 = ranges.iter().map(|range| range.end - range.start).sum();
+        // With an even step, small transactions could give only their markers.
+        let step = ((all - 1) / size + 1) | 1;
+        let mut sample = Sample { times: Vec::new(), weight: step.unsigned_abs(), outside: 0 };
+        // How many offsets of the next partition come before its first one that is taken.
+        let (mut skipped, now) = (0, now_ms());
+        for (partition, range) in partitions.iter().zip(ranges) {
+            let first = range.start + skipped;
+            let behind = |offset: i64| offset + (first - offset).rem_euclid(step);
+            let mut next = first;
+            while next < range.end {
+                let records = partition.read(next, 1)?;
+                for record in records.iter().filter(|record| behind(record.offset()) == record.offset()) {
+                    match record.timestamp_ms() {
+                        time if (0..=now).contains(&time) => sample.times.push(time),
+                        _ => sample.outside += 1,
+                    }
+                }
+                next = behind(records.next_offset().unwrap_or(range.end));
+            }
+            skipped = behind(range.end) - range.end;
+        }
+        Ok(sample)
+    }
+
+    pub(super) fn is_estimate(&self) -> bool {
+        self.weight > 1
+    }
+}
+
+/// A time axis, divided into columns.
+pub(super) struct Axis {
+    start: i64,
+    pub(super) column_ms: i64,
+}
+
+impl Axis {
+    /// Returns an axis for the times of all these samples, or `None` if they have none.
+    pub(super) fn over<'s>(samples: impl Iterator<Item = &'s Sample> + Clone) -> Option<Axis> {
+        const ROUND: [i64; 10] = [
+            SECOND,
+            5 * SECOND,
+            15 * SECOND,
+            MINUTE,
+            5 * MINUTE,
+            15 * MINUTE,
+            HOUR,
+            3 * HOUR,
+            6 * HOUR,
+            12 * HOUR,
+        ];
+        let times = samples.flat_map(|sample| sample.times.iter().copied());
+        let (oldest, newest) = (times.clone().min()?, times.max()?);
+        let needed = (newest - oldest) / (COLUMNS - 1) + 1;
+        let column_ms = ROUND.into_iter().find(|ms| *ms >= needed).unwrap_or((needed + DAY - 1) / DAY * DAY);
+        // The spare columns are on both sides, so that no record is at the very edge.
+        let spare = (COLUMNS - 1 - (newest / column_ms - oldest / column_ms)) / 2;
+        Some(Axis { start: (oldest / column_ms - spare) * column_ms, column_ms })
+    }
+
+    pub(super) fn columns(&self, sample: &Sample) -> Vec<u64> {
+        let mut columns = vec![0; COLUMNS as usize];
+        for time in &sample.times {
+            let column = usize::try_from((time - self.start) / self.column_ms).ok();
+            column
+                .and_then(|column| columns.get_mut(column))
+                .into_iter()
+                .for_each(|sum| *sum += sample.weight);
+        }
+        columns
+    }
+
+    /// Returns the labels of round times, each at its place.
+    pub(super) fn labels(&self, times: &Times) -> String {
+        let mut labels = "<div class=\"axis\">".to_owned();
+        for (percent, label) in self.ticks(times).unwrap_or_default() {
+            let _ = write!(labels, "<span style=\"left:{percent:.1}%\">{label}</span>");
+        }
+        labels + "</div>"
+    }
+
+    /// Returns up to four round times, each with its place in percent.
+    fn ticks(&self, times: &Times) -> Option<Vec<(f64, String)>> {
+        let length = self.column_ms * COLUMNS;
+        let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
+        let (day, year) =
+            (DateTime::from(start.date()), DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?));
+        let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), day, "%H:%M:%S"));
+        let minutes =
+            [1, 2, 5, 15, 30, 60, 120, 240].map(|n| (n * MINUTE, Span::new().minutes(n), day, "%H:%M"));
+        let hours = [6, 12].map(|n| (n * HOUR, Span::new().hours(n), day, "%a %H:%M"));
+        let days = [1, 2, 4, 7, 14].map(|n| (n * DAY, Span::new().days(n), day, "%b %-d"));
+        let months = [1, 2, 3, 6].map(|n| (n * 30 * DAY, Span::new().months(n), year, "%b %Y"));
+        let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), year, "%Y"));
+        let mut steps = [&seconds[..], &minutes, &hours, &days, &months, &years].concat().into_iter();
+        let (_, step, first, format) = steps.find(|(ms, ..)| length * 9 / 10 <= 4 * ms)?;
+        let ticks = first.series(step).filter_map(|time| {
+            let ms = times.zone().to_timestamp(time).ok()?.as_millisecond();
+            Some(((ms - self.start) as f64 / length as f64 * 100.0, time))
+        });
+        // A label at the edge would reach beyond the chart.
+        let inside =
+            ticks.skip_while(|(percent, _)| *percent < 5.0).take_while(|(percent, _)| *percent <= 95.0);
+        Some(inside.map(|(percent, time)| (percent, time.strftime(format).to_string())).collect())
+    }
+
+    /// Returns the start and the end, and how long a column is.
+    pub(super) fn describe(&self, times: &Times) -> String {
+        let units = [(DAY, "day"), (HOUR, "hour"), (MINUTE, "minute"), (SECOND, "second")];
+        let (ms, unit) =
+            units.into_iter().find(|(ms, _)| self.column_ms >= *ms).unwrap_or((SECOND, "second"));
+        let column = if self.column_ms == ms {
+            format!("1 {unit}")
+        } else {
+            format!("{} {unit}s", self.column_ms / ms)
+        };
+        let end = self.start + COLUMNS * self.column_ms;
+        format!("{} to {}; a column is {column}", times.show_seconds(self.start), times.show_seconds(end))
+    }
+}
+
+/// Draws columns. One with `highest` records has the full height.
+pub(super) fn svg(columns: &[u64], highest: u64) -> String {
+    let mut svg = format!("<svg viewBox=\"0 0 {} 100\" preserveAspectRatio=\"none\">", columns.len() * 10);
+    for (column, records) in columns.iter().enumerate().filter(|(_, records)| **records > 0) {
+        // A column with few records stays visible.
+        let height = (*records as f64 / highest.max(1) as f64 * 100.0).max(8.0);
+        let (x, y) = (column * 10, 100.0 - height);
+        let _ = write!(svg, "<rect x=\"{x}\" y=\"{y:.0}\" width=\"8\" height=\"{height:.0}\"/>");
+    }
+    svg + "</svg>"
+}

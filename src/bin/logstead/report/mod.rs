@@ -1,0 +1,189 @@
+//! The command `report`, which describes the store in one HTML page without scripts or other files. This file collects
+//! the facts, and `page.rs` writes them.
+
+mod chart;
+mod page;
+
+use logstead::inspect::without_values;
+use logstead::{GroupLag, IsolationLevel, Partition, RetentionReport, Store, Topic, TransactionDescription};
+use serde_json::{Value, json};
+
+use crate::Common;
+use crate::decode::{Decoder, Decoding};
+use crate::failure::{Done, Failure};
+use crate::groups::lag_json;
+use crate::output::{self, short};
+use crate::owners::{Owner, Owners};
+use crate::settings::{ENCRYPTED, Settings};
+use crate::topics::{bytes_of, present_partitions, segments_json};
+use crate::transactions::transaction_json;
+use chart::Sample;
+
+/// Write an HTML page that shows the store: topics, event stores, applications, groups and open transactions
+///
+/// The page is one file, needs no network and runs no scripts. It has the newest records of each topic, but never the
+/// values of an encrypted one.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data report > report.html
+  logstead -d data report --verify > report.html     read every byte, and show what is damaged")]
+pub(crate) struct Report {
+    /// Read every byte of the store, and show what is damaged
+    #[arg(long)]
+    verify: bool,
+    /// Leave out the keys and values of the newest records
+    #[arg(long)]
+    no_records: bool,
+}
+
+/// The number of topics that are listed at once. The smaller ones are folded away.
+const LISTED: usize = 100;
+/// How many records of a topic are shown.
+const NEWEST: usize = 5;
+
+struct Facts {
+    /// The largest first.
+    topics: Vec<TopicView>,
+    groups: Vec<GroupView>,
+    transactions: Vec<TransactionDescription>,
+    problems: Vec<String>,
+}
+
+struct TopicView {
+    topic: Topic,
+    owner: Owner,
+    /// The number of records and the segments, or `None` if a partition cannot be opened.
+    content: Option<(u64, RetentionReport)>,
+    sample: Sample,
+    newest: Vec<Shown>,
+}
+
+/// A record, as text.
+struct Shown {
+    time_ms: i64,
+    partition: i32,
+    offset: i64,
+    key: String,
+    value: String,
+}
+
+struct GroupView {
+    name: String,
+    lag: GroupLag,
+}
+
+impl TopicView {
+    fn bytes(&self) -> u64 {
+        self.content.as_ref().map_or(0, |(_, retention)| bytes_of(retention))
+    }
+}
+
+impl Facts {
+    /// Returns the value, or notes the error.
+    fn ok<T>(&mut self, result: logstead::Result<T>) -> Option<T> {
+        let problem = result.as_ref().err().map(|error| Failure::from(error.clone()).to_string());
+        self.problems.extend(problem.filter(|problem| !self.problems.contains(problem)));
+        result.ok()
+    }
+
+    fn json(&self) -> Value {
+        let topics = self.topics.iter().filter_map(|view| {
+            let mut topic = segments_json(&view.content.as_ref()?.1);
+            topic["owner"] = match &view.owner {
+                Owner::User => Value::Null,
+                Owner::Topic(name) => json!({ "type": "topic", "name": name }),
+                Owner::EventStore(name) => json!({ "type": "event_store", "name": name }),
+                Owner::Application(name) => json!({ "type": "application", "name": name }),
+                Owner::Store => json!({ "type": "store" }),
+            };
+            Some(topic)
+        });
+        let groups =
+            self.groups.iter().map(|group| json!({ "group": group.name, "lag": lag_json(&group.lag) }));
+        json!({
+            "topics": topics.collect::<Vec<_>>(), "groups": groups.collect::<Vec<_>>(), "problems": self.problems,
+            "transactions": self.transactions.iter().map(transaction_json).collect::<Vec<_>>(),
+        })
+    }
+}
+
+impl Report {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let store = common.open_read_only()?;
+        let mut facts =
+            Facts { topics: Vec::new(), groups: Vec::new(), transactions: Vec::new(), problems: Vec::new() };
+        facts.topics = self.topics(&store, &mut facts, !common.json);
+        for name in facts.ok(store.group_names()).unwrap_or_default() {
+            let lag = facts.ok(store.group(&name).lag());
+            facts.groups.extend(lag.map(|lag| GroupView { name, lag }));
+        }
+        facts.transactions = facts.ok(store.transactions()).unwrap_or_default();
+        if self.verify {
+            let report = Store::verify(&common.dir)?;
+            facts.problems.extend(report.damaged.iter().map(|finding| finding.to_string()));
+            if report.damaged_more > 0 {
+                facts.problems.push(format!("and {} more places", report.damaged_more));
+            }
+        }
+        if common.json {
+            output::json(&facts.json())?;
+        } else {
+            output::bytes(page::write(&common.dir, &facts, self.verify).as_bytes())?;
+        }
+        if facts.problems.is_empty() { Ok(()) } else { Err(Failure::Told) }
+    }
+
+    fn topics(&self, store: &Store, facts: &mut Facts, reads_records: bool) -> Vec<TopicView> {
+        let topics = store.topics();
+        let owners = Owners::of(&topics);
+        let retention: Vec<_> =
+            topics.iter().map(|topic| facts.ok(store.explain_retention(topic.name()))).collect();
+        let stats = store.stats();
+        let view = |(topic, retention): (Topic, _)| {
+            let content = stats.topic(topic.name()).map(|topic| topic.total().records).zip(retention);
+            TopicView {
+                owner: owners.owner(topic.name()),
+                topic,
+                content,
+                sample: Sample::default(),
+                newest: Vec::new(),
+            }
+        };
+        let mut views: Vec<TopicView> = topics.into_iter().zip(retention).map(view).collect();
+        views.sort_by_key(|view| (std::cmp::Reverse(view.bytes()), view.topic.name().to_owned()));
+        for (rank, view) in views.iter_mut().enumerate().filter(|_| reads_records) {
+            let partitions = present_partitions(&view.topic).filter_map(|partition| facts.ok(partition));
+            let partitions: Vec<Partition> = partitions.map(without_values).collect();
+            view.sample = facts
+                .ok(Sample::of(&partitions, if rank < LISTED { 5_000 } else { 200 }))
+                .unwrap_or_default();
+            if !self.no_records && view.owner != Owner::Store {
+                view.newest = facts.ok(newest(store, &view.topic, partitions)).unwrap_or_default();
+            }
+        }
+        views
+    }
+}
+
+/// Returns the committed records with the latest times among the last ones of each partition.
+fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead::Result<Vec<Shown>> {
+    let decoder = Decoder::new(store, topic.name(), &Decoding::default());
+    let settings = Settings::of(&topic.config());
+    let mut shown = Vec::new();
+    for partition in partitions {
+        for record in &partition.isolation_level(IsolationLevel::ReadCommitted).last(NEWEST)? {
+            let kind = record.headers().get("type").filter(|_| settings.is_event_store());
+            let value = match kind {
+                _ if settings.is_on(ENCRYPTED) => "(encrypted)".to_owned(),
+                Some(kind) => format!("{}: {}", output::text(kind), decoder.value_line(&record)),
+                None => decoder.value_line(&record),
+            };
+            let (key, value) = (short(&decoder.key_line(&record)).into_owned(), short(&value).into_owned());
+            let (time_ms, partition, offset) = (record.timestamp_ms(), record.partition(), record.offset());
+            shown.push(Shown { time_ms, partition, offset, key, value });
+        }
+        shown.sort_by_key(|record| std::cmp::Reverse((record.time_ms, record.offset)));
+        shown.truncate(NEWEST);
+    }
+    Ok(shown)
+}

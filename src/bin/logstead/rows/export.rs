@@ -1,0 +1,144 @@
+//! Reads the records that `read --format json` has printed.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use logstead::inspect::encode_headers;
+use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
+
+use super::json::fields;
+use super::lines::Lines;
+use super::{Notes, Refused, Row, refused};
+
+/// The most headers that a record can have.
+const HEADERS_MAX: usize = 1_000;
+
+/// The record that was read last.
+#[derive(Default)]
+pub(super) struct Export {
+    key: Option<Vec<u8>>,
+    value: Option<Vec<u8>>,
+    headers: Option<Vec<u8>>,
+    time_ms: Option<i64>,
+    partition: Option<i32>,
+}
+
+impl Export {
+    pub(super) fn next(
+        &mut self,
+        lines: &mut Lines,
+        notes: &mut Notes,
+    ) -> Result<Option<(u64, Row<'_>)>, Refused> {
+        while lines.advance_to_text(&mut notes.empty_rows)? {
+            if self.read(lines.text()?.trim(), notes).map_err(|why| refused(lines.number(), why))? {
+                let [key, value, headers] = [&self.key, &self.value, &self.headers].map(Option::as_deref);
+                let row = Row { key, value, headers, time_ms: self.time_ms, partition: self.partition };
+                return Ok(Some((lines.number(), row)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns `false` if the record is left out.
+    fn read(&mut self, line: &str, notes: &mut Notes) -> Result<bool, String> {
+        let names = [
+            "key",
+            "value",
+            "headers",
+            "timestamp",
+            "partition",
+            "committed",
+            "erased",
+            "key_as",
+            "value_as",
+        ];
+        let [key, value, headers, time, partition, committed, erased, key_as, value_as] =
+            fields(line, names)?;
+        if key_as.or(value_as).is_some() {
+            return Err("its key or value is decoded; export it without --readable, --key-as and --value-as"
+                .to_owned());
+        }
+        // A missing value must not count as null, which deletes a key.
+        let value = value
+            .ok_or("it has no field \"value\"; --format records takes what \"read --format json\" prints")?;
+        self.key = bytes("key", parse("key", key, "base64 or null")?)?;
+        self.value = bytes("value", parse("value", Some(value), "base64 or null")?)?;
+        self.headers = encoded(parse("headers", headers, "a list of up to 1,000 names and values")?)?;
+        self.time_ms = parse("timestamp", time, "a number of milliseconds")?;
+        if self.time_ms.is_some_and(|ms| ms < -1) {
+            return Err("its timestamp is before 1970, and no record can have such a time".to_owned());
+        }
+        self.partition = partition_of(partition)?;
+        if parse("committed", committed, "true or false")? == Some(false) {
+            notes.uncommitted += 1;
+            return Ok(false);
+        }
+        let is_erased = parse("erased", erased, "true or false")? == Some(true);
+        notes.erased += u64::from(is_erased);
+        Ok(!is_erased)
+    }
+}
+
+/// Decodes a field. It is `None` if it is missing or null.
+fn parse<'t, T: Deserialize<'t>>(name: &str, json: Option<&'t str>, what: &str) -> Result<Option<T>, String> {
+    serde_json::from_str(json.unwrap_or("null")).map_err(|_| format!("its field {name:?} is not {what}"))
+}
+
+fn bytes(name: &str, base64: Option<String>) -> Result<Option<Vec<u8>>, String> {
+    base64.map(|text| STANDARD.decode(text)).transpose().map_err(|_| format!("its {name} is not base64"))
+}
+
+/// Reads the number from the name of a partition, such as `orders-3`, or the number itself.
+fn partition_of(json: Option<&str>) -> Result<Option<i32>, String> {
+    const WHAT: &str = "a partition like \"orders-3\"";
+    let name = match parse::<String>("partition", json, WHAT) {
+        Ok(None) => return Ok(None),
+        Ok(Some(name)) => name,
+        Err(_) => format!("-{}", parse::<u16>("partition", json, WHAT)?.unwrap_or_default()),
+    };
+    let number = name.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
+    number.map(Some).ok_or(format!("its field \"partition\" is not {WHAT}"))
+}
+
+/// Each header is its name, its value, and the bytes of the name if they are not UTF-8.
+fn encoded(list: Option<AtMost<AtMost<Option<String>, 3>, HEADERS_MAX>>) -> Result<Option<Vec<u8>>, String> {
+    let header = |AtMost(parts): AtMost<Option<String>, 3>| {
+        let mut parts = parts.into_iter();
+        let (Some(Some(name)), Some(value)) = (parts.next(), parts.next()) else {
+            return Err("a header is not a name and a value".to_owned());
+        };
+        let name = bytes("header name", parts.next().flatten())?.unwrap_or(name.into_bytes());
+        Ok((name, bytes("header value", value)?))
+    };
+    let headers: Vec<_> =
+        list.into_iter().flat_map(|list| list.0).map(header).collect::<Result<_, String>>()?;
+    Ok((!headers.is_empty()).then(|| encode_headers(&headers)))
+}
+
+/// A list that is refused as soon as it has more than `N` items.
+struct AtMost<T, const N: usize>(Vec<T>);
+
+impl<'t, T: Deserialize<'t>, const N: usize> Deserialize<'t> for AtMost<T, N> {
+    fn deserialize<D: Deserializer<'t>>(list: D) -> Result<Self, D::Error> {
+        list.deserialize_seq(AtMost(Vec::new()))
+    }
+}
+
+impl<'t, T: Deserialize<'t>, const N: usize> Visitor<'t> for AtMost<T, N> {
+    type Value = Self;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "a list of at most {N} items")
+    }
+
+    fn visit_seq<A: SeqAccess<'t>>(mut self, mut list: A) -> Result<Self, A::Error> {
+        while let Some(item) = list.next_element()? {
+            if self.0.len() == N {
+                return Err(A::Error::invalid_length(N + 1, &self));
+            }
+            self.0.push(item);
+        }
+        Ok(self)
+    }
+}

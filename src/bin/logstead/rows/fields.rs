@@ -1,0 +1,124 @@
+//! Splits a row of CSV into its fields, and joins fields to a row.
+//!
+//! Lenient CSV readers continue after a quote in the wrong place, and so join rows or drop characters. This one
+//! returns an error there.
+
+use super::ROW_BYTES_MAX;
+
+const FIELDS_MAX: usize = 65_536;
+
+pub(super) const QUOTES_ARE_TEXT: &str = "if quotes are ordinary text in this input, add --no-quotes";
+
+/// The fields of one row.
+pub(super) struct Fields {
+    separator: u8,
+    has_quotes: bool,
+    /// The fields without their quotes, one after the other, and where each of them ends.
+    text: Vec<u8>,
+    ends: Vec<usize>,
+    is_in_quotes: bool,
+}
+
+impl Fields {
+    pub(super) fn new(separator: u8, has_quotes: bool) -> Fields {
+        Fields { separator, has_quotes, text: Vec::new(), ends: Vec::new(), is_in_quotes: false }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.text.clear();
+        self.ends.clear();
+        self.is_in_quotes = false;
+    }
+
+    /// Adds a line with its end. Returns `false` if the row continues in the next line.
+    pub(super) fn add_line(&mut self, mut rest: &[u8]) -> Result<bool, String> {
+        if self.text.len() + rest.len() > ROW_BYTES_MAX {
+            return Err(format!(
+                "a quote is not closed within 32 MiB, the limit of a row; {QUOTES_ARE_TEXT}"
+            ));
+        }
+        loop {
+            if !self.is_in_quotes && self.has_quotes {
+                let spaces = rest.iter().take_while(|byte| **byte == b' ' && self.separator != b' ').count();
+                if let [b'"', inside @ ..] = &rest[spaces..] {
+                    (rest, self.is_in_quotes) = (inside, true);
+                }
+            }
+            let is_quoted = self.is_in_quotes;
+            while self.is_in_quotes {
+                let (inside, behind) = split(rest, b'"');
+                self.text.extend_from_slice(inside);
+                match behind {
+                    None => return Ok(false),
+                    Some([b'"', behind @ ..]) => {
+                        self.text.push(b'"');
+                        rest = behind;
+                    }
+                    Some(behind) => (rest, self.is_in_quotes) = (behind, false),
+                }
+            }
+            let (field, behind) = split(rest, self.separator);
+            self.end_field(field.trim_ascii_end(), is_quoted)?;
+            let Some(behind) = behind else { return Ok(true) };
+            rest = behind;
+        }
+    }
+
+    /// `outside` is the part of the field that is not in quotes.
+    fn end_field(&mut self, outside: &[u8], is_quoted: bool) -> Result<(), String> {
+        let number = self.ends.len() + 1;
+        if is_quoted && !outside.is_empty() {
+            return Err(format!("field {number} has text after its closing quote; {QUOTES_ARE_TEXT}"));
+        }
+        if outside.contains(&b'\r') {
+            return Err(format!(
+                "field {number} has a carriage return outside of quotes; use one kind of line end"
+            ));
+        }
+        if number > FIELDS_MAX {
+            return Err("it has more than 65,536 fields, the limit of a row".to_owned());
+        }
+        self.text.extend_from_slice(outside);
+        self.ends.push(self.text.len());
+        Ok(())
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    pub(super) fn get(&self, column: usize) -> &[u8] {
+        let start = column.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.text[start..self.ends[column]]
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.len()).map(|column| self.get(column))
+    }
+}
+
+/// Returns the bytes before the first `byte`, and those behind it if there is one.
+fn split(bytes: &[u8], byte: u8) -> (&[u8], Option<&[u8]>) {
+    // For a long line `contains` is many times faster than the loop.
+    let may_have = bytes.len() < 128 || bytes.contains(&byte);
+    match may_have.then(|| bytes.iter().position(|other| *other == byte)).flatten() {
+        Some(at) => (&bytes[..at], Some(&bytes[at + 1..])),
+        None => (bytes, None),
+    }
+}
+
+/// Appends a row as standard CSV, without a line end.
+pub(crate) fn write_row<'f>(row: &mut Vec<u8>, fields: impl Iterator<Item = &'f str>) {
+    for (i, field) in fields.enumerate() {
+        if i > 0 {
+            row.push(b',');
+        }
+        if field.bytes().any(|byte| matches!(byte, b',' | b'"' | b'\n' | b'\r')) {
+            row.push(b'"');
+            row.extend_from_slice(field.replace('"', "\"\"").as_bytes());
+            row.push(b'"');
+        } else {
+            row.extend_from_slice(field.as_bytes());
+        }
+    }
+}

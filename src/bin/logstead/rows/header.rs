@@ -1,0 +1,328 @@
+//! Finds the separator and the header of a table in its first lines.
+//!
+//! The header is the first row, unless there is evidence for a title above it. If the lines can be read in two ways,
+//! the input is refused, and the error names the option that decides.
+
+use super::fields::Fields;
+use super::lines::Lines;
+use super::{Notes, Reading, Refused, refused};
+use crate::output::short;
+
+/// This many lines are examined, or fewer if they have this many bytes.
+const HEAD_LINES: usize = 100;
+const HEAD_BYTES: usize = 1 << 20;
+/// The header must be within this many rows. A title or details of an export may come before it.
+const HEADER_WITHIN: usize = 30;
+/// Only the beginning of a field is examined.
+const NAME_BYTES: usize = 1_024;
+const SEPARATORS: [u8; 4] = [b',', b';', b'\t', b'|'];
+
+/// What the user has said about a table. The rest is found out.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Dialect {
+    pub(crate) separator: Option<u8>,
+    /// The separator that the name of the file suggests.
+    pub(crate) likely_separator: Option<u8>,
+    pub(crate) has_header: Option<bool>,
+    pub(crate) no_quotes: bool,
+}
+
+/// How the rows of a table are read.
+#[derive(Clone, Debug)]
+pub(crate) struct Layout {
+    pub(crate) separator: u8,
+    /// The number of columns, without those at the end that have no name.
+    pub(crate) width: usize,
+    pub(crate) key: Option<usize>,
+    pub(crate) time: Option<usize>,
+    /// The line of the header, or that of the first row if there is none.
+    pub(crate) line: u64,
+    pub(crate) names: Option<Vec<String>>,
+}
+
+impl Layout {
+    /// Returns the error for a row with another number of fields.
+    pub(super) fn other_width(&self, fields: usize) -> String {
+        let Layout { width, line, separator, .. } = self;
+        let first = if self.names.is_some() { "the header" } else { "the first row" };
+        format!(
+            "it has {fields} fields, but {first} has {width} (line {line}, separator {:?}); text that contains the \
+             separator must be in quotes, and --skip-lines leaves out lines above the table",
+            char::from(*separator)
+        )
+    }
+}
+
+/// A row of the first lines that is not empty.
+struct Seen {
+    /// Its first line, and the one after its last.
+    line: u64,
+    end: u64,
+    fields: Vec<String>,
+    /// Why it cannot be split.
+    fault: Option<String>,
+    is_below_empty_row: bool,
+}
+
+impl Seen {
+    /// The number of fields, without the empty ones at the end.
+    fn filled(&self) -> usize {
+        self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
+    }
+
+    fn column(&self, name: &str) -> Option<usize> {
+        let plain = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
+        let exact = self.fields.iter().position(|field| field == name);
+        exact.or_else(|| self.fields.iter().position(|field| plain(field) == plain(name)))
+    }
+
+    fn shown(&self) -> String {
+        short(&self.fields[..self.filled()].join(", ")).into_owned()
+    }
+}
+
+/// Returns true for a number, a date or a time, which the name of a column rarely is.
+fn is_figure(field: &str) -> bool {
+    field.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit())
+        && field.chars().all(|c| c.is_ascii_digit() || " .,:/+-%TZeE".contains(c))
+}
+
+/// The first lines, split at one of the separators.
+struct Split {
+    separator: u8,
+    rows: Vec<Seen>,
+    /// The first line of a row at the end whose quotes are not closed.
+    open: Option<u64>,
+}
+
+impl Split {
+    fn new(lines: &Lines, from: usize, separator: u8, dialect: &Dialect) -> Split {
+        let mut fields = Fields::new(separator, !dialect.no_quotes);
+        let (mut rows, mut open, mut is_below_empty_row) = (Vec::new(), None, false);
+        for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
+            let line = *open.get_or_insert(number);
+            let fault = match fields.add_line(text) {
+                Ok(false) => continue,
+                added => added.err(),
+            };
+            let name = |field: &[u8]| {
+                String::from_utf8_lossy(&field[..field.len().min(NAME_BYTES)]).trim().to_owned()
+            };
+            let names = fields.iter().filter(|_| fault.is_none()).map(name).collect();
+            let row = Seen { line, end: number + 1, fields: names, fault, is_below_empty_row };
+            is_below_empty_row = row.fault.is_none() && row.filled() == 0;
+            rows.extend((!is_below_empty_row).then_some(row));
+            fields.clear();
+            open = None;
+        }
+        Split { separator, rows, open }
+    }
+}
+
+/// A row that may be the first one of the table.
+#[derive(Clone, Copy)]
+struct Start<'s> {
+    separator: u8,
+    above: &'s [Seen],
+    row: &'s Seen,
+    below: &'s [Seen],
+    width: usize,
+}
+
+impl<'s> Start<'s> {
+    /// Returns the first row that `is_it` accepts.
+    fn first(split: &'s Split, reading: &Reading, is_it: impl Fn(&Seen) -> bool) -> Option<Start<'s>> {
+        let has_header = reading.dialect.has_header != Some(false);
+        let within = if has_header && reading.skip_lines.is_none() { HEADER_WITHIN } else { 1 };
+        let (above, rest) = split.rows.split_at(split.rows.iter().take(within).position(is_it)?);
+        let (row, below) = rest.split_first()?;
+        let width = if has_header { row.filled() } else { row.fields.len() };
+        Some(Start { separator: split.separator, above, row, below, width })
+    }
+
+    /// Returns true if all rows below have as many fields.
+    fn fits(&self) -> bool {
+        self.below.iter().all(|row| row.fields.len() >= self.width && row.filled() <= self.width)
+    }
+
+    /// Returns true if the row is a header below a title, and not a row of a table with one column.
+    fn is_below_title(&self) -> bool {
+        let has_figures = |column: usize| {
+            let mut fields =
+                self.below.iter().filter_map(|row| row.fields.get(column)).filter(|f| !f.is_empty());
+            fields.next().is_some_and(|first| is_figure(first)) && fields.all(|field| is_figure(field))
+        };
+        !self.below.is_empty()
+            && self.fits()
+            && (self.row.is_below_empty_row || (0..self.width).any(has_figures))
+    }
+
+    fn unsure(&self, option: &str) -> Refused {
+        let why = format!(
+            "it is not certain whether this is the header, and the lines above are a title; add --skip-lines {} if \
+             so{option}",
+            self.row.line - 1
+        );
+        refused(self.row.line, why)
+    }
+}
+
+/// Reads up to the first row of the table. For a stream it decides as soon as the lines that have arrived allow it.
+pub(super) fn read(
+    lines: &mut Lines,
+    reading: &Reading,
+    is_stream: bool,
+    notes: &mut Notes,
+) -> Result<Layout, Refused> {
+    let (layout, end) = loop {
+        let is_more = lines.look_ahead()?;
+        let (count, bytes) = (lines.ahead().len(), lines.ahead().iter().map(Vec::len).sum::<usize>());
+        if !is_more || count >= HEAD_LINES || bytes >= HEAD_BYTES {
+            break find(lines, reading)?;
+        }
+        if is_stream
+            && lines.may_wait()
+            && let Ok(found @ (_, end)) = &find(lines, reading)
+            && *end <= lines.number() + count as u64
+        {
+            break found.clone();
+        }
+    };
+    while lines.number() + 1 < end && lines.advance()? {
+        if lines.number() < layout.line {
+            notes.add_title(lines.number(), lines.raw());
+        }
+    }
+    Ok(layout)
+}
+
+/// Returns the layout, and the line in which the rows begin.
+fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
+    let dialect = &reading.dialect;
+    // Spreadsheets accept a first line that names the separator.
+    let named = match lines.ahead().front().map(|line| line.trim_ascii_end()) {
+        Some([b's', b'e', b'p', b'=', separator]) if separator.is_ascii_punctuation() => Some(*separator),
+        _ => None,
+    };
+    let separators = dialect.separator.or(named).map_or(SEPARATORS.to_vec(), |separator| vec![separator]);
+    let split = |separator| Split::new(lines, usize::from(named.is_some()), separator, dialect);
+    let splits: Vec<Split> = separators.into_iter().map(split).collect();
+    let wanted: Vec<&str> = reading.key.iter().chain(&reading.time).map(String::as_str).collect();
+    let has_header = dialect.has_header != Some(false);
+    let start = match has_header && !wanted.is_empty() {
+        true => by_names(&splits, reading, &wanted)?,
+        false => by_shape(&splits, reading)?,
+    };
+    let Start { separator, row, width, .. } = start;
+    if let (None, true, Some(figure)) =
+        (dialect.has_header, wanted.is_empty(), row.fields.iter().find(|field| is_figure(field)))
+    {
+        let why = format!(
+            "{:?} looks like data, not like the name of a column; add --no-header if this line is a row, --header if \
+             it is the header, or --skip-lines if it is a title",
+            short(figure)
+        );
+        return Err(refused(row.line, why));
+    }
+    let column = |name: &Option<String>| match (name, has_header) {
+        (None, _) => Ok(None),
+        (Some(name), true) => Ok(row.column(name)),
+        (Some(name), false) => match name.parse::<usize>() {
+            Ok(number) if (1..=width).contains(&number) => Ok(Some(number - 1)),
+            _ => {
+                Err(refused(row.line, format!("without a header the columns are 1 to {width}, not {name:?}")))
+            }
+        },
+    };
+    let (key, time) = (column(&reading.key)?, column(&reading.time)?);
+    let names = has_header.then(|| row.fields[..width].to_vec());
+    Ok((
+        Layout { separator, width, key, time, line: row.line, names },
+        if has_header { row.end } else { row.line },
+    ))
+}
+
+/// Finds the first row that has the wanted columns.
+fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Result<Start<'s>, Refused> {
+    let found = |row: &Seen| wanted.iter().filter(|name| row.column(name).is_some()).count();
+    let starts = |columns: usize| {
+        let is_it = |row: &Seen| found(row) == wanted.len() && row.filled() >= columns;
+        splits.iter().filter_map(|split| Start::first(split, reading, is_it)).collect::<Vec<_>>()
+    };
+    let start = match choose(&starts(2), reading)? {
+        Some(start) => start,
+        None => *starts(1).first().ok_or_else(|| {
+            let rows = splits.iter().flat_map(|split| split.rows.iter().take(HEADER_WITHIN));
+            let nearest = rows.max_by_key(|row| (found(row), row.filled() > 1, std::cmp::Reverse(row.line)));
+            let Some(row) = nearest.filter(|row| row.fault.is_none()) else { return no_row(splits) };
+            let wanted: Vec<String> = wanted.iter().map(|name| format!("{name:?}")).collect();
+            let (wanted, names) = (wanted.join(" and "), row.shown());
+            refused(
+                row.line,
+                format!("the first rows have no header with {wanted}; the columns are: {names}"),
+            )
+        })?,
+    };
+    // A field of a row can have the same text as the name of a column.
+    if start.above.iter().any(|row| row.filled() >= start.width) { Err(start.unsure("")) } else { Ok(start) }
+}
+
+/// Finds the first row of a table from the numbers of fields.
+fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Refused> {
+    let firsts = splits.iter().filter_map(|split| Start::first(split, reading, |_| true));
+    let firsts: Vec<Start<'_>> = firsts.filter(|start| start.row.fault.is_none()).collect();
+    let wide: Vec<Start<'_>> = firsts.iter().copied().filter(|start| start.width > 1).collect();
+    if let Some(start) = choose(&wide, reading)? {
+        return Ok(start);
+    }
+    let lower = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
+    let lower: Vec<Start<'_>> = lower.collect();
+    let certain: Vec<Start<'_>> = lower.iter().copied().filter(Start::is_below_title).collect();
+    if let Some(start) = choose(&certain, reading)? {
+        return Ok(start);
+    }
+    if let Some(start) = lower.iter().min_by_key(|start| (!start.fits(), start.row.line)) {
+        return Err(
+            start.unsure(", or --separator with a character that no row has, if the table has one column")
+        );
+    }
+    // The table has one column. Its rows may end with a separator.
+    let start =
+        firsts.iter().rev().max_by_key(|start| start.row.fields.len()).ok_or_else(|| no_row(splits))?;
+    match splits.iter().flat_map(|split| &split.rows).find(|row| splits.len() > 1 && row.filled() > 1) {
+        None => Ok(*start),
+        Some(row) => {
+            let why = format!(
+                "it has several fields, but line {} has one; add --separator or --skip-lines",
+                start.row.line
+            );
+            Err(refused(row.line, why))
+        }
+    }
+}
+
+/// Returns the one of several separators with which all rows have the same number of fields.
+fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
+    let likely = starts.iter().find(|start| Some(start.separator) == reading.dialect.likely_separator);
+    let fitting: Vec<Start<'_>> = starts.iter().copied().filter(Start::fits).collect();
+    match (starts, fitting.as_slice(), likely) {
+        ([], ..) => Ok(None),
+        ([start], ..) | (_, [start], _) | (.., Some(start)) => Ok(Some(*start)),
+        ([first, ..], ..) => {
+            let names: Vec<String> =
+                starts.iter().map(|start| format!("{:?}", char::from(start.separator))).collect();
+            let why = format!("the separator can be {}; name it with --separator", names.join(" or "));
+            Err(refused(first.row.line, why))
+        }
+    }
+}
+
+/// Returns the error for input whose first row cannot be read.
+fn no_row(splits: &[Split]) -> Refused {
+    let fault = |split: &Split| match (split.rows.first(), split.open) {
+        (Some(row), _) => Some(refused(row.line, row.fault.clone()?)),
+        (None, line) => Some(Refused::OpenQuote { line: line? }),
+    };
+    let empty = || refused(0, "it is empty: a CSV file begins with the names of its columns");
+    splits.iter().find_map(fault).unwrap_or_else(empty)
+}

@@ -1,0 +1,118 @@
+//! Reads lines with one JSON object each. Only the wanted fields are decoded, so a line needs little more memory than
+//! its text, and numbers keep all their digits.
+
+use std::fmt;
+
+use serde::de::{Deserializer as _, MapAccess, Visitor};
+use serde_json::Value;
+use serde_json::value::RawValue;
+
+use super::lines::Lines;
+use super::times::time_of;
+use super::{Notes, Reading, Refused, Row, refused};
+
+pub(super) struct Objects {
+    /// The names of the fields with the key and the time.
+    names: [Option<String>; 2],
+    key: Option<String>,
+}
+
+impl Objects {
+    pub(super) fn new(reading: &Reading) -> Objects {
+        Objects { names: [reading.key.clone(), reading.time.clone()], key: None }
+    }
+
+    pub(super) fn next<'a>(
+        &'a mut self,
+        lines: &'a mut Lines,
+        notes: &mut Notes,
+    ) -> Result<Option<(u64, Row<'a>)>, Refused> {
+        if !lines.advance_to_text(&mut notes.empty_rows)? {
+            return Ok(None);
+        }
+        let row = self.row(lines.text()?.trim()).map_err(|why| refused(lines.number(), why))?;
+        Ok(Some((lines.number(), row)))
+    }
+
+    fn row<'a>(&'a mut self, value: &'a str) -> Result<Row<'a>, String> {
+        let [key_name, time_name] = self.names.each_ref().map(Option::as_deref);
+        let [key, time] = fields(value, [key_name, time_name].map(Option::unwrap_or_default))?;
+        let text =
+            |name: &str, field: Option<&str>| text_of(field.ok_or(format!("it has no field {name:?}"))?);
+        self.key = key_name.map(|name| text(name, key)).transpose()?;
+        let time_ms = time_name.map(|name| time_of(name, &text(name, time)?)).transpose()?;
+        Ok(Row::of_text(value, self.key.as_deref(), time_ms))
+    }
+}
+
+/// Returns the content of a string, nothing for `null`, and the JSON text of other values.
+fn text_of(json: &str) -> Result<String, String> {
+    /// A floating-point number keeps this many decimal digits.
+    const EXACT_DIGITS: usize = 15;
+    const DECODED_BYTES_MAX: usize = 1 << 16;
+    if json.starts_with('"') {
+        return serde_json::from_str(json).map_err(|error| format!("not a JSON string: {error}"));
+    }
+    let mut numbers = json.split(|c: char| !c.is_ascii_digit() && c != '.');
+    let is_exact = json.len() < DECODED_BYTES_MAX && numbers.all(|number| number.len() <= EXACT_DIGITS);
+    // Decoding gives equal values the same text, such as 1.10 and 1.1.
+    Ok(match is_exact.then(|| serde_json::from_str(json)) {
+        Some(Ok(Value::Null)) => String::new(),
+        Some(Ok(value)) => value.to_string(),
+        _ => compact(json),
+    })
+}
+
+/// Returns valid JSON without the white space between its tokens.
+pub(crate) fn compact(json: &str) -> String {
+    let (mut is_in_string, mut is_escaped) = (false, false);
+    let keeps = |c: &char| {
+        is_in_string ^= *c == '"' && !is_escaped;
+        is_escaped = *c == '\\' && !is_escaped;
+        is_in_string || !c.is_ascii_whitespace()
+    };
+    json.chars().filter(keeps).collect()
+}
+
+/// Checks that `text` is a JSON object, and returns the JSON text of the fields with these names.
+pub(super) fn fields<'t, const N: usize>(
+    text: &'t str,
+    names: [&str; N],
+) -> Result<[Option<&'t str>; N], String> {
+    if text.starts_with('[') {
+        return Err(
+            "it begins a JSON array, but each line must be an object; jq -c '.[]' FILE converts the file"
+                .into(),
+        );
+    }
+    if !text.starts_with('{') {
+        return Err("not a JSON object: it does not begin with {".to_owned());
+    }
+    let mut parser = serde_json::Deserializer::from_str(text);
+    let found = parser.deserialize_map(Wanted(names)).and_then(|found| parser.end().map(|()| found));
+    found.map_err(|error| match error.is_eof() {
+        true => "not a JSON object: it does not end in this line; jq -c . FILE puts each object on one line"
+            .to_owned(),
+        false => format!("not a JSON object: {}", error.to_string().replace("at line 1 column", "at column")),
+    })
+}
+
+struct Wanted<'n, const N: usize>([&'n str; N]);
+
+impl<'t, const N: usize> Visitor<'t> for Wanted<'_, N> {
+    type Value = [Option<&'t str>; N];
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'t>>(self, mut object: A) -> Result<Self::Value, A::Error> {
+        let mut found = [None; N];
+        while let Some((name, value)) = object.next_entry::<String, &RawValue>()? {
+            for (field, _) in found.iter_mut().zip(self.0).filter(|(_, wanted)| *wanted == name) {
+                *field = Some(value.get());
+            }
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,244 @@
+//! Reads input as people save it: lines, CSV, one JSON object a line, and exported records.
+//!
+//! Each row is returned, or the input is refused with the line and the cause. What is no row, such as a title or an
+//! empty line, is counted in [`Notes`], so that the command can name it.
+
+mod encoding;
+mod export;
+mod fields;
+mod header;
+mod json;
+mod lines;
+mod notes;
+mod table;
+mod times;
+
+use std::fmt;
+use std::io::{self, Cursor, Read};
+
+pub(crate) use fields::write_row;
+pub(crate) use header::{Dialect, Layout};
+pub(crate) use json::compact;
+pub(crate) use lines::ROW_BYTES_MAX;
+pub(crate) use notes::Notes;
+
+use lines::Lines;
+
+/// The format of the input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Format {
+    /// Each line is a record
+    Lines,
+    /// A table with commas or another separator
+    Csv,
+    /// Each line is a JSON object
+    Jsonl,
+    /// What "read --format json" prints
+    Records,
+}
+
+/// What the user has said about the input.
+#[derive(Clone, Debug)]
+pub(crate) struct Reading {
+    pub(crate) format: Format,
+    /// The columns or fields with the key and the time of a row.
+    pub(crate) key: Option<String>,
+    pub(crate) time: Option<String>,
+    pub(crate) skip_lines: Option<u64>,
+    pub(crate) dialect: Dialect,
+}
+
+/// One row, as the parts of a record.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(crate) struct Row<'a> {
+    pub(crate) key: Option<&'a [u8]>,
+    pub(crate) value: Option<&'a [u8]>,
+    /// From [`encode_headers`](logstead::inspect::encode_headers), or `None` if it has none.
+    pub(crate) headers: Option<&'a [u8]>,
+    /// In milliseconds since 1970.
+    pub(crate) time_ms: Option<i64>,
+    pub(crate) partition: Option<i32>,
+}
+
+impl<'a> Row<'a> {
+    /// A key that is empty is no key.
+    fn of_text(value: &'a str, key: Option<&'a str>, time_ms: Option<i64>) -> Row<'a> {
+        let key = key.filter(|key| !key.is_empty()).map(str::as_bytes);
+        Row { key, value: Some(value.as_bytes()), time_ms, ..Row::default() }
+    }
+}
+
+/// The reason why the input cannot be read.
+#[derive(Debug)]
+pub(crate) enum Refused {
+    /// The content is invalid. `line` counts from 1, and is 0 if the whole input is concerned.
+    Text { line: u64, why: String },
+    /// The input ends inside the quotes of a row that begins in this line.
+    OpenQuote { line: u64 },
+    /// The operating system returned an error.
+    Io(io::Error),
+}
+
+impl fmt::Display for Refused {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Refused::Text { line: 0, why } => f.write_str(why),
+            Refused::Text { line, why } => write!(f, "line {line}: {why}"),
+            Refused::OpenQuote { line } => {
+                write!(f, "line {line}: a quote is never closed; {}", fields::QUOTES_ARE_TEXT)
+            }
+            Refused::Io(error) => write!(f, "{error}"),
+        }
+    }
+}
+
+impl From<io::Error> for Refused {
+    fn from(error: io::Error) -> Self {
+        Refused::Io(error)
+    }
+}
+
+pub(crate) fn refused(line: u64, why: impl Into<String>) -> Refused {
+    Refused::Text { line, why: why.into() }
+}
+
+/// The rows of the input, one after the other.
+pub(crate) struct Rows {
+    lines: Lines,
+    parser: Parser,
+    notes: Notes,
+}
+
+enum Parser {
+    Lines,
+    Table(Box<table::Table>),
+    Objects(json::Objects),
+    Export(export::Export),
+}
+
+impl Rows {
+    /// Reads a whole file, in any encoding that it may have.
+    pub(crate) fn of_file(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
+        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, false)
+    }
+
+    /// Reads the output of a program that continues to write. This waits for no more lines than it needs.
+    pub(crate) fn of_stream(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
+        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, true)
+    }
+
+    /// Reads the first part of a file in UTF-8.
+    pub(crate) fn of_first_part(part: Vec<u8>, reading: &Reading) -> Result<Rows, Refused> {
+        Rows::begin(Lines::new(Box::new(Cursor::new(part)), 0), reading, false)
+    }
+
+    /// Reads a part that follows after `above` lines. `layout` is that of the first part.
+    pub(crate) fn of_later_part(
+        part: Vec<u8>,
+        above: u64,
+        reading: &Reading,
+        layout: Option<Layout>,
+    ) -> Rows {
+        Rows::with(
+            Lines::new(Box::new(Cursor::new(part)), above),
+            reading,
+            Notes { layout, ..Notes::default() },
+        )
+    }
+
+    fn begin(mut lines: Lines, reading: &Reading, is_stream: bool) -> Result<Rows, Refused> {
+        let mut notes = Notes::default();
+        while lines.number() < reading.skip_lines.unwrap_or(0) && lines.advance()? {
+            notes.add_title(lines.number(), lines.raw());
+        }
+        if reading.format == Format::Csv {
+            notes.layout = Some(header::read(&mut lines, reading, is_stream, &mut notes)?);
+        }
+        Ok(Rows::with(lines, reading, notes))
+    }
+
+    fn with(lines: Lines, reading: &Reading, notes: Notes) -> Rows {
+        let parser = match (&notes.layout, reading.format) {
+            (Some(layout), _) => Parser::Table(Box::new(table::Table::new(layout.clone(), reading))),
+            (None, Format::Jsonl) => Parser::Objects(json::Objects::new(reading)),
+            (None, Format::Records) => Parser::Export(export::Export::default()),
+            (None, Format::Lines | Format::Csv) => Parser::Lines,
+        };
+        Rows { lines, parser, notes }
+    }
+
+    /// Returns the next row, and the number of its first line.
+    pub(crate) fn next(&mut self) -> Result<Option<(u64, Row<'_>)>, Refused> {
+        let Rows { lines, parser, notes } = self;
+        match parser {
+            Parser::Lines if !lines.advance()? => Ok(None),
+            Parser::Lines => Ok(Some((lines.number(), Row::of_text(lines.text()?, None, None)))),
+            Parser::Table(table) => table.next(lines, notes),
+            Parser::Objects(objects) => objects.next(lines, notes),
+            Parser::Export(export) => export.next(lines, notes),
+        }
+    }
+
+    /// Returns the number of the last line that was read, and the bytes up to its end.
+    pub(crate) fn read_so_far(&self) -> (u64, usize) {
+        (self.lines.number(), self.lines.bytes())
+    }
+
+    pub(crate) fn notes(&self) -> &Notes {
+        &self.notes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(text: String) -> Result<Vec<(u64, String)>, Refused> {
+        let (key, dialect) = (Some("b".to_owned()), Dialect::default());
+        let reading = Reading { format: Format::Csv, key, time: None, skip_lines: None, dialect };
+        let mut rows = Rows::of_file(Cursor::new(text.into_bytes()), &reading)?;
+        let mut values = Vec::new();
+        while let Some((line, Row { value, key, .. })) = rows.next()? {
+            values.push((line, format!("{value:?} {key:?}")));
+        }
+        Ok(values)
+    }
+
+    /// Rows without quotes take a shorter way through the code.
+    #[test]
+    fn rows_are_the_same_before_and_behind_a_quoted_field() {
+        let rows =
+            ["1,2,3", "ä,ö,ü", ",,", "4,,6", " 7 , 8,9", "\u{a0}x,y,z", "a,b,c,", "-1.5,;,|", "q,'r',s"];
+        for end in ["\n", "\r\n"] {
+            for row in rows {
+                let below = [row, "", "  ", row, "", "last,one,"];
+                let plain = values([&["title", "a,b,c"], &below[..]].concat().join(end)).unwrap();
+                let behind =
+                    values([&["title", "a,b,c", "\"0\",0,0"], &below[..]].concat().join(end)).unwrap();
+                let moved: Vec<_> = plain.into_iter().map(|(line, value)| (line + 1, value)).collect();
+                assert_eq!(behind.get(1..), Some(&*moved), "{row:?}{end:?}");
+            }
+        }
+        for row in ["1,2", "1,2,3,4"] {
+            let plain = values(format!("a,b,c\n{row}\n")).unwrap_err().to_string();
+            let behind = values(format!("a,b,c\n\"0\",0,0\n{row}\n")).unwrap_err().to_string();
+            assert_eq!(plain.replace("line 2", "line 3"), behind);
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_line_below_empty_lines_and_fields_of_several_lines() {
+        for end in ["\n", "\r\n", "\r"] {
+            for last in ["", end] {
+                let text = ["a,b,c", "\"1\",2,3", "", "", "\"4", "", "4\",5,6", "", "7,8"].join(end) + last;
+                assert_eq!(
+                    values(text.clone()).unwrap_err().to_string().split(':').next(),
+                    Some("line 9"),
+                    "{text:?}"
+                );
+            }
+        }
+        let mut rows = values("a,b\n\"1\",2\n\n\"x\ny\",3\n4,5".to_owned()).unwrap().into_iter();
+        assert!(rows.by_ref().map(|(line, _)| line).eq([2, 4, 6]));
+    }
+}

@@ -1,0 +1,71 @@
+//! What the summary of `write` says about the input: how it was read, and which lines are no records.
+
+use serde_json::{Map, Value, json};
+
+use super::Layout;
+use crate::output::{count, short};
+
+/// The text of this many title lines is kept.
+const TITLES_MAX: usize = 30;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Notes {
+    pub(crate) layout: Option<Layout>,
+    /// The number of lines before the header or the first row, and those of them that have text.
+    pub(super) lines_above: u64,
+    pub(super) titles: Vec<String>,
+    pub(super) empty_rows: u64,
+    /// Exported records that no reader of committed records has seen, and those that have lost their content.
+    pub(super) uncommitted: u64,
+    pub(super) erased: u64,
+}
+
+impl Notes {
+    pub(super) fn add_title(&mut self, number: u64, line: &[u8]) {
+        self.lines_above = number;
+        let text = String::from_utf8_lossy(line.trim_ascii());
+        if !text.is_empty() && self.titles.len() < TITLES_MAX {
+            self.titles.push(short(&text).into_owned());
+        }
+    }
+
+    /// Returns the lines of the summary.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if let Some(Layout { separator, line, names, .. }) = &self.layout {
+            lines.push(match names {
+                Some(names) => format!("header (line {line}): {}", short(&names.join(", "))),
+                None => "header: none".to_owned(),
+            });
+            lines.push(format!("separator: {:?}", char::from(*separator)));
+        }
+        match self.lines_above {
+            0 => {}
+            1 => lines.push(format!("left out: line 1: {}", self.titles.join(" / "))),
+            last => lines.push(format!("left out: lines 1 to {last}: {}", self.titles.join(" / "))),
+        }
+        for (rows, what) in [
+            (self.empty_rows, "empty rows"),
+            (self.uncommitted, "records that were not committed"),
+            (self.erased, "erased records"),
+        ] {
+            lines.extend((rows > 0).then(|| format!("left out: {what}: {}", count(rows))));
+        }
+        lines
+    }
+
+    pub(crate) fn json(&self) -> Map<String, Value> {
+        let mut fields = Map::new();
+        if let Some(Layout { separator, line, names, .. }) = &self.layout {
+            fields.insert("header".to_owned(), json!(names));
+            fields.insert("header_line".to_owned(), json!(names.as_ref().map(|_| line)));
+            fields.insert("separator".to_owned(), json!(char::from(*separator)));
+        }
+        let left_out = json!({
+            "lines_above": self.lines_above, "titles": self.titles, "empty_rows": self.empty_rows,
+            "uncommitted": self.uncommitted, "erased": self.erased,
+        });
+        fields.insert("left_out".to_owned(), left_out);
+        fields
+    }
+}

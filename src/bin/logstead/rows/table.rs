@@ -1,0 +1,116 @@
+//! The rows of a table, below its header. The value of a row is the row as standard CSV: with commas, and with quotes
+//! where they are needed.
+
+use super::fields::{Fields, write_row};
+use super::lines::{Lines, not_utf_8};
+use super::times::TimeColumn;
+use super::{Layout, Notes, Reading, Refused, Row, refused};
+
+pub(super) struct Table {
+    layout: Layout,
+    fields: Fields,
+    value: Vec<u8>,
+    times: TimeColumn,
+}
+
+impl Table {
+    pub(super) fn new(layout: Layout, reading: &Reading) -> Table {
+        let fields = Fields::new(layout.separator, !reading.dialect.no_quotes);
+        let times = TimeColumn::new(reading.time.clone().unwrap_or_default());
+        Table { layout, fields, value: Vec::new(), times }
+    }
+
+    pub(super) fn next<'a>(
+        &'a mut self,
+        lines: &'a mut Lines,
+        notes: &mut Notes,
+    ) -> Result<Option<(u64, Row<'a>)>, Refused> {
+        while lines.advance()? {
+            let line = lines.number();
+            if self.is_standard(lines.content()) {
+                return Ok(Some((line, self.standard_row(lines.text()?).map_err(|why| refused(line, why))?)));
+            }
+            self.fields.clear();
+            while !self.fields.add_line(lines.raw()).map_err(|why| refused(line, why))? {
+                if !lines.advance()? {
+                    return Err(Refused::OpenQuote { line });
+                }
+            }
+            if !self.fields.iter().all(is_blank) {
+                return Ok(Some((line, self.row().map_err(|why| refused(line, why))?)));
+            }
+            notes.empty_rows += 1;
+        }
+        Ok(None)
+    }
+
+    /// Returns true if the line is a row that can be used as it stands. Most lines are.
+    fn is_standard(&self, line: &[u8]) -> bool {
+        let has_no_padding = |text: &str| {
+            !text.contains(['"', '\r']) && text.split(',').all(|field| field.trim().len() == field.len())
+        };
+        self.layout.separator == b','
+            && line.len() >= self.layout.width
+            && commas(line) + 1 == self.layout.width
+            && (is_plain(line) || str::from_utf8(line).is_ok_and(has_no_padding))
+    }
+
+    fn standard_row<'a>(&mut self, value: &'a str) -> Result<Row<'a>, String> {
+        let Layout { width, key, time, .. } = self.layout;
+        let field = |column: Option<usize>| plain_field(value, width, column?);
+        Ok(Row::of_text(value, field(key), self.times.read(field(time))?))
+    }
+
+    fn row(&mut self) -> Result<Row<'_>, String> {
+        let Table { layout, fields, value, times } = self;
+        for (column, field) in fields.iter().enumerate() {
+            str::from_utf8(field)
+                .map_err(|error| format!("field {} is {}", column + 1, not_utf_8(error.valid_up_to())))?;
+        }
+        // Exports put an empty column at the end of each row.
+        if fields.len() < layout.width || !fields.iter().skip(layout.width).all(is_blank) {
+            return Err(layout.other_width(fields.len()));
+        }
+        let fields = &*fields;
+        let field = |column: usize| str::from_utf8(fields.get(column)).unwrap_or_default().trim();
+        let time_ms = times.read(layout.time.map(field))?;
+        value.clear();
+        write_row(value, (0..layout.width).map(field));
+        Ok(Row::of_text(str::from_utf8(value).unwrap_or_default(), layout.key.map(field), time_ms))
+    }
+}
+
+fn is_blank(field: &[u8]) -> bool {
+    str::from_utf8(field).is_ok_and(|field| field.trim().is_empty())
+}
+
+/// Returns true if a line consists of visible ASCII characters without quotes. Many lines do, and then there are no
+/// spaces around their fields.
+fn is_plain(line: &[u8]) -> bool {
+    // Such loops without branches compare many bytes at once.
+    line.iter().fold(true, |plain, byte| plain & byte.is_ascii_graphic() & (*byte != b'"'))
+}
+
+fn commas(line: &[u8]) -> usize {
+    // The sum of a chunk fits into a byte, so that many bytes are counted at once.
+    let count = |chunk: &[u8]| chunk.iter().fold(0_u8, |sum, byte| sum + u8::from(*byte == b','));
+    line.chunks(128).map(|chunk| usize::from(count(chunk))).sum()
+}
+
+/// Returns a field of a line without quotes. The search begins at the nearer end of the line.
+fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
+    let behind = width.checked_sub(column + 1)?;
+    if column < behind {
+        return line.split(',').nth(column);
+    }
+    let (mut left, mut end) = (behind, line.len());
+    for (at, byte) in line.bytes().enumerate().rev() {
+        if byte == b',' {
+            if left == 0 {
+                return line.get(at + 1..end);
+            }
+            (left, end) = (left - 1, at);
+        }
+    }
+    line.get(..end)
+}

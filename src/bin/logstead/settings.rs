@@ -1,0 +1,137 @@
+//! What the settings of a topic mean for a command: what kind of topic it is, and which records it accepts.
+
+use logstead::inspect::decode_headers;
+use logstead::{Compression, ProducerConfig, TopicConfig};
+
+use crate::rows::{ROW_BYTES_MAX, Row};
+use crate::when::now_ms;
+
+pub(crate) const ENCRYPTED: &str = "logstead.encrypted";
+pub(crate) const APPEND_ONLY: &str = "logstead.append.only";
+pub(crate) const INDEX_KEYS: &str = "logstead.index.keys";
+pub(crate) const INDEX_HEADERS: &str = "logstead.index.headers";
+
+/// The settings of a topic, by their names.
+pub(crate) struct Settings(Vec<(&'static str, String)>);
+
+impl Settings {
+    pub(crate) fn of(config: &TopicConfig) -> Settings {
+        Settings(config.properties())
+    }
+
+    pub(crate) fn text(&self, name: &str) -> &str {
+        self.0.iter().find(|(known, _)| *known == name).map_or("", |(_, value)| value)
+    }
+
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        self.text(name) == "true"
+    }
+
+    /// Returns `None` if the setting means "no limit".
+    fn limit(&self, name: &str) -> Option<i64> {
+        self.text(name).parse().ok().filter(|limit| (0..i64::MAX).contains(limit))
+    }
+
+    pub(crate) fn is_event_store(&self) -> bool {
+        let has_tags = self.text(INDEX_HEADERS).split(',').any(|name| name == "tag");
+        self.is_on(APPEND_ONLY) && self.is_on(INDEX_KEYS) && has_tags
+    }
+
+    /// Returns true if retention would delete a record with this time at its next check.
+    pub(crate) fn has_expired(&self, time_ms: i64) -> bool {
+        let keeps_ms = self.limit("retention.ms").filter(|_| self.text("cleanup.policy").contains("delete"));
+        keeps_ms.is_some_and(|keeps_ms| (0..now_ms().saturating_sub(keeps_ms)).contains(&time_ms))
+    }
+}
+
+/// Returns settings with which a producer takes every row that its topic accepts.
+pub(crate) fn producer_config(compression: Compression) -> ProducerConfig {
+    ProducerConfig::default().compression(compression).max_request_size(4 * ROW_BYTES_MAX)
+}
+
+/// The rules of a topic for its records, so that a row can be refused before anything is stored.
+pub(crate) struct Limits {
+    /// The size of the largest batch, and the setting that limits it.
+    batch: (usize, &'static str),
+    /// How many bytes a batch can grow by encryption and compression.
+    growth: usize,
+    needs_key: bool,
+    before_ms: Option<i64>,
+    after_ms: Option<i64>,
+    partitions: u32,
+}
+
+impl Limits {
+    pub(crate) fn of(config: &TopicConfig, compression: Compression) -> Limits {
+        const ENVELOPE_BYTES: usize = 128;
+        let settings = Settings::of(config);
+        let size = |name| (settings.text(name).parse().unwrap_or(usize::MAX), name);
+        let batch = size("max.message.bytes").min(size("segment.bytes"));
+        let is_compressed = match settings.text("compression.type") {
+            "producer" => compression != Compression::None,
+            codec => codec != "uncompressed",
+        };
+        Limits {
+            batch,
+            growth: usize::from(settings.is_on(ENCRYPTED)) * ENVELOPE_BYTES
+                + usize::from(is_compressed) * (batch.0 / 128 + 64),
+            needs_key: settings.text("cleanup.policy").contains("compact"),
+            before_ms: settings.limit("message.timestamp.before.max.ms"),
+            after_ms: settings.limit("message.timestamp.after.max.ms"),
+            partitions: settings.text("num.partitions").parse().unwrap_or(1),
+        }
+    }
+
+    /// Leaves room for a header that the command adds to each record.
+    pub(crate) fn with_header(self, bytes: usize) -> Limits {
+        Limits { growth: self.growth + bytes, ..self }
+    }
+
+    pub(crate) fn takes_time(&self, time_ms: i64) -> bool {
+        time_ms < 0
+            || self.before_ms.is_none_or(|limit| now_ms().saturating_sub(time_ms) <= limit)
+                && self.after_ms.is_none_or(|limit| time_ms.saturating_sub(now_ms()) <= limit)
+    }
+
+    /// Returns the reason if the topic would refuse the row.
+    pub(crate) fn check(&self, row: &Row<'_>) -> Result<(), String> {
+        if self.needs_key && row.key.is_none() {
+            return Err(
+                "it has no key, but the topic is compacted; name the column of the keys with --key".into()
+            );
+        }
+        let ((limit, setting), needed) = (self.batch, batch_bytes(row) + self.growth);
+        if needed > limit {
+            return Err(format!(
+                "it needs {needed} bytes, but the topic accepts at most {limit}; create or alter the topic with \
+                 {setting}={needed} or more"
+            ));
+        }
+        if row.time_ms.is_some_and(|ms| !self.takes_time(ms)) {
+            let settings = "message.timestamp.before.max.ms and message.timestamp.after.max.ms";
+            return Err(format!("its time is further from now than the topic allows ({settings})"));
+        }
+        match row.partition {
+            Some(partition) if partition.unsigned_abs() >= self.partitions => Err(format!(
+                "it belongs to partition {partition}, but the topic can have only 0 to {}; give it more with \
+                 --create=N or \"logstead alter --partitions N\"",
+                self.partitions.saturating_sub(1)
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns the size of a batch that has only this row.
+fn batch_bytes(row: &Row<'_>) -> usize {
+    const BATCH_HEADER_BYTES: usize = 61;
+    let digits = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
+    let field = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| digits(bytes.len()) + bytes.len());
+    let headers = row.headers.and_then(decode_headers).map_or(1, |headers| {
+        digits(headers.len())
+            + headers.iter_bytes().map(|(name, value)| field(Some(name)) + field(value)).sum::<usize>()
+    });
+    // The attributes and the two deltas take one byte each.
+    let record = 3 + field(row.key) + field(row.value) + headers;
+    BATCH_HEADER_BYTES + digits(record) + record
+}

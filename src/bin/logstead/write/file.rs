@@ -1,0 +1,174 @@
+//! Stores a file as a whole.
+//!
+//! The file is checked before anything is stored. Its rows are kept in memory meanwhile. If they are too large for
+//! that, the file is read a second time. The check also computes the name of the producer from the content. If a
+//! run is interrupted, the same command therefore uses the same name, and continues after the last rows that were
+//! stored under it. When everything is stored, the name is removed, so that the same file can be stored again.
+
+use std::fs::File;
+use std::hash::{Hash as _, Hasher as _};
+use std::io::{self, Read as _, Seek as _};
+use std::path::Path;
+
+use logstead::{Store, Topic};
+use siphasher::sip128::{Hasher128 as _, SipHasher13};
+
+use super::kept::Kept;
+use super::position::Position;
+use super::sender::{ROW_HEADER_BYTES, Sender};
+use super::{Write, Written};
+use crate::Common;
+use crate::failure::{Done, Failure};
+use crate::output::progress;
+use crate::rows::{Format, Notes, Reading, Refused, Row, Rows, refused};
+use crate::settings::{Limits, producer_config};
+
+/// Rows with up to this many bytes are kept. In debug builds the limit is low, so that the tests exceed it.
+const KEPT_BYTES: usize = if cfg!(debug_assertions) { 256 << 10 } else { PIPE_BYTES };
+/// A pipe cannot be read a second time, so it is refused if its rows need more.
+const PIPE_BYTES: usize = 192 << 20;
+
+struct Input<'a> {
+    command: &'a Write,
+    reading: &'a Reading,
+    path: &'a Path,
+    file: File,
+    /// The size at the start, so that both passes read the same bytes of a file that grows. `None` for a pipe.
+    bytes: Option<u64>,
+}
+
+/// The result of the first pass over a file.
+#[derive(Default)]
+struct Checked {
+    /// The rows, or `None` if they are too large.
+    kept: Option<Kept>,
+    rows: u64,
+    oldest_ms: Option<i64>,
+    last_partition: Option<i32>,
+    /// Of the rows and the topic.
+    hash: u128,
+    notes: Notes,
+}
+
+pub(super) fn write(
+    command: &Write,
+    common: &Common,
+    path: &Path,
+    reading: &Reading,
+) -> Result<Written, Failure> {
+    let unusable = |error: io::Error| Failure::Usage(format!("{}: {error}", path.display()));
+    let file = File::open(path).map_err(unusable)?;
+    let metadata = file.metadata().map_err(unusable)?;
+    // The files in /proc have content, although their size is 0.
+    let bytes = Some(metadata.len()).filter(|bytes| metadata.is_file() && *bytes > 0);
+    let input = Input { command, reading, path, file, bytes };
+    let (settings, limits) = command.look(common)?;
+    let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
+    let checked = input.check(&limits);
+    let checked =
+        checked.map_err(|why| Failure::Data(format!("{}: {why}; nothing was stored", path.display())))?;
+    if checked.oldest_ms.is_some_and(|ms| settings.has_expired(ms)) {
+        command.warn_of_retention();
+    }
+    let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
+    let stored =
+        command.with_topic(common, partitions, |store, topic| input.store(store, topic, &checked))?;
+    Ok(Written { stored, stored_before: checked.rows.saturating_sub(stored), notes: checked.notes })
+}
+
+impl Input<'_> {
+    /// Calls `see` with each row and its line, and shows how far it is. Returns the hash of the rows.
+    fn pass<E: From<Refused>>(
+        &self,
+        doing: &'static str,
+        mut see: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
+    ) -> Result<(u128, Notes), E> {
+        let mut file = self.file.try_clone().map_err(Refused::Io)?;
+        if self.bytes.is_some() {
+            file.rewind().map_err(Refused::Io)?;
+        }
+        let bar = progress(self.bytes.unwrap_or(0), doing);
+        let mut rows = Rows::of_file(bar.wrap_read(file.take(self.bytes.unwrap_or(u64::MAX))), self.reading)?;
+        let mut hasher = SipHasher13::new();
+        let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
+        (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
+        while let Some((line, row)) = rows.next()? {
+            if self.reading.format == Format::Records {
+                (row.key, row.value, row.headers, row.time_ms, row.partition).hash(&mut hasher);
+            } else {
+                // The key and the time follow from the value and the columns. No text has the byte that ends the value.
+                hasher.write(row.value.unwrap_or_default());
+                hasher.write_u8(0xff);
+            }
+            see(line, &row)?;
+        }
+        Ok((hasher.finish128().as_u128(), rows.notes().clone()))
+    }
+
+    /// Reads all rows without storing them.
+    fn check(&self, limits: &Limits) -> Result<Checked, Refused> {
+        let kept = Some(Kept::new(if self.bytes.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
+        let mut checked = Checked { kept, ..Checked::default() };
+        let (hash, notes) = self.pass("checking", |line, row| {
+            limits.check(row).map_err(|why| refused(line, why))?;
+            checked.kept.take_if(|kept| !kept.add(row));
+            if checked.kept.is_none() && self.bytes.is_none() {
+                let why = "the rows of this pipe need more than 192 MiB, so they cannot be checked first; pass them \
+                           as standard input, which is stored as it arrives, or save them in a file";
+                return Err(refused(line, why));
+            }
+            checked.rows += 1;
+            checked.oldest_ms = checked.oldest_ms.into_iter().chain(row.time_ms.filter(|ms| *ms >= 0)).min();
+            checked.last_partition = checked.last_partition.max(row.partition);
+            Ok(())
+        })?;
+        Ok(Checked { hash, notes, ..checked })
+    }
+
+    /// Returns how many rows this run has stored.
+    fn store(&self, store: &Store, topic: &Topic, checked: &Checked) -> Result<u64, Failure> {
+        let compression = self.command.compression;
+        // Exported records get no further header, so they do not tell how far a run has come.
+        if self.reading.format == Format::Records {
+            let mut position = Position::open(store, topic, checked.hash as u64, String::new(), compression)?;
+            let stored = self.send(checked, &mut position.sender)?;
+            position.finish(store)?;
+            return Ok(stored);
+        }
+        let name = format!("write-{:032x}", checked.hash);
+        let producer = store.producer_with(producer_config(compression).producer_name(&name))?;
+        let stored = self.send(checked, &mut Sender::numbering(producer, topic)?)?;
+        store.forget_producer(&name)?;
+        Ok(stored)
+    }
+
+    fn send(&self, checked: &Checked, sender: &mut Sender) -> Result<u64, Failure> {
+        let sent = match &checked.kept {
+            Some(kept) => send_kept(kept, checked.rows, sender),
+            None => match self.pass::<Failure>("storing", |_, row| Ok(sender.send(row)?)) {
+                Ok((hash, _)) if hash != checked.hash => {
+                    let why = "it was changed after the check, and what it has now was stored";
+                    return Err(Failure::Data(format!("{}: {why}", self.path.display())));
+                }
+                passed => passed.map(drop),
+            },
+        };
+        let flushed = sender.producer.flush();
+        sent.and(flushed.map_err(Failure::from)).map_err(|failure| {
+            let next = "fix the cause and repeat the command, which continues where it stopped";
+            Failure::Data(format!("{}: {failure}; {next}", self.path.display()))
+        })?;
+        Ok(sender.sent)
+    }
+}
+
+fn send_kept(kept: &Kept, rows: u64, sender: &mut Sender) -> Done {
+    let bar = progress(rows, "storing");
+    for (number, row) in (0..).zip(kept.rows()) {
+        if number % 10_000 == 0 {
+            bar.set_position(number);
+        }
+        sender.send(&row)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,393 @@
+//! Stores the lines of a file while it grows, each of them once.
+//!
+//! The place in the file is saved after each part, and before the first row of another file is sent. So the rows that
+//! an interrupted run has stored behind its last saved place are all from the file of that place.
+
+use std::fs::{self, File};
+use std::hash::Hasher as _;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use siphasher::sip::SipHasher13;
+
+use super::Write;
+use super::position::{Position, unknown_format};
+use super::rotation::{Found, Log, Next, Place, is_quiet, modified};
+use crate::Common;
+use crate::failure::{Done, Failure, warn};
+use crate::output::{self, short};
+use crate::rows::{Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
+use crate::settings::Limits;
+
+const POLL: Duration = Duration::from_millis(100);
+/// This much is read at once, unless a row is longer.
+const PART_BYTES: usize = 1 << 20;
+const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
+
+/// What is saved between runs.
+struct State {
+    /// `None` before the first file, and after one that is gone.
+    place: Option<Place>,
+    /// Whether the file of the place has been rotated and read to its end.
+    is_rotated: bool,
+    /// Rotated files that were last changed up to this time are done.
+    after: i64,
+    /// Whether the place is inside a line that is left out, because it is too long.
+    is_skipping: bool,
+    /// The header of the last table.
+    header: Option<String>,
+}
+
+impl State {
+    fn json(&self) -> Value {
+        let file = self.place.as_ref().map(Place::json);
+        json!({
+            "file": file, "rotated": self.is_rotated, "after": self.after, "skipping": self.is_skipping,
+            "header": self.header,
+        })
+    }
+
+    fn from_json(value: &Value) -> Option<State> {
+        Some(State {
+            place: if value["file"].is_null() { None } else { Some(Place::from_json(&value["file"])?) },
+            is_rotated: value["rotated"].as_bool()?,
+            after: value["after"].as_i64()?,
+            is_skipping: value["skipping"].as_bool()?,
+            header: value["header"].as_str().map(str::to_owned),
+        })
+    }
+}
+
+/// The result of reading at the place.
+#[derive(PartialEq)]
+enum Step {
+    Advanced,
+    AtEnd,
+    /// The file was truncated or overwritten.
+    Replaced,
+}
+
+struct Follower<'a> {
+    command: &'a Write,
+    common: &'a Common,
+    reading: &'a Reading,
+    limits: Limits,
+    log: Log,
+    position: Position,
+    state: State,
+    file: Option<File>,
+    layout: Option<Layout>,
+    /// The file before this one, and its size when it was left.
+    previous: Option<(File, u64)>,
+    /// Whether the command has read all that was written before its start.
+    has_caught_up: bool,
+}
+
+pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
+    let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
+    let log = Log::new(path).map_err(|error| unusable(&error))?;
+    let found = fs::metadata(&log.path);
+    if found.as_ref().is_ok_and(|found| !found.is_file()) {
+        return Err(unusable(&"--follow needs a regular file; pass a pipe as standard input"));
+    }
+    // The file is missing for a moment while it is rotated. Without rotated files its name is probably misspelt.
+    let after = log.last_rotation().map_err(|error| unusable(&error))?;
+    if let (Err(error), i64::MIN) = (found, after) {
+        return Err(unusable(&error));
+    }
+    command.look(common)?;
+    command.with_topic(common, 1, |store, topic| {
+        let limits = Limits::of(&topic.config(), command.compression);
+        let mut hasher = SipHasher13::new();
+        hasher.write(topic.name().as_bytes());
+        hasher.write(log.path.as_os_str().as_bytes());
+        let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
+        let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
+        let position = Position::open(store, topic, hasher.finish(), options, command.compression)?;
+        let state = match &position.place {
+            Value::Null => State { place: None, is_rotated: false, after, is_skipping: false, header: None },
+            saved => State::from_json(saved).ok_or_else(|| unknown_format(position.name()))?,
+        };
+        let (file, layout, previous, has_caught_up) = (None, None, None, false);
+        let mut follower = Follower {
+            command,
+            common,
+            reading,
+            limits,
+            log,
+            position,
+            state,
+            file,
+            layout,
+            previous,
+            has_caught_up,
+        };
+        follower.run().map_err(|failure| match failure {
+            Failure::Data(why) => Failure::Data(format!("{}: {why}", path.display())),
+            other => other,
+        })
+    })
+}
+
+fn unreadable(error: io::Error) -> Failure {
+    Failure::Data(error.to_string())
+}
+
+impl Follower<'_> {
+    fn run(&mut self) -> Done {
+        self.find()?;
+        let lines = self.state.place.as_ref().map_or(0, |place| place.lines);
+        let (path, topic, position) = (self.log.path.display(), &self.command.topic, self.position.name());
+        match self.common.json {
+            true => output::json_line(&json!({ "topic": topic, "position": position, "line": lines + 1 }))?,
+            false => output::line(format_args!(
+                "following {path} from line {}; {position} has the position",
+                lines + 1
+            ))?,
+        }
+        loop {
+            match self.step(false)? {
+                Step::Advanced => {}
+                Step::Replaced => self.find()?,
+                Step::AtEnd if self.move_on()? => {}
+                Step::AtEnd => std::thread::sleep(POLL),
+            }
+        }
+    }
+
+    fn save(&mut self) -> Done {
+        let state = self.state.json();
+        if state == self.position.place { Ok(()) } else { self.position.save(state) }
+    }
+
+    /// Opens the file that has the rest of the lines.
+    fn find(&mut self) -> Done {
+        let State { place: Some(place), is_rotated, after, .. } = &mut self.state else { return self.save() };
+        match self.log.find(place, *is_rotated, *after).map_err(unreadable)? {
+            Found::In(file) => {
+                self.file = Some(file);
+                return self.save();
+            }
+            Found::ShorterCopy(modified) => *after = modified,
+            Found::Nowhere if *is_rotated => {}
+            Found::Nowhere => {
+                let why = format!(
+                    "the file that was read up to line {} was truncated, compressed or deleted, and no copy of it is \
+                     in the directory",
+                    place.lines
+                );
+                self.accept_gap(&why)?;
+            }
+        }
+        self.begin(None)
+    }
+
+    /// While the command runs it is at most a moment behind, so it only warns. After a pause much can be missing.
+    fn accept_gap(&self, why: &str) -> Done {
+        if !self.has_caught_up && !self.command.skip_missing {
+            let next = "put it back uncompressed, or add --skip-missing to continue without it";
+            return Err(Failure::Data(format!("{why}, so lines may be missing; {next}")));
+        }
+        warn(format_args!("warning: {}: {why}, so lines may be missing", self.log.path.display()));
+        Ok(())
+    }
+
+    /// Leaves the current file.
+    fn begin(&mut self, next: Option<(File, Place)>) -> Done {
+        let (file, place) = next.unzip();
+        let left =
+            std::mem::replace(&mut self.file, file).zip(self.state.place.as_ref().map(|place| place.offset));
+        self.previous = left.filter(|_| self.state.is_rotated);
+        (self.state.place, self.layout) = (place, None);
+        (self.state.is_rotated, self.state.is_skipping) = (false, false);
+        self.position.sender.done.fill(0);
+        self.position.save(self.state.json())
+    }
+
+    /// At the end of a file: goes to the next one if this one was rotated. Returns `false` if there is nothing to read.
+    fn move_on(&mut self) -> Result<bool, Failure> {
+        if self.previous.take_if(|(file, read)| file.metadata().is_ok_and(|now| now.len() > *read)).is_some()
+        {
+            let path = self.log.path.display();
+            warn(format_args!(
+                "warning: {path}: lines were added to the rotated file too late, and are not stored"
+            ));
+        }
+        let current = self.file.as_ref().map(File::metadata).transpose().map_err(unreadable)?;
+        if let (Some(current), Some(place)) = (&current, &mut self.state.place) {
+            if self.log.is_named(current).map_err(unreadable)? {
+                self.has_caught_up = true;
+                return Ok(false);
+            }
+            // An editor or a copy tool has replaced the file with a longer version.
+            if current.nlink() == 0
+                && !self.state.is_rotated
+                && let Some(named) = self.log.open().map_err(unreadable)?
+                && place.move_to(&named).map_err(unreadable)?
+            {
+                self.file = Some(named);
+                return Ok(true);
+            }
+            // The program writes to a renamed file until it opens the new one.
+            if !is_quiet(current) {
+                return Ok(false);
+            }
+            (self.state.is_rotated, self.state.after) = (true, modified(current));
+            self.save()?;
+        }
+        match self.log.next(current.map(|file| file.ino()), self.state.after).map_err(unreadable)? {
+            Next::NotYet => {
+                self.has_caught_up = true;
+                return Ok(false);
+            }
+            Next::Compressed(entry) => {
+                self.accept_gap(&format!("the rotated file {} is compressed", entry.name))?;
+                while self.step(true)? == Step::Advanced {}
+                self.state.after = entry.modified;
+                self.begin(None)?;
+            }
+            Next::File(file, start) => {
+                while self.step(true)? == Step::Advanced {}
+                self.begin(Some((file, start)))?;
+            }
+        }
+        Ok(true)
+    }
+
+    /// Stores the next rows. A line without an end waits for the rest, unless the file `is_complete`.
+    fn step(&mut self, is_complete: bool) -> Result<Step, Failure> {
+        let Some(mut place) = self.state.place.clone() else { return Ok(Step::AtEnd) };
+        for size in [PART_BYTES, ROW_BYTES_MAX] {
+            let Some(file) = &self.file else { break };
+            let Some(part) = place.read(file, size).map_err(unreadable)? else { return Ok(Step::Replaced) };
+            let (bytes, is_all) = (part.bytes(), part.bytes().len() < size);
+            // A truncated file begins with zeros if its program does not append, but writes at its old offset.
+            let padding = match place.lines {
+                0 if bytes.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
+                0 => bytes.iter().take_while(|byte| **byte == 0).count(),
+                _ => 0,
+            };
+            let is_end = is_complete && is_all;
+            let text = if is_end { bytes } else { whole_lines(bytes) };
+            let (mut read, mut stopped) = ((place.lines, padding), Ok(()));
+            if self.state.is_skipping {
+                let line = bytes.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
+                self.state.is_skipping = !line.ends_with(b"\n");
+                read = (place.lines + u64::from(!self.state.is_skipping), line.len());
+            } else if padding == 0 && !text.is_empty() {
+                stopped = self.send(text, is_end, &place, &mut read);
+            }
+            if read.1 == 0 && stopped.is_ok() && size == ROW_BYTES_MAX && !is_all {
+                let line = place.lines + 1;
+                self.leave_out(&refused(line, "it is longer than 32 MiB, the limit of a row"), line)?;
+                self.state.is_skipping = true;
+                return Ok(Step::Advanced);
+            }
+            if read.1 > 0 {
+                place.advance(&part, read.1, read.0);
+                self.state.place = Some(place);
+                // If a row was not stored, the place must stay where it is.
+                if !matches!(stopped, Err(Failure::Store(_))) {
+                    self.save()?;
+                }
+                return stopped.map(|()| Step::Advanced);
+            }
+            stopped?;
+            if is_all {
+                break;
+            }
+        }
+        Ok(Step::AtEnd)
+    }
+
+    /// Sends the rows of `text`, which is at `place`. `read` gets the last line that is done, and the bytes up to it.
+    fn send(&mut self, text: &[u8], is_end: bool, place: &Place, read: &mut (u64, usize)) -> Done {
+        let mut rows = match place.lines {
+            0 => {
+                // A header needs a row below it, to be told from a title.
+                let needed = self.reading.skip_lines.unwrap_or(0) + 1;
+                let needed =
+                    needed + u64::from(self.reading.format == Format::Csv && !self.command.no_header);
+                let lines = text.iter().filter(|byte| **byte == b'\n').count() as u64;
+                if lines < needed && !is_end {
+                    return Ok(());
+                }
+                let rows = Rows::of_first_part(text.to_vec(), self.reading)?;
+                self.check_header(&rows)?;
+                rows
+            }
+            above => Rows::of_later_part(text.to_vec(), above, self.reading, self.layout(place)?),
+        };
+        loop {
+            *read = rows.read_so_far();
+            let why = match rows.next() {
+                Ok(None) => break,
+                Ok(Some((line, row))) => match self.limits.check(&row) {
+                    Ok(()) => {
+                        self.position.sender.send(&row)?;
+                        continue;
+                    }
+                    Err(why) => refused(line, why),
+                },
+                Err(Refused::OpenQuote { .. }) if !is_end => return Ok(()),
+                Err(why) => why,
+            };
+            self.leave_out(&why, rows.read_so_far().0)?;
+        }
+        *read = rows.read_so_far();
+        Ok(())
+    }
+
+    /// Names a row that cannot be stored and ends in the line `last`. That is an error without `--skip-invalid`.
+    fn leave_out(&self, why: &Refused, last: u64) -> Done {
+        if !self.command.skip_invalid {
+            let next = "the lines before it are stored, and --skip-invalid continues behind it";
+            return Err(Failure::Data(format!("{why}; {next}")));
+        }
+        warn(format_args!("{}: {why}; continuing after line {last}", self.log.path.display()));
+        Ok(())
+    }
+
+    /// A program whose file was truncated writes no new header, and its first row must not be taken for one.
+    fn check_header(&mut self, rows: &Rows) -> Done {
+        self.layout.clone_from(&rows.notes().layout);
+        let header = self.layout.as_ref().and_then(|layout| Some(layout.names.as_ref()?.join(", ")));
+        if let (Some(now), Some(before), false) = (&header, &self.state.header, self.command.header)
+            && now != before
+        {
+            return Err(Failure::Data(format!(
+                "the new file begins with {:?}, but the header was {:?}; add --header or --no-header",
+                short(now),
+                short(before)
+            )));
+        }
+        self.state.header = header;
+        match self.common.json {
+            true => output::json_line(&rows.notes().json().into()),
+            false => rows.notes().lines().into_iter().try_for_each(output::line),
+        }
+    }
+
+    /// Returns the layout of a table. A run that continues in a file finds it in the lines that were read before.
+    fn layout(&mut self, place: &Place) -> Result<Option<Layout>, Failure> {
+        if let (None, Format::Csv, Some(file)) = (&self.layout, self.reading.format, &self.file) {
+            let size = usize::try_from(place.offset).unwrap_or(usize::MAX).min(2 * ROW_BYTES_MAX);
+            let part = place.rewound().read(file, size).map_err(unreadable)?;
+            let bytes = part.as_ref().map(|part| part.bytes()).unwrap_or_default();
+            let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
+            let text = whole_lines(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes[zeros..]));
+            self.layout.clone_from(&Rows::of_first_part(text.to_vec(), self.reading)?.notes().layout);
+        }
+        Ok(self.layout.clone())
+    }
+}
+
+/// Returns the bytes up to the last line end.
+fn whole_lines(bytes: &[u8]) -> &[u8] {
+    let end = bytes.contains(&b'\n').then(|| bytes.iter().rposition(|byte| *byte == b'\n')).flatten();
+    &bytes[..end.map_or(0, |last| last + 1)]
+}

@@ -1,0 +1,65 @@
+//! The rows of a file in memory, between its check and the time when they are sent.
+
+use crate::rows::Row;
+
+/// Blocks of this size are filled one after the other, because one growing buffer would need twice the memory.
+const BLOCK_BYTES: usize = 1 << 20;
+
+/// Each row is a byte that says which parts it has, and these parts. Those of varying size follow their lengths.
+pub(super) struct Kept {
+    blocks: Vec<Vec<u8>>,
+    /// How many more bytes may be added.
+    room: usize,
+}
+
+impl Kept {
+    pub(super) fn new(room: usize) -> Kept {
+        Kept { blocks: Vec::new(), room }
+    }
+
+    /// Returns `false`, and keeps nothing, if the row does not fit.
+    pub(super) fn add(&mut self, row: &Row<'_>) -> bool {
+        let (time, partition) = (row.time_ms.map(i64::to_le_bytes), row.partition.map(i32::to_le_bytes));
+        let parts = [
+            row.key,
+            row.value,
+            row.headers,
+            time.as_ref().map(|t| &t[..]),
+            partition.as_ref().map(|p| &p[..]),
+        ];
+        let bytes = 1 + parts.iter().flatten().map(|part| size_of::<u32>() + part.len()).sum::<usize>();
+        let Some(room) = self.room.checked_sub(bytes) else { return false };
+        self.room = room;
+        if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < bytes) {
+            self.blocks.last_mut().into_iter().for_each(Vec::shrink_to_fit);
+            self.blocks.push(Vec::with_capacity(bytes.max(BLOCK_BYTES)));
+        }
+        let Some(block) = self.blocks.last_mut() else { return false };
+        block.push(parts.iter().rev().fold(0, |present, part| present << 1 | u8::from(part.is_some())));
+        for part in parts.into_iter().flatten() {
+            block.extend_from_slice(&(part.len() as u32).to_le_bytes());
+            block.extend_from_slice(part);
+        }
+        true
+    }
+
+    pub(super) fn rows(&self) -> impl Iterator<Item = Row<'_>> {
+        self.blocks.iter().flat_map(|block| {
+            let mut rest = block.as_slice();
+            std::iter::from_fn(move || take_row(&mut rest))
+        })
+    }
+}
+
+fn take_row<'b>(rest: &mut &'b [u8]) -> Option<Row<'b>> {
+    let present = *rest.split_off_first()?;
+    let mut part = |bit: u8| {
+        let (length, behind) = rest.split_first_chunk().filter(|_| present >> bit & 1 == 1)?;
+        *rest = behind;
+        rest.split_off(..u32::from_le_bytes(*length) as usize)
+    };
+    let (key, value, headers) = (part(0), part(1), part(2));
+    let time_ms = part(3).and_then(<[u8]>::first_chunk).map(|bytes| i64::from_le_bytes(*bytes));
+    let partition = part(4).and_then(<[u8]>::first_chunk).map(|bytes| i32::from_le_bytes(*bytes));
+    Some(Row { key, value, headers, time_ms, partition })
+}

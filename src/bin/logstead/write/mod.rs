@@ -1,0 +1,240 @@
+//! The command `write`: stores each row of its input once, as a record of a topic.
+//!
+//! There are three kinds of input: a whole file (`file.rs`), standard input (`stream.rs`), and a file that grows
+//! (`follow.rs`).
+
+mod file;
+mod follow;
+mod kept;
+mod position;
+mod rotation;
+mod sender;
+mod stream;
+
+use std::path::{Path, PathBuf};
+
+use logstead::{Compression, Error, ErrorKind, Store, Topic, TopicConfig};
+
+use crate::Common;
+use crate::failure::{Done, Failure, warn};
+use crate::output::{self, count};
+use crate::rows::{Dialect, Format, Notes, Reading};
+use crate::settings::{ENCRYPTED, Limits, Settings};
+
+pub(crate) use position::POSITION;
+pub(crate) use sender::{record, stored_since};
+
+/// Store lines, CSV rows, JSON lines or exported records
+///
+/// A file is checked first, and stored only if all of it is valid. If the command is interrupted, run it again:
+/// it continues where it stopped, and stores no row twice. Rows of standard input are stored as they arrive.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data write orders orders.txt                    each line is a record
+  logstead -d data write flights flights.csv --key tailnum --time time_hour --create=4
+  logstead -d data write events events.jsonl --key user
+  logstead -d data write log --follow app.log                 each line once, also over rotation
+  logstead -d copy write orders export.jsonl --format records --create
+
+The value of a CSV row is the row with commas between its fields, without the header. A key that is empty is no key.
+Times without an offset are in your time zone; TZ=UTC before the command makes them UTC.
+A row can have 32 MiB and 65,536 fields.")]
+pub(crate) struct Write {
+    topic: String,
+    /// The file; standard input if it is - or missing
+    file: Option<PathBuf>,
+    /// The format of the rows; by default it follows from the extension: .csv or .tsv, .jsonl or .ndjson, else lines
+    #[arg(long, value_enum)]
+    format: Option<Format>,
+    /// The column or JSON field that gives each record its key
+    #[arg(short, long, value_name = "COLUMN")]
+    key: Option<String>,
+    /// The column or JSON field that gives each record its time
+    #[arg(short, long, value_name = "COLUMN")]
+    time: Option<String>,
+    /// Create the topic if it does not exist, with N partitions; it keeps all its records. With --key-file it is
+    /// encrypted
+    #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true)]
+    create: Option<Option<u32>>,
+    /// How batches are compressed: none, lz4, zstd, snappy or gzip
+    #[arg(long, value_name = "CODEC", default_value = "none")]
+    compression: Compression,
+    /// Leave out the first N lines; the header, or the first row, comes next
+    #[arg(long, value_name = "N")]
+    skip_lines: Option<u64>,
+    /// The character between the fields, or "tab"
+    #[arg(long, value_name = "CHAR", value_parser = separator, help_heading = "Tables")]
+    separator: Option<u8>,
+    /// The first row is the header, even if it looks like data
+    #[arg(long, help_heading = "Tables")]
+    header: bool,
+    /// The first row is data. --key and --time take the number of a column, from 1
+    #[arg(long, conflicts_with = "header", help_heading = "Tables")]
+    no_header: bool,
+    /// Quotes are ordinary text, and each line is a row
+    #[arg(long, help_heading = "Tables")]
+    no_quotes: bool,
+    /// Keep storing the lines that are added to the file, and continue where the last run has stopped
+    #[arg(short, long, requires = "file", help_heading = "A file that grows")]
+    follow: bool,
+    /// Name each line that cannot be stored and continue, instead of stopping there
+    #[arg(long, requires = "follow", help_heading = "A file that grows")]
+    skip_invalid: bool,
+    /// Continue although a rotated file with unread lines is gone
+    #[arg(long, requires = "follow", help_heading = "A file that grows")]
+    skip_missing: bool,
+}
+
+fn separator(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err("write one ASCII character other than a quote, such as ';', or tab".to_owned()),
+    }
+}
+
+/// What a run has done.
+struct Written {
+    stored: u64,
+    /// By runs that were interrupted.
+    stored_before: u64,
+    notes: Notes,
+}
+
+/// The most partitions that a topic can have.
+const PARTITIONS_MAX: u32 = 10_000;
+
+impl Write {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let file = self.file.as_deref().filter(|file| *file != Path::new("-"));
+        let reading = self.reading(file)?;
+        let Written { stored, stored_before, notes } = match (file, self.follow) {
+            (Some(file), true) => return follow::write(self, common, file, &reading),
+            (None, true) => {
+                return Err(Failure::Usage("--follow needs a file, not standard input".to_owned()));
+            }
+            (Some(file), false) => file::write(self, common, file, &reading)?,
+            (None, false) => stream::write(self, common, &reading)?,
+        };
+        if common.json {
+            let mut summary = notes.json();
+            summary.insert("topic".to_owned(), self.topic.as_str().into());
+            summary.insert("stored".to_owned(), stored.into());
+            summary.insert("stored_before".to_owned(), stored_before.into());
+            return output::json(&summary.into());
+        }
+        let earlier = if stored_before > 0 {
+            format!("; {} were stored before", count(stored_before))
+        } else {
+            String::new()
+        };
+        output::line(format_args!("stored {} records in {}{earlier}", count(stored), self.topic))?;
+        notes.lines().into_iter().try_for_each(output::line)
+    }
+
+    fn reading(&self, file: Option<&Path>) -> Result<Reading, Failure> {
+        let extension = file.and_then(Path::extension).unwrap_or_default().to_ascii_lowercase();
+        let is_table = self.separator.is_some() || self.header || self.no_header || self.no_quotes;
+        let has_columns = self.key.is_some() || self.time.is_some();
+        let format = match (self.format, extension.to_str()) {
+            (Some(format), _) => format,
+            (None, Some("csv" | "tsv")) => Format::Csv,
+            (None, Some("jsonl" | "ndjson" | "json")) => Format::Jsonl,
+            (None, _) if is_table || has_columns => Format::Csv,
+            (None, _) => Format::Lines,
+        };
+        if is_table && format != Format::Csv {
+            let why = "--separator, --header, --no-header and --no-quotes are for --format csv";
+            return Err(Failure::Usage(why.to_owned()));
+        }
+        if has_columns && format == Format::Records {
+            let why = "exported records have their keys and times, so leave out --key and --time";
+            return Err(Failure::Usage(why.to_owned()));
+        }
+        let dialect = Dialect {
+            separator: self.separator,
+            likely_separator: (extension == "tsv").then_some(b'\t'),
+            has_header: (self.header || self.no_header).then_some(self.header),
+            no_quotes: self.no_quotes,
+        };
+        Ok(Reading {
+            format,
+            key: self.key.clone(),
+            time: self.time.clone(),
+            skip_lines: self.skip_lines,
+            dialect,
+        })
+    }
+
+    /// Returns the settings of the topic, or those that `--create` would give it, and its limits. This changes nothing.
+    fn look(&self, common: &Common) -> Result<(Settings, Limits), Failure> {
+        let existing =
+            common.options()?.open_read_only(&common.dir).and_then(|store| store.topic(&self.topic));
+        let config = match (existing, self.create) {
+            (Ok(topic), _) => topic.config(),
+            // An export tells how many partitions it needs.
+            (Err(error), Some(_)) if is_missing(&error) => self.new_config(common, PARTITIONS_MAX),
+            (Err(error), None) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
+                let why = format!("there is no topic {:?}; add --create to create it", self.topic);
+                return Err(Failure::Usage(why));
+            }
+            (Err(error), _) => return Err(error.into()),
+        };
+        let settings = Settings::of(&config);
+        if common.key_file.is_none() && settings.is_on(ENCRYPTED) {
+            let (topic, why) = (self.topic.clone(), "there is no --key-file");
+            return Err(Error::from(ErrorKind::NoKeyring { topic, why }).into());
+        }
+        if settings.text("message.timestamp.type") == "LogAppendTime"
+            && (self.time.is_some() || self.format == Some(Format::Records))
+        {
+            warn(format_args!(
+                "warning: {} replaces the times of the rows (message.timestamp.type)",
+                self.topic
+            ));
+        }
+        Ok((settings, Limits::of(&config, self.compression)))
+    }
+
+    /// `partitions` applies if `--create` has no number.
+    fn new_config(&self, common: &Common, partitions: u32) -> TopicConfig {
+        // The rows may be old, and with the default retention of seven days they would be deleted at once.
+        let config = TopicConfig::keep_all().partitions(self.create.flatten().unwrap_or(partitions));
+        if common.key_file.is_some() { config.encrypted() } else { config }
+    }
+
+    /// Opens the store and the topic for `work`. The store is closed after an error too, because the records before it
+    /// are stored.
+    fn with_topic<T>(
+        &self,
+        common: &Common,
+        partitions: u32,
+        work: impl FnOnce(&Store, &Topic) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let store = common.options()?.open(&common.dir)?;
+        let topic = match store.topic(&self.topic) {
+            Err(error) if self.create.is_some() && is_missing(&error) => {
+                store.create_topic(&self.topic, self.new_config(common, partitions))?
+            }
+            topic => topic?,
+        };
+        let done = work(&store, &topic);
+        drop(topic);
+        let closed = store.close();
+        let done = done?;
+        closed?;
+        Ok(done)
+    }
+
+    fn warn_of_retention(&self) {
+        warn(format_args!(
+            "warning: some rows are older than the retention of {name} and will be deleted soon; to keep them, run \
+             logstead alter {name} retention.ms=-1",
+            name = self.topic
+        ));
+    }
+}
+
+fn is_missing(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::UnknownTopic { .. } | ErrorKind::NotAStore { .. })
+}

@@ -1,0 +1,334 @@
+//! Recognizes a log file after it was renamed or copied, and finds the file that comes after it.
+
+use std::fs::{self, File, Metadata};
+use std::io;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+/// A file is recognized by this much of its first line, and by this many bytes before the place.
+const MARK_BYTES: usize = 1_024;
+/// A rotated file counts as complete if it has not changed for this long.
+const QUIET: Duration = Duration::from_secs(1);
+/// The rest of a file is looked for in this many of the oldest new files.
+const CANDIDATES_MAX: usize = 16;
+const COMPRESSED: [&str; 5] = [".gz", ".zst", ".xz", ".bz2", ".zip"];
+
+/// The length and the checksum of some bytes of a file.
+type Mark = (usize, u32);
+
+fn mark(bytes: &[u8]) -> Mark {
+    (bytes.len(), crc32c::crc32c(bytes))
+}
+
+/// How far a file was read, and how it is recognized.
+#[derive(Clone, Debug)]
+pub(super) struct Place {
+    inode: u64,
+    head: Mark,
+    tail: Mark,
+    pub(super) offset: u64,
+    pub(super) lines: u64,
+}
+
+impl Place {
+    /// Returns the start of a file, or `None` if it is empty and so cannot be recognized.
+    fn start_of(file: &File) -> io::Result<Option<Place>> {
+        let bytes = read_at(file, 0, MARK_BYTES)?;
+        let Some(line) = bytes.split_inclusive(|byte| *byte == b'\n').next() else { return Ok(None) };
+        Ok(Some(Place {
+            inode: file.metadata()?.ino(),
+            head: mark(line),
+            tail: mark(&[]),
+            offset: 0,
+            lines: 0,
+        }))
+    }
+
+    fn is_beginning_of(&self, file: &File) -> io::Result<bool> {
+        Ok(mark(&read_at(file, 0, self.head.0)?) == self.head)
+    }
+
+    /// Reads up to `bytes` from here. Returns `None` if the file has another content than the one that was read.
+    pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<Part>> {
+        let bytes = read_at(file, self.offset.saturating_sub(self.tail.0 as u64), self.tail.0 + bytes)?;
+        let is_same = bytes.get(..self.tail.0).map(mark) == Some(self.tail) && self.is_beginning_of(file)?;
+        Ok(is_same.then_some(Part { bytes, start: self.tail.0 }))
+    }
+
+    /// Moves behind the first bytes of a part that was read here.
+    pub(super) fn advance(&mut self, part: &Part, bytes: usize, lines: u64) {
+        let end = part.start + bytes;
+        self.tail = mark(&part.bytes[end.saturating_sub(MARK_BYTES)..end]);
+        (self.offset, self.lines) = (self.offset + bytes as u64, lines);
+    }
+
+    /// Returns the same file before anything was read.
+    pub(super) fn rewound(&self) -> Place {
+        Place { tail: mark(&[]), offset: 0, lines: 0, ..*self }
+    }
+
+    /// Returns true if the file has what was read, and makes it the file of this place.
+    pub(super) fn move_to(&mut self, file: &File) -> io::Result<bool> {
+        let is_there = self.read(file, 0)?.is_some();
+        if is_there {
+            self.inode = file.metadata()?.ino();
+        }
+        Ok(is_there)
+    }
+
+    pub(super) fn json(&self) -> Value {
+        json!({ "inode": self.inode, "head": self.head, "tail": self.tail, "offset": self.offset, "lines": self.lines })
+    }
+
+    pub(super) fn from_json(value: &Value) -> Option<Place> {
+        let mark = |name| {
+            serde_json::from_value::<Mark>(value.get(name)?.clone()).ok().filter(|m| m.0 <= MARK_BYTES)
+        };
+        let number = |name| value.get(name)?.as_u64();
+        let (inode, offset, lines) = (number("inode")?, number("offset")?, number("lines")?);
+        Some(Place { inode, head: mark("head")?, tail: mark("tail")?, offset, lines })
+    }
+}
+
+/// Bytes behind a place, with some of those before it.
+pub(super) struct Part {
+    bytes: Vec<u8>,
+    start: usize,
+}
+
+impl Part {
+    pub(super) fn bytes(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+}
+
+/// Reads with one call, so that the bytes are not partly from before a truncation and partly from after it.
+fn read_at(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
+    let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
+    let mut bytes = vec![0; left.min(limit)];
+    let read = file.read_at(&mut bytes, offset)?;
+    bytes.truncate(read);
+    Ok(bytes)
+}
+
+/// Returns true if `file` has the last bytes of `copy`, at the same offset.
+fn continues(file: &File, copy: &File) -> io::Result<bool> {
+    let offset = copy.metadata()?.len().saturating_sub(MARK_BYTES as u64);
+    let end = read_at(copy, offset, MARK_BYTES)?;
+    Ok(read_at(file, offset, end.len())? == end)
+}
+
+/// The time of the last change, in nanoseconds since 1970.
+pub(super) fn modified(metadata: &Metadata) -> i64 {
+    metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
+}
+
+pub(super) fn is_quiet(metadata: &Metadata) -> bool {
+    // A time in the future says nothing, and waiting for it could take for ever.
+    metadata.modified().ok().and_then(|time| time.elapsed().ok()).is_none_or(|age| age >= QUIET)
+}
+
+/// Returns `None` if the file does not exist.
+fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// A file in the directory of the log.
+#[derive(Clone, PartialEq)]
+pub(super) struct Entry {
+    pub(super) name: String,
+    pub(super) modified: i64,
+    inode: u64,
+    bytes: u64,
+}
+
+impl Entry {
+    fn is_compressed(&self) -> bool {
+        COMPRESSED.iter().any(|end| self.name.ends_with(end))
+    }
+
+    /// Returns the counter or the date that a rotation has put between these parts of the name.
+    fn number(&self, (start, end): (&str, &str)) -> Option<String> {
+        let name = COMPRESSED.iter().find_map(|end| self.name.strip_suffix(end)).unwrap_or(&self.name);
+        let number = name.strip_prefix(start)?.strip_suffix(end)?.strip_prefix(['.', '-', '_'])?;
+        let is_number =
+            !number.is_empty() && number.chars().all(|c| c.is_ascii_digit() || "._-:T".contains(c));
+        (is_number || number == "old").then(|| number.to_owned())
+    }
+}
+
+/// Where the rest of a file is.
+pub(super) enum Found {
+    In(File),
+    /// A copy, made at this time, ends before the place. So all of it was read.
+    ShorterCopy(i64),
+    Nowhere,
+}
+
+/// The file that comes next.
+pub(super) enum Next {
+    File(File, Place),
+    Compressed(Entry),
+    NotYet,
+}
+
+/// The name under which a program writes its log.
+pub(super) struct Log {
+    dir: PathBuf,
+    pub(super) path: PathBuf,
+    name: String,
+}
+
+impl Log {
+    pub(super) fn new(path: &Path) -> io::Result<Log> {
+        let path = std::path::absolute(path)?;
+        let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(io::ErrorKind::IsADirectory.into());
+        };
+        let dir = dir.canonicalize()?;
+        Ok(Log { path: dir.join(name), name: name.to_string_lossy().into_owned(), dir })
+    }
+
+    /// Opens the file that has the name now.
+    pub(super) fn open(&self) -> io::Result<Option<File>> {
+        if_found(File::open(&self.path))
+    }
+
+    pub(super) fn is_named(&self, file: &Metadata) -> io::Result<bool> {
+        Ok(if_found(fs::metadata(&self.path))?
+            .is_some_and(|now| (now.dev(), now.ino()) == (file.dev(), file.ino())))
+    }
+
+    /// The name without its extension, and the extension with its dot.
+    fn stem(&self) -> (&str, &str) {
+        self.name.split_at(self.name.rfind('.').filter(|dot| *dot > 0).unwrap_or(self.name.len()))
+    }
+
+    /// Lists the files with a similar name or with this inode. A rotation renames several files, so the listing is
+    /// repeated until no name has changed meanwhile.
+    fn list(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
+        let once = || {
+            let mut entries = Vec::new();
+            for entry in fs::read_dir(&self.dir)? {
+                let entry = entry?;
+                let Some(file) = if_found(entry.metadata())?.filter(Metadata::is_file) else { continue };
+                let name = entry.file_name().to_string_lossy().into_owned();
+                if name.starts_with(self.stem().0) || Some(file.ino()) == inode {
+                    entries.push(Entry {
+                        name,
+                        modified: modified(&file),
+                        inode: file.ino(),
+                        bytes: file.len(),
+                    });
+                }
+            }
+            entries.sort_by(|a, b| a.name.cmp(&b.name));
+            io::Result::Ok(entries)
+        };
+        let mut last = once()?;
+        loop {
+            let entries = once()?;
+            if entries.iter().map(|e| (&e.name, e.inode)).eq(last.iter().map(|e| (&e.name, e.inode))) {
+                return Ok(entries);
+            }
+            last = entries;
+        }
+    }
+
+    /// Returns the rotated files, the oldest first: `app.log.1`, `app.log-20260102`. Names like `app-1.log` can belong
+    /// to another log, so they count only if the file with this inode has got such a name.
+    fn rotated(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
+        let entries = self.list(inode)?;
+        let is_inside = entries.iter().any(|e| Some(e.inode) == inode && e.number(self.stem()).is_some());
+        let form = if is_inside { self.stem() } else { (self.name.as_str(), "") };
+        let mut rotated: Vec<_> =
+            entries.into_iter().filter_map(|entry| Some((entry.number(form)?, entry))).collect();
+        // If the times are equal, a higher counter is older, and a later date is newer.
+        let counter = |number: &str| std::cmp::Reverse(number.parse::<u16>().ok());
+        rotated.sort_by_key(|(number, entry)| (entry.modified, counter(number), number.clone()));
+        Ok(rotated.into_iter().map(|(_, entry)| entry).collect())
+    }
+
+    /// Returns when the newest rotated file was changed.
+    pub(super) fn last_rotation(&self) -> io::Result<i64> {
+        Ok(self.rotated(None)?.last().map_or(i64::MIN, |entry| entry.modified))
+    }
+
+    /// Finds the file of a place. `is_rotated` says that it is known not to have the name of the log any more. The file
+    /// before it was changed at `after`.
+    pub(super) fn find(&self, place: &mut Place, is_rotated: bool, after: i64) -> io::Result<Found> {
+        let named = if is_rotated { None } else { self.open()? };
+        let mut shorter = None;
+        for (entry, file) in self.candidates(place.inode, after)? {
+            // Files can begin with the same lines. So a copy counts, unless the log still has all that is in it.
+            let is_copy = entry.inode != place.inode;
+            if is_copy && (is_rotated || named.as_ref().map_or(Ok(false), |named| continues(named, &file))?) {
+                continue;
+            }
+            if place.move_to(&file)? {
+                return Ok(Found::In(file));
+            }
+            if is_copy && entry.bytes < place.offset && place.is_beginning_of(&file)? {
+                shorter = shorter.or(Some(entry.modified));
+            }
+        }
+        match named {
+            Some(named) if place.move_to(&named)? => Ok(Found::In(named)),
+            _ => Ok(shorter.map_or(Found::Nowhere, Found::ShorterCopy)),
+        }
+    }
+
+    /// Opens the file with this inode if it was renamed, and then the rotated files that are newer than `after`.
+    fn candidates(&self, inode: u64, after: i64) -> io::Result<Vec<(Entry, File)>> {
+        loop {
+            let mut entries = self.list(Some(inode))?;
+            let is_rotated =
+                |entry: &Entry| entry.number((&self.name, "")).or(entry.number(self.stem())).is_some();
+            entries.retain(|entry| entry.inode == inode || entry.modified > after && is_rotated(entry));
+            entries.retain(|entry| entry.name != self.name && !entry.is_compressed());
+            entries.sort_by_key(|entry| (entry.inode != inode, entry.modified));
+            entries.truncate(CANDIDATES_MAX);
+            let open = |entry: Entry| Ok(self.open_entry(&entry)?.map(|file| (entry, file)));
+            if let Some(opened) = entries.into_iter().map(open).collect::<io::Result<_>>()? {
+                return Ok(opened);
+            }
+        }
+    }
+
+    /// Returns `None` if the name belongs to another file by now.
+    fn open_entry(&self, entry: &Entry) -> io::Result<Option<File>> {
+        let Some(file) = if_found(File::open(self.dir.join(&entry.name)))? else { return Ok(None) };
+        Ok((file.metadata()?.ino() == entry.inode).then_some(file))
+    }
+
+    /// Returns the oldest file with content that is newer than the one with this inode, which was changed at `after`.
+    pub(super) fn next(&self, inode: Option<u64>, after: i64) -> io::Result<Next> {
+        // If the log is rotated after this, the listing shows it.
+        let named = self.open()?;
+        let start = named.as_ref().map(Place::start_of).transpose()?.flatten();
+        let rotated = self.rotated(inode)?;
+        let behind = rotated.iter().position(|entry| Some(entry.inode) == inode && entry.modified >= after);
+        let is_newer =
+            |(at, entry): &(usize, &Entry)| behind.map_or(entry.modified > after, |behind| *at > behind);
+        let newer =
+            rotated.iter().enumerate().filter(is_newer).map(|(_, entry)| entry).find(|entry| entry.bytes > 0);
+        let (file, start) = match newer {
+            Some(entry) if entry.is_compressed() => return Ok(Next::Compressed(entry.clone())),
+            Some(entry) if start.as_ref().is_none_or(|start| start.inode != entry.inode) => {
+                // It may be a copy that is still being made.
+                let file =
+                    self.open_entry(entry)?.filter(|file| file.metadata().is_ok_and(|file| is_quiet(&file)));
+                let start = file.as_ref().map(Place::start_of).transpose()?.flatten();
+                (file, start)
+            }
+            _ => (named, start),
+        };
+        Ok(file.zip(start).map_or(Next::NotYet, |(file, start)| Next::File(file, start)))
+    }
+}

@@ -1,0 +1,114 @@
+//! Sends rows with a named producer, and leaves out those that an interrupted run has stored.
+//!
+//! The partition of a row depends only on the row and its number, so a later run computes the same one. And a named
+//! producer leaves no gap in a partition. So it is enough to know how far the earlier run came in each partition.
+
+use std::fmt::Write as _;
+
+use logstead::inspect::decode_headers;
+use logstead::{Producer, Record, Topic, header};
+
+use crate::failure::Failure;
+use crate::rows::Row;
+use crate::topics::partitions;
+
+/// The header with the number of the row in its file, counted from 0.
+const ROW: &str = "row";
+/// The most bytes that this header adds to a record.
+pub(super) const ROW_HEADER_BYTES: usize = 32;
+
+/// This many consecutive rows without a key go to the same partition, so that they fill a batch.
+const RUN: u64 = 1_000;
+
+pub(crate) fn record<'r>(topic: &'r Topic, row: &Row<'r>) -> Record<'r> {
+    let mut record = Record::to(topic);
+    record = row.key.map_or(record, |key| record.key(key));
+    record = row.value.map_or(record, |value| record.value(value));
+    record = row.headers.and_then(decode_headers).map_or(record, |headers| record.copied_headers(headers));
+    record = row.time_ms.map_or(record, |ms| record.timestamp_ms(ms));
+    row.partition.map_or(record, |partition| record.partition(partition))
+}
+
+/// Returns how many records a named producer has stored since the partition ended at `end`. The command has the store
+/// for itself, so no other records are between them. It does not matter whether they still exist.
+pub(crate) fn stored_since(
+    producer: &Producer,
+    topic: &str,
+    partition: i32,
+    end: i64,
+) -> logstead::Result<u64> {
+    let last = producer.last_offset(topic, partition)?;
+    Ok(last.and_then(|last| u64::try_from(last.saturating_sub(end) + 1).ok()).unwrap_or(0))
+}
+
+pub(super) struct Sender {
+    pub(super) producer: Producer,
+    pub(super) topic: Topic,
+    /// For each partition, how many of its next rows are stored already. With `digits`, it is the number of the first
+    /// row that is not stored there.
+    pub(super) done: Vec<u64>,
+    /// The number of the next row.
+    pub(super) number: u64,
+    /// For the header [`ROW`], if the records get it.
+    digits: Option<String>,
+    /// A run of rows, and the partition for those without a key.
+    keyless: Option<(u64, i32)>,
+    pub(super) sent: u64,
+}
+
+impl Sender {
+    pub(super) fn new(producer: Producer, topic: &Topic, done: Vec<u64>, number: u64) -> Sender {
+        Sender { producer, topic: topic.clone(), done, number, digits: None, keyless: None, sent: 0 }
+    }
+
+    /// Returns a sender that gives each record the number of its row, and continues after the last ones.
+    pub(super) fn numbering(producer: Producer, topic: &Topic) -> Result<Sender, Failure> {
+        let next = |partition: i32| {
+            let Some(last) = producer.last_offset(topic.name(), partition)? else { return Ok(0) };
+            let stored = topic.partition(partition)?;
+            let record = if last < stored.try_log_start_offset()? { None } else { stored.get(last)? };
+            let row = record.as_ref().and_then(|record| record.record().headers().get(ROW));
+            let row = row.and_then(|row| str::from_utf8(row).ok()?.parse::<u64>().ok());
+            row.map(|row| row + 1).ok_or_else(|| {
+                Failure::Data(format!(
+                    "an earlier run of this command was interrupted, and it is unknown how far it came, because \
+                     record {last} of {}-{partition} was deleted since; to store all rows again, pass the file as \
+                     standard input",
+                    topic.name()
+                ))
+            })
+        };
+        let done = partitions(topic).map(next).collect::<Result<_, _>>()?;
+        Ok(Sender { digits: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
+    }
+
+    pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
+        let (number, run) = (self.number, self.number / RUN);
+        let partition_of = |key: &[u8]| self.producer.partition_for_key(self.topic.name(), key);
+        let partition = match (row.partition, row.key, self.keyless) {
+            (Some(partition), ..) => Some(partition),
+            // If there is nothing to leave out, the producer chooses the same partitions by itself, and faster.
+            (None, Some(_), _) if self.digits.is_some() && self.done.iter().all(|next| *next == 0) => None,
+            (None, Some(key), _) => Some(partition_of(key)?),
+            (None, None, Some((known, partition))) if known == run => Some(partition),
+            (None, None, _) => Some(self.keyless.insert((run, partition_of(&run.to_be_bytes())?)).1),
+        };
+        self.number += 1;
+        match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.digits) {
+            (Some(next), Some(_)) if number < *next => return Ok(()),
+            (Some(left @ 1..), None) => {
+                *left -= 1;
+                return Ok(());
+            }
+            _ => {}
+        }
+        let numbered = self.digits.as_mut().map(|digits| {
+            digits.clear();
+            let _ = write!(digits, "{number}");
+            header(ROW, &*digits)
+        });
+        self.producer.send(record(&self.topic, &Row { partition, ..*row }).headers(numbered.as_slice()))?;
+        self.sent += 1;
+        Ok(())
+    }
+}

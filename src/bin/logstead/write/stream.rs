@@ -1,0 +1,94 @@
+//! Stores the rows of standard input as they arrive.
+
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use logstead::{Error, Producer, Store, Topic};
+
+use super::sender::record;
+use super::{Write, Written};
+use crate::Common;
+use crate::failure::Failure;
+use crate::output::count;
+use crate::rows::{Notes, Reading, Rows, refused};
+use crate::settings::{Limits, Settings, producer_config};
+
+/// What has become of the records that were sent.
+#[derive(Default)]
+struct Delivered {
+    stored: AtomicU64,
+    /// The input may never end, so the command must not learn of an error only when it closes the producer.
+    error: OnceLock<Error>,
+}
+
+struct Stream<'a> {
+    command: &'a Write,
+    settings: Settings,
+    limits: Limits,
+    delivered: Arc<Delivered>,
+    sent: u64,
+}
+
+pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
+    let (settings, limits) = command.look(common)?;
+    let mut stream = Stream { command, settings, limits, delivered: Arc::default(), sent: 0 };
+    command.with_topic(common, 1, |store, topic| {
+        let producer = store.producer_with(producer_config(command.compression))?;
+        let delivered = Arc::clone(&stream.delivered);
+        producer.on_delivery(move |batch| match batch {
+            Ok(batch) => drop(
+                delivered.stored.fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
+            ),
+            Err(error) => drop(delivered.error.set(error.clone())),
+        })?;
+        let notes = stream.send(store, topic, &producer, reading);
+        if let Err(error) = producer.close() {
+            let stored = count(stream.delivered.stored.load(Ordering::SeqCst));
+            let (why, read) = (Failure::from(error), count(stream.sent));
+            return Err(Failure::Data(format!(
+                "standard input: {why}; {stored} of the first {read} rows were stored"
+            )));
+        }
+        let notes = notes.map_err(|why| {
+            Failure::Data(format!(
+                "standard input, {why}; the {} records before it were stored",
+                count(stream.sent)
+            ))
+        })?;
+        Ok(Written { stored: stream.sent, stored_before: 0, notes })
+    })
+}
+
+impl Stream<'_> {
+    fn send(
+        &mut self,
+        store: &Store,
+        topic: &Topic,
+        producer: &Producer,
+        reading: &Reading,
+    ) -> Result<Notes, Failure> {
+        let mut rows = Rows::of_stream(io::stdin(), reading)?;
+        let mut has_warned = false;
+        while let Some((line, row)) = rows.next()? {
+            if let Some(error) = self.delivered.error.get() {
+                return Err(error.clone().into());
+            }
+            self.limits.check(&row).map_err(|why| refused(line, why))?;
+            // The limits allow this only in a topic that was just created without a number of partitions.
+            if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions())
+            {
+                store.alter_topic(topic.name(), topic.config().partitions(partition + 1))?;
+            }
+            if !has_warned && row.time_ms.is_some_and(|ms| self.settings.has_expired(ms)) {
+                self.command.warn_of_retention();
+                has_warned = true;
+            }
+            producer
+                .send(record(topic, &row))
+                .map_err(|error| refused(line, Failure::from(error).to_string()))?;
+            self.sent += 1;
+        }
+        Ok(rows.notes().clone())
+    }
+}

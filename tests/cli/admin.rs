@@ -1,0 +1,164 @@
+//! The commands that show and change topics, groups and transactions.
+
+use logstead::{ProducerConfig, Record, Store};
+
+use crate::common::copy_dir;
+use crate::shell::{Shell, assert_has, orders, words};
+
+#[test]
+fn topics_and_their_partitions_are_listed() {
+    let shell = orders();
+    let table = shell.good(&["topics"]);
+    assert!(table.lines().nth(1).unwrap().starts_with("orders"), "{table}");
+    assert!(table.contains("segment.bytes=10000"), "{table}");
+    let topics = shell.json(&["topics"]);
+    assert_eq!((&topics[0]["topic"], &topics[0]["records"]), (&"orders".into(), &4.into()));
+    assert_eq!(topics[0]["partitions"], 2);
+
+    let topic = shell.json(&["describe", "orders"]);
+    assert_eq!(
+        (&topic["partitions"][0]["end_offset"], &topic["partitions"][0]["newest_ms"]),
+        (&3.into(), &7_200_000.into())
+    );
+    assert_eq!(topic["settings"]["segment.bytes"], "10000");
+    assert!(shell.good(&["describe", "orders"]).contains("1970-01-01 02:00:00"));
+    assert!(shell.good(&["stats"]).contains("total"));
+    assert_eq!(shell.json(&["stats", "orders"])[0]["segments"][0]["end_offset"], 3);
+}
+
+#[test]
+fn topics_are_created_changed_and_deleted() {
+    let shell = Shell::new();
+    shell.good(&["create", "prices", "--partitions", "2", "cleanup.policy=compact"]);
+    shell.good(&["alter", "prices", "--partitions", "3", "segment.ms=1000"]);
+    let topic = &shell.json(&["topics"])[0];
+    assert_eq!((&topic["partitions"], &topic["settings"]["segment.ms"]), (&3.into(), &"1000".into()));
+    assert_eq!(topic["settings"]["cleanup.policy"], "compact");
+    shell.good(&["compact", "prices"]);
+    shell.good(&["retention"]);
+    shell.good(&["delete", "prices"]);
+    assert_eq!(shell.json(&["topics"]), serde_json::json!([]));
+
+    let shell = orders();
+    let starts = shell.json(&["delete", "orders", "--before", "2", "--partition", "0"]);
+    assert_eq!(starts[0]["start_offset"], 2);
+    assert_eq!(shell.good(&["read", "orders", "--format", "raw"]), "\x1b[31m\n3\n\n");
+}
+
+#[test]
+fn a_group_is_moved_only_when_it_is_said() {
+    let shell = orders();
+    let store = Store::open(shell.store()).unwrap();
+    store.group("billing").commit_offsets([("orders", 0, 1), ("orders", 1, 1)]).unwrap();
+    store.close().unwrap();
+    assert_eq!(
+        shell.json(&["groups"]),
+        serde_json::json!([{ "group": "billing", "topics": ["orders"], "lag": 2 }])
+    );
+    assert!(shell.good(&["lag", "billing"]).lines().next_back().unwrap().ends_with('2'));
+
+    let said = shell.good(&["reset", "billing", "--to", "earliest"]);
+    assert!(said.contains("nothing was changed: add --execute"), "{said}");
+    assert_eq!(shell.json(&["lag", "billing"])["total"], 2);
+    shell.good(&["reset", "billing", "--to", "earliest", "--execute"]);
+    assert_eq!(shell.json(&["lag", "billing"])["total"], 4);
+    let moved = shell.json(&["reset", "billing", "--to", "+2", "--partition", "0", "--execute"]);
+    assert_eq!(
+        moved["moves"],
+        serde_json::json!([{ "topic": "orders", "partition": 0, "from": 0, "to": 2 }])
+    );
+    assert!(shell.good(&["reset", "billing", "--to", "2", "--partition", "0"]).contains("nothing to change"));
+}
+
+#[test]
+fn a_store_with_transactions_is_backed_up_while_another_program_writes_to_it() {
+    let shell = orders();
+    let store = Store::open(shell.store()).unwrap();
+    let producer = store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("orders").value("in a transaction")).unwrap().wait().unwrap();
+    txn.commit().unwrap();
+    shell.good(&["backup", "copy"]);
+    assert!(shell.good(&["-d", "copy", "read", "orders"]).contains("in a transaction"));
+}
+
+#[test]
+fn a_refused_change_has_changed_nothing() {
+    let shell = orders();
+    shell.good(&words("reset billing --topic orders --to 0 --execute"));
+    for line in [
+        "delete orders --before 1 -p 0,9",
+        "reset billing --to 1 -p 0,9 --execute",
+        "reset billing --to 1 --topic orders --topic missing --execute",
+    ] {
+        shell.bad(2, &words(line));
+        assert_eq!(
+            (shell.stored("orders").len(), &shell.json(&["lag", "billing"])["total"]),
+            (4, &4.into()),
+            "{line}"
+        );
+    }
+    std::fs::remove_dir_all(shell.path("data/orders-1")).unwrap();
+    shell.bad(1, &words("delete orders --before 1"));
+    assert_eq!(shell.good(&words("read orders -p 0")).lines().count(), 3);
+}
+
+#[test]
+fn an_append_only_topic_is_deleted_only_by_force() {
+    let shell = Shell::new();
+    shell.good(&words("create audit logstead.append.only=true"));
+    assert_has(&shell.bad(2, &words("delete audit")), &["append-only", "--force"]);
+    shell.good(&words("describe audit"));
+    shell.good(&words("delete audit --force"));
+    shell.bad(2, &words("describe audit"));
+}
+
+#[test]
+fn a_group_is_deleted() {
+    let shell = orders();
+    shell.good(&words("reset billing --topic orders --to 0 --execute"));
+    assert_eq!(shell.json(&words("groups --delete billing"))["deleted"], "billing");
+    assert_eq!(shell.json(&["groups"]), serde_json::json!([]));
+    assert_has(&shell.bad(2, &words("groups --delete billing")), &["there is no group"]);
+}
+
+#[test]
+fn commands_that_write_wait_for_the_store_if_they_are_told_to() {
+    let shell = orders();
+    shell.file("a.txt", "a\n");
+    let store = Store::open(shell.store()).unwrap();
+    assert_has(&shell.bad(2, &words("retention --wait 20ms")), &["is in use by", "--wait"]);
+    let lines = ["create new --wait 10m", "write orders a.txt --wait 10m", "alter orders -p 3 --wait 10m"];
+    let mut waiting = lines.map(|line| shell.start(&words(line)));
+    // This takes about as long as the others need to find the store in use.
+    shell.bad(2, &["retention"]);
+    assert!(waiting.iter_mut().all(|running| running.child.try_wait().unwrap().is_none()));
+    store.close().unwrap();
+    for mut running in waiting {
+        let ran = running.wait();
+        assert_eq!(ran.code, 0, "{}", ran.err);
+    }
+}
+
+#[test]
+fn open_transactions_are_listed_and_ended() {
+    let shell = orders();
+    assert_eq!(shell.json(&["transactions"]), serde_json::json!([]));
+    let options = Store::options().maintenance(logstead::Maintenance::Manual);
+    let store = options.open(shell.store()).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().producer_name("billing")).unwrap();
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("orders").partition(1).value("unsure")).unwrap().wait().unwrap();
+    assert_has(&shell.good(&["transactions"]), &["open", "orders-1"]);
+    assert_has(&shell.good(&["report"]), &["Open transactions", "orders-1"]);
+    let id = shell.json(&["transactions"])[0]["id"].as_str().unwrap().to_owned();
+    assert_has(&shell.bad(2, &["transactions", "--abort", &id]), &["is in use by"]);
+
+    // This is what a kill leaves.
+    let killed = Shell::new();
+    copy_dir(&shell.store(), &killed.store());
+    assert_has(&killed.bad(2, &words("transactions --abort other")), &["no open transaction"]);
+    assert_has(&killed.good(&["transactions", "--abort", &id]), &["aborted"]);
+    assert_eq!(killed.json(&["transactions"]), serde_json::json!([]));
+    assert_eq!(killed.good(&words("read orders -p 1 --uncommitted")), "committed\tnull\naborted\tunsure\n");
+}

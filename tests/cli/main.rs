@@ -1,0 +1,24 @@
+//! Runs the command `logstead` as a user does, with valid and invalid input, and reads its output.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "a test looks at files as they are"
+)]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod admin;
+mod damage;
+mod dead_letters;
+mod encryption;
+mod export;
+mod features;
+mod follow;
+mod read;
+mod shell;
+mod tables;
+mod usage;
+mod write;

@@ -1,0 +1,99 @@
+//! Help, errors in what was typed, and what reaches the terminal.
+
+use std::fs::File;
+
+use crate::shell::{Shell, assert_has, orders, ran, words};
+
+#[test]
+fn what_can_not_be_done_as_typed_is_said_with_what_to_type() {
+    let shell = orders();
+    for (line, said) in [
+        ("read order", "there is no topic \"order\"; \"logstead topics\" lists"),
+        ("read orders --partition 7", "has no partition 7; it has 2"),
+        ("read orders --from soon", "neither an offset nor a time"),
+        ("read orders --format raw --show key", "--show is for --format text"),
+        ("lag nobody", "there is no group \"nobody\""),
+        ("create orders", "exists already"),
+        ("create new retention=1", "there is no setting \"retention\", only"),
+        ("alter orders retention.ms=soon", "retention.ms = soon"),
+        ("write orders missing.csv", "missing.csv: No such file"),
+        ("write missing", "add --create"),
+        ("alter orders retention.ms=7d", "for 7d, write retention.ms=604800000"),
+        ("compact orders", "orders is not a compacted topic; logstead alter orders cleanup.policy=compact"),
+        ("from-kafka payments data", "there is no topic \"payments\" in data"),
+        ("from-kafka orders nowhere", "nowhere is not a store: it does not exist\n"),
+        (
+            "-d nowhere topics",
+            "nowhere is not a store: it does not exist; name the store's directory with --dir",
+        ),
+        ("-d nowhere delete orders", "does not exist"),
+        ("frobnicate", "unrecognized subcommand"),
+    ] {
+        let error = shell.bad(2, &line.split(' ').collect::<Vec<_>>());
+        assert!(error.contains(said), "{line}: {error}");
+    }
+    assert!(!shell.dir.path().join("nowhere").exists());
+}
+
+#[test]
+fn each_command_explains_itself_with_an_example() {
+    let shell = Shell::new();
+    let help = shell.good(&["--help"]);
+    let commands =
+        help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    // Long descriptions continue in the next line with more indentation.
+    let commands =
+        commands.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
+    let names: Vec<&str> = commands.filter(|name| *name != "help").collect();
+    assert!(names.len() > 15, "{help}");
+    for name in names {
+        let help = shell.good(&[name, "--help"]);
+        assert!(help.contains("Example"), "{name}: {help}");
+    }
+    assert!(shell.good(&["completions", "bash"]).contains("complete -F _logstead"));
+}
+
+#[test]
+fn options_that_contradict_each_other_are_refused() {
+    let shell = orders();
+    shell.file("a.jsonl", "{}\n");
+    for (line, said) in [
+        ("write orders a.jsonl --separator ;", "are for --format csv"),
+        ("write orders a.jsonl --format records --key k", "leave out --key"),
+        ("write orders - --follow", "needs a file"),
+        ("write orders data --follow", "needs a regular file"),
+        ("write orders missing.log --follow", "No such file"),
+        ("read orders --format raw --value-as u64", "decodes nothing"),
+        ("read orders --key-as window:int", "window:TYPE"),
+        ("delete orders --wait 10", "with its unit"),
+    ] {
+        assert_has(&shell.bad(2, &words(line)), &[said]);
+    }
+}
+
+#[test]
+fn no_control_character_of_the_data_reaches_the_terminal() {
+    let shell = Shell::new();
+    let evil = "\x1b[2J\u{9b}2J\x07";
+    shell.file("a.csv", format!("title {evil}\n\nid,{evil}\n1,\"{evil}\rx\"\n"));
+    let mut printed = shell.good(&words("write t a.csv --create"));
+    printed += &shell.good(&words("write t a.csv --json"));
+    printed += &shell.bad(1, &words("write t a.csv --key other"));
+    printed += &shell.good(&["reset", evil, "--topic", "t", "--to", "0", "--execute"]);
+    printed += &shell.good(&["reset", evil, "--to", "0"]);
+    for line in
+        ["read t", "read t --format csv", "read t --json --readable", "groups", "groups --json", "report"]
+    {
+        printed += &shell.good(&words(line));
+    }
+    // The output goes to a pipe, and standard error is a terminal, as with `| head`.
+    let dump = |more: &[&str]| {
+        let mut command =
+            shell.command(&words("dump-log data/t-0/00000000000000000000.log --print-data-log"));
+        let terminal = File::options().read(true).write(true).open("/dev/ptmx").unwrap();
+        ran(command.args(more).stderr(terminal).output().unwrap()).out
+    };
+    printed += &dump(&[]);
+    assert!(!printed.contains(|c: char| c.is_control() && c != '\n'), "{printed:?}");
+    assert_has(&dump(&["--raw"]), &[evil]);
+}
