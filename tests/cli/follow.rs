@@ -91,6 +91,24 @@ fn rotated_files_are_read_to_their_ends_in_order() {
 }
 
 #[test]
+fn a_copy_is_not_read_while_the_log_still_has_its_lines() {
+    let shell = with_log("a\n");
+    let follower = follow(&shell, "");
+    expect(&shell, &["a"]);
+    follower.kill();
+    append(&shell, "app.log", "b\n");
+    rotate(&shell, 1, true);
+    append(&shell, "app.log", "c\n");
+    rotate(&shell, 2, true);
+    // The second rotation has made its copy, and not yet truncated the log.
+    shell.file("app.log", "c\n");
+    let _follower = follow(&shell, "");
+    expect(&shell, &["a", "b"]);
+    shell.file("app.log", "d\n");
+    expect(&shell, &["a", "b", "c", "d"]);
+}
+
+#[test]
 fn a_renamed_file_is_read_until_its_program_opens_the_new_one() {
     let shell = with_log("a\n");
     let _follower = follow(&shell, "");

@@ -99,6 +99,7 @@ fn the_first_row_is_the_header_unless_a_title_is_certain() {
             &["fig,green"],
         ),
         ("Stock;\nfruit;kg\nfig;1,5\n", "left out: line 1: Stock;\n", &["fig,\"1,5\""]),
+        ("a,b\n1,\"x\n2,y\"\n", "rows of several lines: 1, the first in line 2\n", &["1,\"x\n2,y\""]),
         ("sep=|\na|b,c\nd|e,f\n", "separator: '|'\nleft out: line 1: sep=|\n", &["d,\"e,f\""]),
         ("a,b\n5\" disk, \"x, y\"\n", "header (line 1): a, b\n", &["\"5\"\" disk\",\"x, y\""]),
     ]
@@ -117,6 +118,7 @@ fn a_guess_that_is_not_certain_is_refused_with_the_option_that_decides() {
         ("7,fig\n8,plum\n", "", 1, "--no-header", &["7,fig", "8,plum"][..]),
         ("fruit,2025\nfig,3\n", "", 1, "--header", &["fig,3"]),
         ("a;b,c\nd;e,f\n", "", 1, "--separator ;", &["d,\"e,f\""]),
+        ("a;b|c|\nd;e|f|g\n", "", 1, "--separator ;", &["d,e|f|g"]),
         ("size\ns\ns|m\nm|l\n", "", 3, "--separator ,", &["s", "s|m", "m|l"]),
         ("Stock\nfruit,colour\nfig,green\n", "", 2, "--skip-lines 1", &["fig,green"]),
         ("Stock, May\nfruit,colour,kg\nfig,green,2\n", "", 2, "--skip-lines 1", &["fig,green,2"]),

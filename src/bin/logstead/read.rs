@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use logstead::{
     BatchRef, Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Partition, RecordRef, SharedRecord, Store,
@@ -278,6 +278,7 @@ impl Reader<'_> {
         let mut followed: Vec<Partition> = Vec::new();
         let mut new: Vec<(Partition, i64)> =
             ranges.into_iter().map(|range| (range.partition, range.to)).collect();
+        let mut looked = Instant::now();
         loop {
             if !new.is_empty() {
                 followed.extend(new.iter().map(|(partition, _)| partition.clone()));
@@ -301,6 +302,10 @@ impl Reader<'_> {
                 let (partition, offsets) = (&gap.partition, &gap.offsets);
                 warn(format_args!("{partition}: offsets {offsets:?} were deleted before they were read"));
             }
+            if looked.elapsed() < LOOK_AGAIN {
+                continue;
+            }
+            looked = Instant::now();
             // This call notices the changes of another process.
             let now = store.topic(name)?;
             for number in self.known..partitions(&now).end {

@@ -304,7 +304,11 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
 /// Returns the one of several separators with which all rows have the same number of fields.
 fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
     let likely = starts.iter().find(|start| Some(start.separator) == reading.dialect.likely_separator);
-    let fitting: Vec<Start<'_>> = starts.iter().copied().filter(Start::fits).collect();
+    // The first row may be data whose last fields are empty.
+    let is_even =
+        |start: &Start<'_>| start.below.iter().all(|row| row.fields.len() == start.row.fields.len());
+    let fitting: Vec<Start<'_>> =
+        starts.iter().copied().filter(|start| start.fits() || is_even(start)).collect();
     match (starts, fitting.as_slice(), likely) {
         ([], ..) => Ok(None),
         ([start], ..) | (_, [start], _) | (.., Some(start)) => Ok(Some(*start)),

@@ -15,6 +15,8 @@ pub(crate) struct Notes {
     pub(super) lines_above: u64,
     pub(super) titles: Vec<String>,
     pub(super) empty_rows: u64,
+    /// The number of rows with line ends in quotes, and the line of the first. Two stray quotes look the same.
+    pub(super) joined: Option<(u64, u64)>,
     /// Exported records that no reader of committed records has seen, and those that have lost their content.
     pub(super) uncommitted: u64,
     pub(super) erased: u64,
@@ -39,6 +41,9 @@ impl Notes {
             });
             lines.push(format!("separator: {:?}", char::from(*separator)));
         }
+        if let Some((rows, first)) = self.joined {
+            lines.push(format!("rows of several lines: {}, the first in line {first}", count(rows)));
+        }
         match self.lines_above {
             0 => {}
             1 => lines.push(format!("left out: line 1: {}", self.titles.join(" / "))),
@@ -60,6 +65,7 @@ impl Notes {
             fields.insert("header".to_owned(), json!(names));
             fields.insert("header_line".to_owned(), json!(names.as_ref().map(|_| line)));
             fields.insert("separator".to_owned(), json!(char::from(*separator)));
+            fields.insert("rows_of_several_lines".to_owned(), json!(self.joined.map_or(0, |(rows, _)| rows)));
         }
         let left_out = json!({
             "lines_above": self.lines_above, "titles": self.titles, "empty_rows": self.empty_rows,

@@ -37,6 +37,9 @@ impl Table {
                 }
             }
             if !self.fields.iter().all(is_blank) {
+                if lines.number() > line {
+                    notes.joined.get_or_insert((0, line)).0 += 1;
+                }
                 return Ok(Some((line, self.row().map_err(|why| refused(line, why))?)));
             }
             notes.empty_rows += 1;

@@ -313,7 +313,9 @@ impl Follower<'_> {
                 let needed =
                     needed + u64::from(self.reading.format == Format::Csv && !self.command.no_header);
                 let lines = text.iter().filter(|byte| **byte == b'\n').count() as u64;
-                if lines < needed && !is_end {
+                if lines < needed && !is_end
+                    || self.reading.format == Format::Csv && text.trim_ascii().is_empty()
+                {
                     return Ok(());
                 }
                 let rows = Rows::of_first_part(text.to_vec(), self.reading)?;

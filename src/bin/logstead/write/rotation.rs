@@ -8,10 +8,14 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use crate::when::now_ms;
+
 /// A file is recognized by this much of its first line, and by this many bytes before the place.
 const MARK_BYTES: usize = 1_024;
 /// A rotated file counts as complete if it has not changed for this long.
 const QUIET: Duration = Duration::from_secs(1);
+/// A log is truncated within this time after it was copied.
+const TRUNCATED_WITHIN: Duration = Duration::from_secs(60);
 /// The rest of a file is looked for in this many of the oldest new files.
 const CANDIDATES_MAX: usize = 16;
 const COMPRESSED: [&str; 5] = [".gz", ".zst", ".xz", ".bz2", ".zip"];
@@ -129,6 +133,14 @@ pub(super) fn modified(metadata: &Metadata) -> i64 {
 pub(super) fn is_quiet(metadata: &Metadata) -> bool {
     // A time in the future says nothing, and waiting for it could take for ever.
     metadata.modified().ok().and_then(|time| time.elapsed().ok()).is_none_or(|age| age >= QUIET)
+}
+
+/// Returns `false` if a rotated file may be a copy that is still being made, or whose lines are still in the log.
+fn is_settled(rotated: &File, named: Option<&File>) -> io::Result<bool> {
+    let metadata = rotated.metadata()?;
+    // Two files can also begin with the same lines, so this does not wait for ever.
+    let is_new = (now_ms() / 1_000).abs_diff(metadata.ctime()) < TRUNCATED_WITHIN.as_secs();
+    Ok(is_quiet(&metadata) && !(is_new && named.map_or(Ok(false), |named| continues(named, rotated))?))
 }
 
 /// Returns `None` if the file does not exist.
@@ -321,9 +333,10 @@ impl Log {
         let (file, start) = match newer {
             Some(entry) if entry.is_compressed() => return Ok(Next::Compressed(entry.clone())),
             Some(entry) if start.as_ref().is_none_or(|start| start.inode != entry.inode) => {
-                // It may be a copy that is still being made.
-                let file =
-                    self.open_entry(entry)?.filter(|file| file.metadata().is_ok_and(|file| is_quiet(&file)));
+                let file = match self.open_entry(entry)? {
+                    Some(file) if is_settled(&file, named.as_ref())? => Some(file),
+                    _ => None,
+                };
                 let start = file.as_ref().map(Place::start_of).transpose()?.flatten();
                 (file, start)
             }
