@@ -60,6 +60,7 @@
 //! # Guides
 //!
 //! - [`guide::stores`]: topics, files, readers in other processes, and backups
+//! - [`guide::running`]: limits, stopping and restarting, and what to do when something is wrong
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
 //! - [`guide::transactions`]: records in several partitions that count together or not at all
@@ -274,6 +275,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/running.md")]
+    pub mod running {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/stores.md")]
     pub mod stores {}

@@ -1,7 +1,7 @@
 //! Mistakes of users and unexpected files in a store's directory. Each causes an error of a documented kind
 //! that says what happened, where, and what to do. Nothing is lost or half done, and the store keeps working.
 //!
-//! Input files that are not UTF-8 are tested in `tests/cli.rs`.
+//! Input files that are not UTF-8 are tested in `tests/cli/tables.rs`.
 
 use std::collections::BTreeMap;
 use std::fs;
