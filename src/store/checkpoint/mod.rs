@@ -28,15 +28,17 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::open::LOCK;
+use super::dirs::list_root;
+use super::open::{LOCK, lacks_catalog};
 use super::{Store, StoreInner, meta};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::{LogEnv, LogSnapshot};
 use crate::storage::read_small;
 use crate::sync::{Arc, callback};
-use crate::topic::catalog::{TopicId, TopicState};
+use crate::topic::catalog::{CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
+use crate::types::TopicName;
 use cut::{ChangingPartitions, Cut};
 use marker::Marker;
 use partition::PartitionCopier;
@@ -247,6 +249,7 @@ impl<'s> Checkpointer<'s> {
                 catalog.insert(topic.name.clone(), entry.clone());
             }
         }
+        self.check_no_topic_is_lost(&target, &catalog)?;
         target.prepare(&catalog, meta, clean)?;
         // The directory can be opened as a store at any time. A named producer that has written new records must not
         // get an epoch there that it already had.
@@ -305,6 +308,24 @@ impl<'s> Checkpointer<'s> {
         target.finish(&catalog, &ends, tails, clean)?;
         target.remove(&stale, &left)?;
         damage.map_or(Ok(Some(copier.done)), Err)
+    }
+
+    /// Returns an error if the store has lost its catalog, and lacks a topic of the copy. That topic may be lost too.
+    fn check_no_topic_is_lost(
+        &self,
+        target: &Target<'_>,
+        kept: &BTreeMap<TopicName, CatalogEntry>,
+    ) -> Result<()> {
+        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
+        let is_missing =
+            |name: &&TopicName| !kept.contains_key(*name) && !self.topics.contains(name.as_str());
+        match target.catalog.topics.keys().find(is_missing) {
+            Some(name) if lacks_catalog(storage, root, &list_root(storage, root)?) => {
+                let why = "the store has lost logstead-topics and lacks this topic, so the checkpoint was not changed";
+                Err(ErrorKind::Damaged { topic: name.to_string(), partition: 0, why: why.to_owned() }.into())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns true if a topic was deleted after the cut.

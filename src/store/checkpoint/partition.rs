@@ -126,44 +126,41 @@ impl<'s> PartitionCopier<'s> {
             Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..snapshot.cleaned }
                 .write(storage, to)?;
         }
-        let mut copy_partition = PartitionCopy { copier: self, snapshot, from, to, there, dirty: false };
-        copy_partition.small_file(METADATA, metadata)?;
+        let mut copy = PartitionCopy { copier: self, snapshot, from, to, there, dirty: false };
+        copy.small_file(METADATA, metadata)?;
         // Write this file before the copy's catalog lists more partitions.
-        copy_partition.if_valid(&here, PARTITION_COUNTS, |bytes| check_sum(bytes).is_ok())?;
-        copy_partition.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
-        pieces.iter_mut().try_for_each(|piece| copy_partition.piece(piece))?;
+        copy.if_valid(&here, PARTITION_COUNTS, |bytes| check_sum(bytes).is_ok())?;
+        copy.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
+        pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
         let mut kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
         if !kept.contains(&snapshot.log_start) {
-            copy_partition.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
+            copy.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
         }
         if !snapshot.epochs.is_empty() {
-            copy_partition.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
+            copy.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
         }
         for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
             if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
                 && offset < snapshot.end
             {
-                copy_partition
-                    .if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
+                copy.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
             }
         }
         for piece in &pieces {
-            copy_partition
-                .small_file(&name::txn_index(piece.segment.base()), copy_partition.aborted(piece)?)?;
-            copy_partition.digest(piece.segment)?;
+            copy.small_file(&name::txn_index(piece.segment.base()), copy.aborted(piece)?)?;
+            copy.digest(piece.segment)?;
         }
         if snapshot.end > 0 {
-            copy_partition
-                .small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
+            copy.small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
         }
-        copy_partition.key_index(&here);
+        copy.key_index(&here);
         // The file with the committed end is written after the data to which it refers.
-        copy_partition.settle()?;
-        copy_partition.small_file(committed_file::FILE_NAME, snapshot.committed())?;
+        copy.settle()?;
+        copy.small_file(committed_file::FILE_NAME, snapshot.committed())?;
         kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
-        Ok(CopiedPartition { stale: copy_partition.stale(&kept, &here, snapshot.end), damage })
+        Ok(CopiedPartition { stale: copy.stale(&kept, &here, snapshot.end), damage })
     }
 
     /// Returns what the directory says about compactions, and its files. First completes what an interrupted checkpoint

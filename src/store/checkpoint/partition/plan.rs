@@ -78,6 +78,10 @@ impl DirectoryPair<'_> {
             return Err(refuse(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
         let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
+        let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
+        if logs.is_empty() && snapshot.log_start < first {
+            plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
+        }
         let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
         for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
             let mut piece = self.piece(snapshot, segment, end, &logs)?;
