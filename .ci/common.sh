@@ -4,7 +4,7 @@
 
 shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
-# Nothing is built twice here, so preparing for that would only take time.
+# Nothing is built twice here, so a setting of the developer would only take time.
 export CARGO_INCREMENTAL=0
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
