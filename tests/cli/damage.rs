@@ -64,3 +64,20 @@ fn the_files_of_a_segment_are_dumped_as_json() {
     assert_eq!(ran.code, 1);
     assert_has(&ran.out, &[r#""valid":false"#, r#""bytes":5"#]);
 }
+
+#[test]
+fn lost_segments_are_named_and_a_backup_keeps_what_the_store_has_lost() {
+    let shell = orders();
+    shell.good(&words("create other"));
+    shell.good(&words("backup old"));
+    let records = shell.good(&words("read orders"));
+    fs::remove_file(shell.path("data/orders-0/00000000000000000000.log")).unwrap();
+    for line in ["topics", "describe orders --no-times", "backup old", "backup new"] {
+        assert_has(&shell.bad(1, &words(line)), &["orders-0"]);
+    }
+    // Without the catalog, nothing tells a lost topic from a deleted one.
+    fs::remove_file(shell.path("data/logstead-topics")).unwrap();
+    ["data/orders-0", "data/orders-1"].iter().for_each(|dir| fs::remove_dir_all(shell.path(dir)).unwrap());
+    assert_has(&shell.bad(1, &words("backup old")), &["orders", "logstead-topics"]);
+    assert_eq!(shell.good(&words("-d old read orders")), records);
+}

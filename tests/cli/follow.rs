@@ -139,6 +139,35 @@ fn a_file_that_is_gone_with_its_lines_is_not_passed_in_silence() {
 }
 
 #[test]
+fn rotated_files_that_are_missing_or_out_of_order_are_not_passed_in_silence() {
+    for is_missing in [false, true] {
+        let shell = with_log("a\n");
+        let follower = follow(&shell, "");
+        expect(&shell, &["a"]);
+        follower.kill();
+        for (number, line) in [(1, "b\n"), (2, "c\n")] {
+            rotate(&shell, number, false);
+            append(&shell, "app.log", line);
+        }
+        let set_time = |name, seconds| {
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            File::options().write(true).open(shell.path(name)).unwrap().set_modified(time).unwrap();
+        };
+        match is_missing {
+            true => fs::rename(shell.path("app.log.1"), shell.path("away")).unwrap(),
+            false => set_time("app.log.2", 3),
+        }
+        assert_has(&shell.bad(1, &words(FOLLOW)), &["app.log.2", "lines may be missing"]);
+        match is_missing {
+            true => fs::rename(shell.path("away"), shell.path("app.log.1")).unwrap(),
+            false => set_time("app.log.1", 4),
+        }
+        let _follower = follow(&shell, "");
+        expect(&shell, &["a", "b", "c"]);
+    }
+}
+
+#[test]
 fn an_invalid_line_stops_the_command_until_it_is_told_to_go_on() {
     let shell = with_log("");
     append(&shell, "app.log", b"a\n\xff\nb\n");

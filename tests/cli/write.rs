@@ -168,3 +168,18 @@ fn endless_standard_input_ends_when_the_store_takes_no_more() {
     let stored = ran.err.rsplit("; ").next().unwrap().split(' ').next().unwrap().replace(',', "");
     assert_eq!(stored, shell.stored("t").len().to_string(), "{}", ran.err);
 }
+
+#[test]
+fn spaces_in_quotes_are_kept_and_times_in_other_units_are_refused() {
+    let shell = Shell::new();
+    shell.file("spaces.csv", "id,note\n\" a\",\" x \"\n a , y \n");
+    shell.good(&words("write t spaces.csv --key id --create"));
+    assert_eq!(shell.values("t"), [" a, x ", "a,y"]);
+    for time in ["20260102030405", "1767322800000000"] {
+        shell.file("times.csv", format!("id,at\na,{time}\n"));
+        assert_has(
+            &shell.bad(1, &words("write t times.csv --time at")),
+            &["line 2", "seconds or milliseconds"],
+        );
+    }
+}

@@ -108,7 +108,7 @@ fn with(config: &TopicConfig, settings: &[String]) -> Result<TopicConfig, Failur
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data delete orders                            the whole topic
-  logstead -d data delete orders --before -30d              records older than 30 days")]
+  logstead -d data delete orders --before -30d              up to the first record of the last 30 days")]
 pub(crate) struct Delete {
     topic: String,
     /// Keep the topic, and the records from this offset or time on

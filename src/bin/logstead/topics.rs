@@ -36,7 +36,7 @@ impl Topics {
         let mut problems = Problems::default();
         // The figures are complete only for partitions that are open.
         let is_whole = |topic: &&Topic| {
-            let all = present_partitions(topic).collect::<Vec<_>>();
+            let all = present_partitions(topic).map(|partition| check_start(partition?)).collect::<Vec<_>>();
             let count = all.len();
             all.into_iter().filter_map(|partition| problems.ok(partition)).count() == count
         };
@@ -116,7 +116,12 @@ impl Describe {
         let (mut ages, mut failures) = (BTreeMap::new(), BTreeMap::new());
         for number in partitions(&topic) {
             let age = open_partition(&topic, number).and_then(|partition| {
-                partition.filter(|_| !self.no_times).map(oldest_and_newest).transpose()
+                partition
+                    .map(check_start)
+                    .transpose()?
+                    .filter(|_| !self.no_times)
+                    .map(oldest_and_newest)
+                    .transpose()
             });
             failures.extend(age.as_ref().err().map(|error| (number, error.to_string())));
             ages.extend(problems.ok(age).flatten().flatten().map(|age| (number, age)));
@@ -163,6 +168,15 @@ impl Describe {
             )?;
         }
         problems.end()
+    }
+}
+
+/// Returns an error if the first records are lost. The offsets of a partition do not show that, even if all are.
+fn check_start(partition: Partition) -> logstead::Result<Partition> {
+    match without_values(partition.clone()).read(partition.try_log_start_offset()?, 1) {
+        // The writer has deleted them meanwhile.
+        Err(error) if !matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => Err(error),
+        _ => Ok(partition),
     }
 }
 

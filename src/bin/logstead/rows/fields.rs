@@ -16,17 +16,26 @@ pub(super) struct Fields {
     /// The fields without their quotes, one after the other, and where each of them ends.
     text: Vec<u8>,
     ends: Vec<usize>,
+    quoted: Vec<bool>,
     is_in_quotes: bool,
 }
 
 impl Fields {
     pub(super) fn new(separator: u8, has_quotes: bool) -> Fields {
-        Fields { separator, has_quotes, text: Vec::new(), ends: Vec::new(), is_in_quotes: false }
+        Fields {
+            separator,
+            has_quotes,
+            text: Vec::new(),
+            ends: Vec::new(),
+            quoted: Vec::new(),
+            is_in_quotes: false,
+        }
     }
 
     pub(super) fn clear(&mut self) {
         self.text.clear();
         self.ends.clear();
+        self.quoted.clear();
         self.is_in_quotes = false;
     }
 
@@ -80,6 +89,7 @@ impl Fields {
         }
         self.text.extend_from_slice(outside);
         self.ends.push(self.text.len());
+        self.quoted.push(is_quoted);
         Ok(())
     }
 
@@ -90,6 +100,10 @@ impl Fields {
     pub(super) fn get(&self, column: usize) -> &[u8] {
         let start = column.checked_sub(1).map_or(0, |before| self.ends[before]);
         &self.text[start..self.ends[column]]
+    }
+
+    pub(super) fn is_quoted(&self, column: usize) -> bool {
+        self.quoted[column]
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = &[u8]> {

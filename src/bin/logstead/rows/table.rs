@@ -75,7 +75,10 @@ impl Table {
             return Err(layout.other_width(fields.len()));
         }
         let fields = &*fields;
-        let field = |column: usize| str::from_utf8(fields.get(column)).unwrap_or_default().trim();
+        let field = |column: usize| {
+            let text = str::from_utf8(fields.get(column)).unwrap_or_default();
+            if fields.is_quoted(column) { text } else { text.trim() }
+        };
         let time_ms = times.read(layout.time.map(field))?;
         value.clear();
         write_row(value, (0..layout.width).map(field));

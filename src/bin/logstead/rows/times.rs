@@ -6,6 +6,9 @@ use jiff::tz::TimeZone;
 
 use crate::output::short;
 
+/// The first of January 2400. A later time comes from a number in another unit, such as microseconds.
+const FUTURE_MS: i64 = 13_569_465_600_000;
+
 /// The column with the times of a table.
 pub(super) struct TimeColumn {
     name: String,
@@ -34,6 +37,10 @@ impl TimeColumn {
 /// zone.
 pub(super) fn time_of(column: &str, text: &str) -> Result<i64, String> {
     match parse_time(text) {
+        Some(FUTURE_MS..) if text.trim().parse::<i64>().is_ok() => Err(format!(
+            "{column} {:?} would be after the year 2400; a number must be seconds or milliseconds since 1970",
+            short(text)
+        )),
         Some(ms @ 0..) => Ok(ms),
         Some(_) => {
             Err(format!("{column} {:?} is before 1970, and no record can have such a time", short(text)))

@@ -27,6 +27,17 @@ use crate::settings::{Limits, producer_config};
 const KEPT_BYTES: usize = if cfg!(debug_assertions) { 256 << 10 } else { PIPE_BYTES };
 /// A pipe cannot be read a second time, so it is refused if its rows need more.
 const PIPE_BYTES: usize = 192 << 20;
+const PIPE_IS_TOO_LARGE: &str = "the rows of this pipe need more than 192 MiB, so they cannot be checked first; pass them \
+                                 as standard input, which is stored as it arrives, or save them in a file";
+
+/// Fails when its limit is used up. Empty lines need no memory, so without this they could go on for ever.
+struct Pipe<R>(io::Take<R>);
+
+impl<R: io::Read> io::Read for Pipe<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.0.limit() == 0 { Err(io::Error::other(PIPE_IS_TOO_LARGE)) } else { self.0.read(buffer) }
+    }
+}
 
 struct Input<'a> {
     command: &'a Write,
@@ -88,7 +99,11 @@ impl Input<'_> {
             file.rewind().map_err(Refused::Io)?;
         }
         let bar = progress(self.bytes.unwrap_or(0), doing);
-        let mut rows = Rows::of_file(bar.wrap_read(file.take(self.bytes.unwrap_or(u64::MAX))), self.reading)?;
+        let input: Box<dyn io::Read> = match self.bytes {
+            Some(bytes) => Box::new(file.take(bytes)),
+            None => Box::new(Pipe(file.take(PIPE_BYTES as u64 + 1))),
+        };
+        let mut rows = Rows::of_file(bar.wrap_read(input), self.reading)?;
         let mut hasher = SipHasher13::new();
         let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
         (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
@@ -113,9 +128,7 @@ impl Input<'_> {
             limits.check(row).map_err(|why| refused(line, why))?;
             checked.kept.take_if(|kept| !kept.add(row));
             if checked.kept.is_none() && self.bytes.is_none() {
-                let why = "the rows of this pipe need more than 192 MiB, so they cannot be checked first; pass them \
-                           as standard input, which is stored as it arrives, or save them in a file";
-                return Err(refused(line, why));
+                return Err(refused(line, PIPE_IS_TOO_LARGE));
             }
             checked.rows += 1;
             checked.oldest_ms = checked.oldest_ms.into_iter().chain(row.time_ms.filter(|ms| *ms >= 0)).min();
@@ -171,4 +184,21 @@ fn send_kept(kept: &Kept, rows: u64, sender: &mut Sender) -> Done {
         sender.send(&row)?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::rows::Dialect;
+
+    #[test]
+    fn a_pipe_of_endless_empty_lines_is_refused() {
+        for format in [Format::Jsonl, Format::Records] {
+            let reading =
+                Reading { format, key: None, time: None, skip_lines: None, dialect: Dialect::default() };
+            let rows = Rows::of_file(Pipe(io::repeat(b'\n').take(100_000)), &reading);
+            let refused = rows.and_then(|mut rows| rows.next().map(drop)).unwrap_err();
+            assert!(refused.to_string().contains("192 MiB"), "{format:?}: {refused}");
+        }
+    }
 }

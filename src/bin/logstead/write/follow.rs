@@ -196,6 +196,20 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// Called when the file with this inode turns out to be rotated.
+    fn check_rotation(&self, inode: u64) -> Done {
+        if self.log.path.is_symlink() && !self.has_caught_up {
+            let path = self.log.path.display();
+            warn(format_args!(
+                "warning: {path} leads to another file now; if it has led to others meanwhile, they are not read"
+            ));
+        }
+        self.log
+            .check_counters(inode, self.state.after)
+            .map_err(unreadable)?
+            .map_or(Ok(()), |why| self.accept_gap(&why))
+    }
+
     /// Leaves the current file.
     fn begin(&mut self, next: Option<(File, Place)>) -> Done {
         let (file, place) = next.unzip();
@@ -235,6 +249,9 @@ impl Follower<'_> {
             // The program writes to a renamed file until it opens the new one.
             if !is_quiet(current) {
                 return Ok(false);
+            }
+            if !self.state.is_rotated {
+                self.check_rotation(current.ino())?;
             }
             (self.state.is_rotated, self.state.after) = (true, modified(current));
             self.save()?;

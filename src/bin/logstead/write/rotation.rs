@@ -267,6 +267,42 @@ impl Log {
         Ok(rotated.into_iter().map(|(_, entry)| entry).collect())
     }
 
+    /// Checks the counter of the rotated file with this inode, before which a file was read that was changed at `after`.
+    /// Returns the reason if the file with the next lower counter may be passed although it was not read.
+    pub(super) fn check_counters(&self, inode: u64, after: i64) -> io::Result<Option<String>> {
+        let check = || -> io::Result<Option<String>> {
+            let rotated = self.rotated(Some(inode))?;
+            let counter = |entry: &Entry| {
+                entry.number((&self.name, "")).or(entry.number(self.stem()))?.parse::<u16>().ok()
+            };
+            let mut all = rotated.iter().enumerate();
+            let Some((at, current)) = all.clone().find(|(_, entry)| entry.inode == inode) else {
+                return Ok(None);
+            };
+            let Some(lower) = counter(current).filter(|counter| *counter > 1).map(|counter| counter - 1)
+            else {
+                return Ok(None);
+            };
+            let name = &current.name;
+            Ok(match all.find(|(_, entry)| counter(entry) == Some(lower)) {
+                None => Some(format!("there is {name}, but no rotated file with the number {lower}")),
+                Some((other, entry)) if other < at && entry.modified > after && entry.bytes > 0 => {
+                    Some(format!(
+                        "{name} was changed later than {}, which was not read; if that one comes next, touch it",
+                        entry.name
+                    ))
+                }
+                Some(_) => None,
+            })
+        };
+        if check()?.is_none() {
+            return Ok(None);
+        }
+        // A rotation renames one file after the other.
+        std::thread::sleep(QUIET);
+        check()
+    }
+
     /// Returns when the newest rotated file was changed.
     pub(super) fn last_rotation(&self) -> io::Result<i64> {
         Ok(self.rotated(None)?.last().map_or(i64::MIN, |entry| entry.modified))
