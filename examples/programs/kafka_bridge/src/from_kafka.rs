@@ -4,100 +4,164 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use logstead::{
-    Cleanup, Header, IsolationLevel, ProducerConfig, Record, Store, Topic, TopicConfig, Transaction,
+    Cleanup, Delivery, ErrorKind, Header, ProducerConfig, Record, Store, Topic, TopicConfig, Transaction,
 };
+use rdkafka::Offset;
 use rdkafka::consumer::Consumer;
 use rdkafka::message::{BorrowedMessage, Headers, Message};
-use rdkafka::{Offset, TopicPartitionList};
 
-use crate::kafka::{count_partitions, key, lag};
-use crate::{Copied, Job, Result, TRANSACTION, WAIT};
+use crate::error::{Error, Result, cannot};
+use crate::kafka::{self, Cluster, LARGEST_RECORD, Sees};
+use crate::position::{self, Positions, key};
+use crate::resume::{Pair, Route};
+use crate::running::{Copied, Status, TRANSACTION, Tally, WAIT};
+use crate::sides::{Fingerprint, KafkaTopic};
+use crate::{Bridge, Direction};
 
 /// How long a transaction waits for another record.
 const PAUSE: Duration = Duration::from_millis(5);
+/// The time between two looks at the partitions in Kafka and their ends.
+const LOOK: Duration = Duration::from_secs(1);
 
-/// Kafka limits the compressed size of a batch. A record can be far larger.
-const LARGEST_RECORD: usize = 64 << 20;
-
-pub(crate) fn copy(job: &Job) -> Result<Copied> {
-    let (store, kafka) = (&job.store, &job.kafka);
-    let consumer = kafka.consumer()?;
-    // Opened first, because this ends a transaction that is still open.
-    let config = ProducerConfig::default().producer_name(&kafka.name);
-    let producer =
-        store.producer_with(config.max_request_size(LARGEST_RECORD).buffer_memory(2 * LARGEST_RECORD))?;
-    let config = TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT).index_keys(true);
-    let known = open_topic(store, &kafka.positions, 1, config)?;
-    let known = known.partition(0)?.isolation_level(IsolationLevel::ReadCommitted);
-
-    let (mut positions, mut start) = (HashMap::new(), TopicPartitionList::new());
-    for name in &job.topics {
-        let partitions = count_partitions(&consumer, name)?;
-        if partitions == 0 {
-            return Err(format!("Kafka has no topic {name}").into());
+pub(crate) fn copy(bridge: &Bridge, status: &Status) -> Result<Copied> {
+    match run(bridge, status) {
+        Err(Error::Store(error)) if matches!(error.kind(), ErrorKind::ProducerFenced { .. }) => {
+            Err(Error::Replaced { name: bridge.name.clone() })
         }
-        let config = TopicConfig::keep_all().max_message_bytes(LARGEST_RECORD);
-        open_topic(store, name, partitions.try_into()?, config)?;
-        for partition in 0..partitions {
-            let at = key(name, partition);
-            let next = match known.last_of(&at)? {
-                Some(last) => {
-                    let next = std::str::from_utf8(last.record().value().unwrap_or_default())?.parse()?;
-                    positions.insert(at, next);
-                    Offset::Offset(next)
-                }
-                None => Offset::Beginning,
-            };
-            start.add_partition_offset(name, partition, next)?;
-        }
-    }
-    consumer.assign(&start)?;
-
-    let mut looked = Instant::now();
-    loop {
-        let first = consumer.poll(WAIT);
-        if first.is_none() || looked.elapsed() >= WAIT {
-            looked = Instant::now();
-            let lag = lag(&consumer, &positions)?;
-            job.set_lag(lag);
-            if first.is_none() && lag == 0 && job.until_end {
-                return Ok(Copied::All);
-            }
-            let mut now = 0;
-            for name in &job.topics {
-                now += count_partitions(&consumer, name)?;
-            }
-            if now != i32::try_from(start.count())? {
-                return Ok(Copied::UntilMorePartitions);
-            }
-        }
-        let Some(mut message) = first.transpose()? else { continue };
-        let (began, mut count, mut bytes) = (Instant::now(), 0, 0);
-        let txn = producer.begin()?;
-        loop {
-            send(&txn, &message)?;
-            count += 1;
-            bytes += message.key_len() + message.payload_len();
-            let next = if began.elapsed() < TRANSACTION { consumer.poll(PAUSE) } else { None };
-            match next {
-                Some(next) => message = next?,
-                None => break,
-            }
-        }
-        for at in consumer.position()?.elements() {
-            let Offset::Offset(next) = at.offset() else { continue };
-            let at = key(at.topic(), at.partition());
-            if positions.get(&at) != Some(&next) {
-                txn.send(Record::to(&kafka.positions).key(&at).value(&next.to_string()))?;
-                positions.insert(at, next);
-            }
-        }
-        txn.commit()?;
-        job.committed(began, count, bytes as u64);
+        copied => copied,
     }
 }
 
-fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> Result<()> {
+fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
+    let cluster = Cluster::new(bridge, status)?;
+    // Opened first, because this ends a transaction that is still open.
+    let config = ProducerConfig::default().producer_name(&bridge.name);
+    let producer = bridge
+        .store
+        .producer_with(config.max_request_size(LARGEST_RECORD).buffer_memory(2 * LARGEST_RECORD))?;
+    let mut routes = open_routes(&cluster)?;
+    commit(bridge, producer.begin()?, &mut routes)?;
+
+    let consumer =
+        kafka::consumer(bridge, &[("isolation.level", "read_committed"), ("enable.partition.eof", "false")])?;
+    let starts =
+        routes.iter().flat_map(|route| (0..).zip(&route.positions).map(|(p, at)| (route.name(), p, at.next)));
+    kafka::assign(&consumer, starts)?;
+    let failed = || cannot(format!("read {} in Kafka", bridge.from_kafka.join(", ")));
+    let mut looked: Option<Instant> = None;
+    loop {
+        status.check_running()?;
+        let stops_at_end = status.stops_at_end();
+        let first = kafka::poll(&consumer, WAIT).map_err(|cause| failed()(cause))?;
+        let is_idle = first.is_none();
+        let (mut tally, txn) = (Tally::new(), producer.begin()?);
+        let (mut lasts, mut next) = (HashMap::new(), first);
+        while let Some(message) = next {
+            let delivery = send(&txn, &message)?;
+            tally.add(message.key(), message.payload());
+            if let Some(route) = routes.iter().position(|route| route.name() == message.topic()) {
+                lasts.insert((route, message.partition() as usize), (message, delivery));
+            }
+            let goes_on = tally.began.elapsed() < TRANSACTION;
+            next =
+                if goes_on { kafka::poll(&consumer, PAUSE).map_err(|cause| failed()(cause))? } else { None };
+        }
+        for ((route, partition), (message, delivery)) in lasts {
+            routes[route].copied(partition, Fingerprint::in_kafka(&message), delivery.wait()?.offset);
+        }
+        // The position also passes markers and aborted records, so that retention may delete them.
+        for at in consumer.position().map_err(failed())?.elements() {
+            let route = routes.iter_mut().find(|route| route.name() == at.topic());
+            if let (Some(route), Offset::Offset(next)) = (route, at.offset()) {
+                let position = &mut route.positions[at.partition() as usize];
+                position.next = position.next.max(next);
+            }
+        }
+        let mut behind = None;
+        if (stops_at_end && is_idle) || looked.is_none_or(|looked| looked.elapsed() >= LOOK) {
+            behind = look(&cluster, &mut routes, is_idle)?;
+            looked = Some(Instant::now());
+            if behind.is_none() {
+                return Ok(Copied::UntilChange);
+            }
+        }
+        for route in &routes {
+            if bridge.store.topic(route.name())?.id() != route.pair.topic.id() || !route.source_is_same()? {
+                return Ok(Copied::UntilChange);
+            }
+        }
+        commit(bridge, txn, &mut routes)?;
+        status.committed(&tally, &routes);
+        behind.into_iter().for_each(|behind| status.set_behind_kafka(behind));
+        if stops_at_end && is_idle && behind == Some(0) {
+            return Ok(Copied::All);
+        }
+    }
+}
+
+fn open_routes<'c>(cluster: &'c Cluster<'c>) -> Result<Vec<Route<'c>>> {
+    let bridge = cluster.bridge;
+    let config = TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+    open_topic(&bridge.store, &bridge.positions_topic(), 1, config)?;
+    let open = |name: &'c String| {
+        let partitions = cluster.count_partitions(name)?;
+        if partitions == 0 {
+            return Err(Error::Settings(format!("Kafka has no topic {name}")));
+        }
+        let topic = open_topic(&bridge.store, name, partitions as u32, bridge.new_topics.clone())?;
+        let positions = Positions::in_store(bridge, (0..partitions).map(|partition| key(name, partition)))?;
+        let pair = Pair::new(topic, KafkaTopic { cluster, name }, Direction::FromKafka);
+        Route::new(bridge, pair, partitions, &positions)
+    };
+    bridge.from_kafka.iter().map(open).collect()
+}
+
+/// Returns the number of offsets that are not copied yet, or `None` if a topic has other partitions than it had, or ends
+/// before a position.
+fn look(cluster: &Cluster<'_>, routes: &mut [Route<'_>], is_idle: bool) -> Result<Option<u64>> {
+    let mut behind = 0;
+    for route in routes {
+        let name = route.pair.kafka.name;
+        if cluster.count_partitions(name)? as usize != route.positions.len() {
+            return Ok(None);
+        }
+        for (partition, position) in (0..).zip(&mut route.positions) {
+            let unread = position.next..cluster.offsets(Sees::Committed, name, partition)?.end;
+            if unread.end < unread.start {
+                return Ok(None);
+            }
+            if is_idle {
+                // The consumer's position does not pass offsets at the end whose records compaction has removed.
+                let mut next = unread.end;
+                cluster.read(Sees::Committed, name, [(partition, unread.clone())].into(), |_| {
+                    next = unread.start;
+                    false
+                })?;
+                position.next = next;
+            }
+            behind += unread.end.abs_diff(position.next);
+        }
+    }
+    Ok(Some(behind))
+}
+
+/// Adds the positions that have moved to the transaction, and commits it.
+fn commit(bridge: &Bridge, txn: Transaction, routes: &mut [Route<'_>]) -> Result<()> {
+    if routes.iter().any(Route::has_moved) {
+        let topic = bridge.positions_topic();
+        for (key, position) in routes.iter_mut().flat_map(Route::take_unsaved) {
+            let (value, header) = position.encode();
+            let headers = [Header { key: position::HEADER, value: Some(header.as_bytes()) }];
+            txn.send(
+                Record::to(&topic).partition(position::PARTITION).key(&key).value(&value).headers(&headers),
+            )?;
+        }
+        txn.commit()?;
+    }
+    Ok(())
+}
+
+fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> Result<Delivery> {
     let headers = message.headers().into_iter().flat_map(Headers::iter);
     let headers: Vec<_> = headers.map(|header| Header { key: header.key, value: header.value }).collect();
     let mut record = Record::to(message.topic()).partition(message.partition()).headers(&headers);
@@ -108,8 +172,7 @@ fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> Result<()> {
     if let Some(value) = message.payload() {
         record = record.value(value);
     }
-    txn.send(record)?;
-    Ok(())
+    Ok(txn.send(record)?)
 }
 
 /// Creates the topic if it is missing, and adds partitions if it has too few.

@@ -1,199 +1,317 @@
-//! Code that both directions use: it creates clients with the user's settings, creates topics, and recognizes temporary
-//! errors.
+//! The connection to the cluster: it creates clients with the user's settings, repeats requests while a broker is away,
+//! creates topics, and reads ranges of offsets.
 
-use std::collections::HashMap;
-use std::path::Path;
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex};
+use std::thread;
+use std::time::{Duration, Instant};
 
-use logstead::ErrorKind;
-use rdkafka::admin::{AdminClient, AdminOptions, NewPartitions, NewTopic, TopicReplication};
+use rdkafka::admin::{
+    AdminClient, AdminOptions, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication,
+};
 use rdkafka::client::ClientContext;
-use rdkafka::config::{ClientConfig, RDKafkaLogLevel};
+use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
-use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{DeliveryResult, Message};
-use rdkafka::producer::{ProducerContext, ThreadedProducer};
+use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
+use rdkafka::message::{BorrowedMessage, Message};
 use rdkafka::{Offset, TopicPartitionList};
 
-use crate::{Error, Result};
+use crate::Bridge;
+use crate::error::{Error, Result, cannot, is_outage};
+use crate::running::{Status, lock};
 
-/// The longest time to wait for an answer of the cluster, also while a broker starts again.
+/// Kafka limits the compressed size of a batch. A record can be far larger.
+pub(crate) const LARGEST_RECORD: usize = 64 << 20;
+
+/// The longest time to wait for an answer of the cluster, before the bridge begins again with new clients.
 pub(crate) const ANSWER: Duration = Duration::from_secs(60);
 
-pub(crate) struct Kafka {
-    /// In the order in which they were given. `ClientConfig::config_map` would return them without the passwords.
-    settings: Vec<(String, String)>,
-    /// The transactional id of this bridge.
-    pub(crate) name: String,
-    /// The topic with the positions, in the store and in the cluster. A record has a partition of the source as its
-    /// key, and the offset of the next record to copy as its value. It is written in the transaction that copies the
-    /// records before that offset. Committed offsets of a consumer group would expire.
-    pub(crate) positions: String,
+/// The longest time that one call of the client blocks. A bridge that is told to stop notices it between two calls.
+pub(crate) const CALL: Duration = Duration::from_secs(5);
+
+/// The time between two attempts of a request.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(crate) struct Cluster<'b> {
+    pub(crate) bridge: &'b Bridge,
+    status: &'b Status,
+    /// Reads committed records.
+    committed: BaseConsumer<Log>,
+    /// Reads all records, so that open transactions of others do not hold it up.
+    uncommitted: BaseConsumer<Log>,
 }
 
-impl Kafka {
-    /// `file` and `set` have settings by the names that Kafka and librdkafka share, such as `security.protocol`.
-    pub(crate) fn new(name: &str, file: Option<&Path>, set: &[String]) -> Result<Kafka> {
-        let text = match file {
-            Some(file) => std::fs::read_to_string(file).map_err(|e| format!("{}: {e}", file.display()))?,
-            None => String::new(),
+/// Which records a request is about.
+#[derive(Clone, Copy)]
+pub(crate) enum Sees {
+    Committed,
+    All,
+}
+
+impl<'b> Cluster<'b> {
+    pub(crate) fn new(bridge: &'b Bridge, status: &'b Status) -> Result<Cluster<'b>> {
+        // These consumers read short ranges, so they neither wait for more records nor fetch far ahead.
+        let reader = |isolation| {
+            let short = [
+                ("fetch.wait.max.ms", "10"),
+                ("queued.min.messages", "1000"),
+                ("fetch.queue.backoff.ms", "10"),
+            ];
+            consumer(
+                bridge,
+                &[&short[..], &[("enable.partition.eof", "true"), ("isolation.level", isolation)]].concat(),
+            )
         };
-        let mut settings = Vec::new();
-        let lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
-        for setting in lines.chain(set.iter().map(String::as_str)) {
-            let (name, value) =
-                setting.split_once('=').ok_or_else(|| format!("{setting}: not name=value"))?;
-            settings.push((name.trim().to_owned(), value.trim().to_owned()));
+        Ok(Cluster {
+            bridge,
+            status,
+            committed: reader("read_committed")?,
+            uncommitted: reader("read_uncommitted")?,
+        })
+    }
+
+    fn reader(&self, sees: Sees) -> &BaseConsumer<Log> {
+        match sees {
+            Sees::Committed => &self.committed,
+            Sees::All => &self.uncommitted,
         }
-        Ok(Kafka { settings, name: name.to_owned(), positions: format!("{name}-positions") })
     }
 
-    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
-        self.settings.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
-    }
-
-    /// The user's settings. They outrank `defaults`, and `needed` outranks them.
-    fn with(&self, defaults: &[(&str, &str)], needed: &[(&str, &str)]) -> ClientConfig {
-        let mut all = ClientConfig::new();
-        let own = self.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        for (name, value) in defaults.iter().copied().chain(own).chain(needed.iter().copied()) {
-            all.set(name, value);
+    /// Makes a request, which is given its time limit, and repeats it during an outage.
+    pub(crate) fn ask<T>(&self, doing: &str, request: impl Fn(Duration) -> KafkaResult<T>) -> Result<T> {
+        let (began, mut limit) = (Instant::now(), Duration::from_secs(1));
+        loop {
+            self.status.check_running()?;
+            let cause = match request(limit) {
+                Ok(answer) => return Ok(answer),
+                Err(cause) => cause,
+            };
+            let has_ended = matches!(&cause, KafkaError::Transaction(error) if !error.is_retriable());
+            let error = cannot(doing)(cause);
+            if has_ended || !error.code().is_some_and(is_outage) || began.elapsed() > ANSWER {
+                return Err(error);
+            }
+            // A refused password looks like an outage to the request. The client reports it as an event.
+            for reader in [&self.committed, &self.uncommitted] {
+                while reader.poll(PAUSE / 2).is_some() {}
+                if let Some(why) = lock(&reader.context().refusal).take() {
+                    return Err(Error::Settings(format!("cannot log in to Kafka: {why}")));
+                }
+            }
+            if began.elapsed() > CALL / 2 {
+                self.status.set_problem(self.bridge, error.to_string());
+            }
+            limit = CALL.min(2 * limit);
         }
-        all
     }
 
-    pub(crate) fn consumer(&self) -> Result<BaseConsumer<Log>> {
-        // With `error`, nothing is skipped silently if the next record was deleted before it was copied.
-        let defaults = [("group.id", self.name.as_str()), ("auto.offset.reset", "error")];
-        let needed = [("enable.auto.commit", "false"), ("isolation.level", "read_committed")];
-        Ok(self.with(&defaults, &needed).create_with_context(Log)?)
+    /// Returns 0 if the topic does not exist.
+    pub(crate) fn count_partitions(&self, topic: &str) -> Result<i32> {
+        self.ask(&format!("find {topic} in Kafka"), |limit| {
+            let found = self.committed.fetch_metadata(Some(topic), limit)?;
+            let Some(found) = found.topics().first() else { return Ok(0) };
+            match found.error().map(Code::from) {
+                None => Ok(found.partitions().len() as i32),
+                Some(Code::UnknownTopicOrPartition) => Ok(0),
+                Some(code) => Err(KafkaError::MetadataFetch(code)),
+            }
+        })
     }
 
-    pub(crate) fn producer(&self) -> Result<ThreadedProducer<Log>> {
-        let defaults = [("linger.ms", "20"), ("queue.buffering.max.kbytes", "65536")];
-        let needed = [("transactional.id", self.name.as_str()), ("delivery.report.only.error", "true")];
-        Ok(self.with(&defaults, &needed).create_with_context(Log)?)
+    /// Returns the offsets that can be read in a partition.
+    pub(crate) fn offsets(&self, sees: Sees, topic: &str, partition: i32) -> Result<Range<i64>> {
+        let doing = format!("find the end of {topic}-{partition} in Kafka");
+        let (start, end) =
+            self.ask(&doing, |limit| self.reader(sees).fetch_watermarks(topic, partition, limit))?;
+        Ok(start..end)
     }
 
-    /// Creates the topic in the cluster if it is missing, and adds partitions if it has too few.
-    pub(crate) fn open_topic(
-        &self,
-        reader: &BaseConsumer<Log>,
-        name: &str,
-        partitions: i32,
-        settings: &[(&str, String)],
-    ) -> Result<()> {
-        let found = count_partitions(reader, name)?;
+    /// Creates the topic if it is missing, and adds partitions if it has too few.
+    pub(crate) fn open_topic(&self, name: &str, partitions: i32, settings: &[(&str, String)]) -> Result<()> {
+        let found = self.count_partitions(name)?;
         if found >= partitions {
             return Ok(());
         }
-        let admin: AdminClient<Log> = self.with(&[], &[]).create_with_context(Log)?;
-        let options = AdminOptions::new();
-        let done = if found == 0 {
-            // -1 is the cluster's own default.
-            let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(-1));
-            let topic = settings.iter().fold(topic, |topic, (name, value)| topic.set(name, value));
-            pollster::block_on(admin.create_topics([&topic], &options))?
-        } else {
-            let more = NewPartitions::new(name, usize::try_from(partitions)?);
-            pollster::block_on(admin.create_partitions([&more], &options))?
-        };
-        for topic in done {
-            topic.map_err(|(name, code)| format!("Kafka does not create the topic {name}: {code}"))?;
-        }
-        while count_partitions(reader, name)? < partitions {
-            std::thread::sleep(Duration::from_millis(20));
+        let (admin, doing) = (self.admin()?, format!("create {name} with {partitions} partitions in Kafka"));
+        self.ask(&doing, |limit| {
+            let options = AdminOptions::new().request_timeout(Some(limit));
+            let done = if found == 0 {
+                // -1 is the cluster's own default.
+                let topic = NewTopic::new(name, partitions, TopicReplication::Fixed(-1));
+                let topic = settings.iter().fold(topic, |topic, (name, value)| topic.set(name, value));
+                pollster::block_on(admin.create_topics([&topic], &options))?
+            } else {
+                pollster::block_on(
+                    admin.create_partitions([&NewPartitions::new(name, partitions as usize)], &options),
+                )?
+            };
+            match done.into_iter().find_map(|topic| topic.err()) {
+                // An earlier attempt may have done it.
+                None | Some((_, Code::TopicAlreadyExists)) => Ok(()),
+                Some((_, Code::InvalidPartitions)) if found > 0 => Ok(()),
+                Some((_, code)) => Err(KafkaError::AdminOp(code)),
+            }
+        })?;
+        let began = Instant::now();
+        while self.count_partitions(name)? < partitions {
+            if began.elapsed() > ANSWER {
+                return Err(cannot(doing)(KafkaError::AdminOp(Code::OperationTimedOut)));
+            }
+            thread::sleep(PAUSE / 5);
         }
         Ok(())
     }
 
-    /// Reads the positions that are committed in the cluster.
-    pub(crate) fn positions(&self, reader: &BaseConsumer<Log>) -> Result<HashMap<String, i64>> {
-        let mut positions = HashMap::new();
-        let mut start = TopicPartitionList::new();
-        start.add_partition_offset(&self.positions, 0, Offset::Beginning)?;
-        reader.assign(&start)?;
-        while lag(reader, &HashMap::new())? > 0 {
-            while let Some(message) = reader.poll(Duration::from_millis(100)) {
-                let message = message?;
-                let text =
-                    |bytes: Option<&[u8]>| String::from_utf8_lossy(bytes.unwrap_or_default()).into_owned();
-                positions.insert(text(message.key()), text(message.payload()).parse()?);
-            }
+    /// Returns `None` if the account may not read the topic's settings.
+    pub(crate) fn is_compacted(&self, topic: &str) -> Result<Option<bool>> {
+        let admin = self.admin()?;
+        self.ask(&format!("read the settings of {topic} in Kafka"), |limit| {
+            let options = AdminOptions::new().request_timeout(Some(limit));
+            let found =
+                pollster::block_on(admin.describe_configs([&ResourceSpecifier::Topic(topic)], &options))?;
+            let policy = match found.into_iter().next() {
+                Some(Ok(settings)) => settings.get("cleanup.policy").and_then(|policy| policy.value.clone()),
+                Some(Err(Code::TopicAuthorizationFailed)) | None => None,
+                Some(Err(code)) => return Err(KafkaError::AdminOp(code)),
+            };
+            Ok(policy.map(|policy| policy.contains("compact")))
+        })
+    }
+
+    fn admin(&self) -> Result<AdminClient<Log>> {
+        client(self.bridge, &[], &[], Log::new(self.bridge))
+    }
+
+    /// Passes the records at these offsets to `each`, by partition, until it returns false for the partition. The offsets
+    /// must be within [`Cluster::offsets`].
+    pub(crate) fn read(
+        &self,
+        sees: Sees,
+        topic: &str,
+        mut ranges: BTreeMap<i32, Range<i64>>,
+        mut each: impl FnMut(&BorrowedMessage<'_>) -> bool,
+    ) -> Result<()> {
+        ranges.retain(|_, range| !range.is_empty());
+        if ranges.is_empty() {
+            return Ok(());
         }
-        reader.unassign()?;
-        Ok(positions)
+        let (reader, failed) = (self.reader(sees), || cannot(format!("read {topic} in Kafka")));
+        assign(reader, ranges.iter().map(|(partition, range)| (topic, *partition, range.start)))?;
+        let mut heard = Instant::now();
+        while !ranges.is_empty() {
+            self.status.check_running()?;
+            let ended = match poll(reader, PAUSE) {
+                Ok(Some(message)) => {
+                    let end = ranges.get(&message.partition()).map_or(0, |range| range.end);
+                    let goes_on = message.offset() < end && each(&message) && message.offset() + 1 < end;
+                    (!goes_on).then(|| message.partition())
+                }
+                Err(KafkaError::PartitionEOF(partition)) => Some(partition),
+                Err(cause) => return Err(failed()(cause)),
+                Ok(None) if heard.elapsed() < CALL => continue,
+                Ok(None) => {
+                    let error = failed()(KafkaError::MessageConsumption(Code::OperationTimedOut));
+                    if heard.elapsed() > ANSWER {
+                        return Err(error);
+                    }
+                    self.status.set_problem(self.bridge, error.to_string());
+                    continue;
+                }
+            };
+            heard = Instant::now();
+            ended.and_then(|partition| ranges.remove(&partition));
+        }
+        reader.unassign().map_err(failed())
     }
 }
 
-/// Returns 0 if the topic does not exist.
-pub(crate) fn count_partitions(reader: &BaseConsumer<Log>, topic: &str) -> Result<i32> {
-    let found = reader.fetch_metadata(Some(topic), ANSWER)?;
-    Ok(found.topics().first().map_or(0, |topic| topic.partitions().len()).try_into()?)
-}
-
-/// The number of offsets between the consumer's positions and the ends of its partitions. Where it has not read
-/// anything yet, it begins at the offset in `began`.
-pub(crate) fn lag(consumer: &BaseConsumer<Log>, began: &HashMap<String, i64>) -> Result<u64> {
-    let mut lag = 0;
-    for at in consumer.position()?.elements() {
-        let (first, end) = consumer.fetch_watermarks(at.topic(), at.partition(), ANSWER)?;
-        let next = match at.offset() {
-            Offset::Offset(next) => next,
-            _ => began.get(&key(at.topic(), at.partition())).copied().unwrap_or(first),
-        };
-        lag += u64::try_from(end - next).unwrap_or(0);
+/// Creates a client. The user's settings outrank `defaults`, and `needed` outranks them.
+pub(crate) fn client<C: ClientContext, T: FromClientConfigAndContext<C>>(
+    bridge: &Bridge,
+    defaults: &[(&str, &str)],
+    needed: &[(&str, &str)],
+    context: C,
+) -> Result<T> {
+    let mut all = ClientConfig::new();
+    // As in Kafka's own clients. librdkafka would wait up to 10 seconds after a broker is back.
+    all.set("reconnect.backoff.max.ms", "1000");
+    let own = bridge.settings.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    for (name, value) in defaults.iter().copied().chain(own).chain(needed.iter().copied()) {
+        all.set(name, value);
     }
-    Ok(lag)
+    if all.get("bootstrap.servers").or(all.get("metadata.broker.list")).is_none_or(str::is_empty) {
+        // Wrong settings are named first.
+        all.create_native_config().map_err(cannot("create a client of Kafka"))?;
+        return Err(Error::Settings("name the cluster with --set bootstrap.servers=HOST:PORT".to_owned()));
+    }
+    all.create_with_context(context).map_err(cannot("create a client of Kafka"))
 }
 
-/// The key of a partition in the topic with the positions.
-pub(crate) fn key(topic: &str, partition: i32) -> String {
-    format!("{topic}-{partition}")
+/// Creates a consumer that never moves its position by itself.
+pub(crate) fn consumer(bridge: &Bridge, needed: &[(&str, &str)]) -> Result<BaseConsumer<Log>> {
+    let always = [("enable.auto.commit", "false"), ("auto.offset.reset", "error")];
+    client(bridge, &[("group.id", &bridge.name)], &[&always, needed].concat(), Log::new(bridge))
 }
 
-/// Whether it helps to try again: a broker may be starting, or another one may be about to take over.
-pub(crate) fn may_pass(error: &Error) -> bool {
-    error.downcast_ref().is_some_and(|error: &KafkaError| {
-        !matches!(error, KafkaError::ClientConfig(..) | KafkaError::ClientCreation(_))
-            && !lacks_records(error)
-    })
+pub(crate) fn assign<'t>(
+    consumer: &BaseConsumer<Log>,
+    starts: impl IntoIterator<Item = (&'t str, i32, i64)>,
+) -> Result<()> {
+    let mut list = TopicPartitionList::new();
+    let add = |(topic, partition, start)| list.add_partition_offset(topic, partition, Offset::Offset(start));
+    starts
+        .into_iter()
+        .try_for_each(add)
+        .and_then(|()| consumer.assign(&list))
+        .map_err(cannot("begin to read in Kafka"))
 }
 
-fn lacks_records(error: &KafkaError) -> bool {
-    error.rdkafka_error_code() == Some(RDKafkaErrorCode::AutoOffsetReset)
-}
-
-/// Says what to do if the next records do not exist any more.
-pub(crate) fn advice(error: &Error) -> &'static str {
-    let in_kafka = error.downcast_ref().is_some_and(lacks_records);
-    let in_store = error.downcast_ref::<logstead::Error>();
-    if in_kafka || in_store.is_some_and(|error| matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. })) {
-        "\nThe next records were deleted before they were copied, or the topic was created again. To continue with the \
-         first record that exists, add --set auto.offset.reset=earliest."
-    } else {
-        ""
+/// Returns the next record. Lost connections are no error, because the client connects again. [`Cluster::ask`] notices
+/// it if the login is refused.
+pub(crate) fn poll(
+    consumer: &BaseConsumer<Log>,
+    limit: Duration,
+) -> KafkaResult<Option<BorrowedMessage<'_>>> {
+    match consumer.poll(limit).transpose() {
+        Err(KafkaError::MessageConsumption(code)) if is_outage(code) || code == Code::Authentication => {
+            Ok(None)
+        }
+        polled => polled,
     }
 }
 
-/// Prints the errors of librdkafka, such as a refused connection or password.
-pub(crate) struct Log;
+/// Passes on the errors that librdkafka logs, such as a refused connection.
+pub(crate) struct Log {
+    notify: Arc<dyn Fn(&str) + Send + Sync>,
+    /// Why a broker has refused the password, or the client has refused a broker's certificate.
+    refusal: Mutex<Option<String>>,
+}
+
+impl Log {
+    pub(crate) fn new(bridge: &Bridge) -> Log {
+        Log { notify: Arc::clone(&bridge.notify), refusal: Mutex::default() }
+    }
+}
 
 impl ClientContext for Log {
     fn log(&self, level: RDKafkaLogLevel, _: &str, message: &str) {
         if (level as i32) <= RDKafkaLogLevel::Error as i32 {
-            eprintln!("kafka: {message}");
+            (self.notify)(&format!("kafka: {message}"));
         }
     }
 
-    fn error(&self, _: KafkaError, _: &str) {}
+    fn error(&self, error: KafkaError, reason: &str) {
+        let is_refusal = match error.rdkafka_error_code() {
+            // The client's own errors, such as a connection that broke during the login, begin with "Local".
+            Some(Code::Authentication) => !reason.contains("Local: "),
+            Some(Code::SSL) => reason.contains("certificate verify failed"),
+            _ => false,
+        };
+        if is_refusal {
+            *lock(&self.refusal) = Some(reason.to_owned());
+        }
+    }
 }
 
 impl ConsumerContext for Log {}
-
-impl ProducerContext for Log {
-    type DeliveryOpaque = ();
-
-    /// A record that cannot be delivered makes the commit of its transaction fail, which says why.
-    fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
-}

@@ -5,47 +5,25 @@
 //! ```
 //!
 //! Use it when one machine is no longer enough: other machines read your topics from Kafka, and their results come
-//! back with `--from-kafka`. Partitions, order, keys, headers and timestamps stay the same. Each record arrives once,
-//! whenever this program, the store's program or a broker is killed and started again.
+//! back with `--from-kafka`. This file only reads the arguments and prints the progress. The bridge is the library in
+//! `lib.rs`, and `docs/kafka.md` is its manual.
 //!
-//! It teaches how to copy records between two systems exactly once: the program saves its position together with the
-//! records, in one transaction of the target. `to_kafka.rs` does that in Kafka, `from_kafka.rs` in the store. After a
-//! crash the target knows both, or neither.
-//!
-//! - With `--to-kafka` alone, the store is opened read-only, so the program that writes to it keeps running. With
-//!   `--from-kafka`, the bridge is the one program that writes to the store; others can open it read-only.
-//! - `--properties` takes a file with settings of the Kafka client, for example for TLS and SASL: `security.protocol`,
-//!   `sasl.mechanism`, `sasl.username`, `sasl.password`, `ssl.ca.location` and all others that librdkafka knows.
-//! - Kafka consumers see the records with `isolation.level=read_committed` as soon as their transaction is committed.
-//! - Two bridges need two names (`--name`), because a new one stops the earlier one with the same name.
+//! With `--from-kafka`, the bridge is the one program that writes to the store. Otherwise it opens the store read-only,
+//! so the program that writes to it keeps running. A program that needs both runs the library itself.
 
-mod from_kafka;
-mod kafka;
-mod to_kafka;
-
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Parser;
-use logstead::Store;
+use kafka_bridge::{Bridge, Error, Moved, Progress};
+use logstead::encryption::{Key, SubjectKeys};
+use logstead::{ErrorKind, Store};
 
-use kafka::Kafka;
+type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-type Error = Box<dyn std::error::Error + Send + Sync>;
-type Result<T> = std::result::Result<T, Error>;
-
-/// How long a transaction collects records while there are more. When there are none, it is committed at once.
-const TRANSACTION: Duration = Duration::from_secs(1);
-/// How long to wait for the next record before looking at anything else.
-const WAIT: Duration = Duration::from_secs(1);
 /// The time between two lines about the progress.
 const REPORT: Duration = Duration::from_secs(5);
-/// The time between two attempts while the cluster does not answer.
-const RETRY: Duration = Duration::from_secs(2);
 
 /// Copies topics between a store and a Kafka cluster, each record once
 #[derive(Parser)]
@@ -58,6 +36,9 @@ struct Args {
     /// Copies this topic from Kafka to the store. Can be given several times
     #[arg(long, value_name = "TOPIC")]
     from_kafka: Vec<String>,
+    /// Gives this group its positions in Kafka, and ends. The bridge of the same --name can keep running
+    #[arg(long, value_name = "GROUP", conflicts_with_all = ["to_kafka", "from_kafka"])]
+    move_group: Option<String>,
     /// A file with settings of the Kafka client, one name=value on each line
     #[arg(long, value_name = "FILE")]
     properties: Option<PathBuf>,
@@ -65,137 +46,132 @@ struct Args {
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<String>,
     /// Identifies this bridge and its positions in the cluster and in the store
-    #[arg(long, default_value = "logstead-bridge")]
+    #[arg(long, default_value = Bridge::DEFAULT_NAME)]
     name: String,
     /// Ends when everything is copied
     #[arg(long)]
     until_end: bool,
-}
-
-/// One direction.
-struct Job {
-    direction: &'static str,
-    copy: fn(&Job) -> Result<Copied>,
-    store: Store,
-    kafka: Arc<Kafka>,
-    topics: Vec<String>,
-    until_end: bool,
-    progress: Mutex<Progress>,
-}
-
-#[derive(Default)]
-struct Progress {
-    records: u64,
-    bytes: u64,
-    lag: u64,
-    /// When the first transaction began, and when the last one was committed.
-    began: Option<Instant>,
-    ended: Option<Instant>,
-    /// The records and bytes in the last line about the progress.
-    reported: (u64, u64),
-}
-
-/// Why a direction returned.
-enum Copied {
-    All,
-    /// A topic got more partitions, so the copying has to begin again.
-    UntilMorePartitions,
+    /// Continues at this offset of the source, if the saved position is before it or cannot be used
+    #[arg(long, value_name = "TOPIC-PARTITION=OFFSET", value_parser = place)]
+    continue_at: Vec<(String, i32, i64)>,
+    /// A file with the keys of encrypted topics, as for the command logstead. Kafka gets the records decrypted, and topics
+    /// that --from-kafka creates are encrypted
+    #[arg(long, env = "LOGSTEAD_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// The store with the keys of the subjects, if the topics have a key for each. --key-file has the keys of that store
+    #[arg(long, value_name = "DIR", conflicts_with = "from_kafka")]
+    vault: Option<PathBuf>,
 }
 
 fn main() -> ExitCode {
-    match run(Args::parse()) {
+    match run(&Args::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("kafka_bridge: {error}");
+            if let Some(Error::Store(error)) = error.downcast_ref()
+                && matches!(error.kind(), ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. })
+            {
+                eprintln!("Name the keys with --key-file, and those of subjects with --vault.");
+            }
             ExitCode::FAILURE
         }
     }
 }
 
-fn run(args: Args) -> Result<()> {
-    if let Some(topic) = args.to_kafka.iter().find(|topic| args.from_kafka.contains(topic)) {
-        return Err(format!("{topic} would be copied in a circle: choose one direction").into());
+fn run(args: &Args) -> Result<()> {
+    let mut bridge = Bridge::new(&open(args)?).name(&args.name);
+    if let Some(file) = &args.properties {
+        bridge = bridge.properties(file)?;
     }
-    let kafka = Arc::new(Kafka::new(&args.name, args.properties.as_deref(), &args.set)?);
-    let writes = !args.from_kafka.is_empty();
-    let store = if writes { Store::open(&args.store)? } else { Store::open_read_only(&args.store)? };
-    let to_kafka = ("to Kafka", to_kafka::copy as fn(&Job) -> Result<Copied>, args.to_kafka);
-    let from_kafka = ("from Kafka", from_kafka::copy as fn(&Job) -> Result<Copied>, args.from_kafka);
-    let (tell, ended) = mpsc::channel();
-    let mut jobs = Vec::new();
-    for (direction, copy, topics) in
-        [to_kafka, from_kafka].into_iter().filter(|(_, _, topics)| !topics.is_empty())
-    {
-        let (store, kafka, until_end) = (store.clone(), Arc::clone(&kafka), args.until_end);
-        let progress = Mutex::default();
-        let job = Arc::new(Job { direction, copy, store, kafka, topics, until_end, progress });
-        jobs.push(Arc::clone(&job));
-        let tell = tell.clone();
-        thread::spawn(move || tell.send(job.run()));
+    for setting in &args.set {
+        let (name, value) = setting.split_once('=').ok_or_else(|| format!("{setting}: not name=value"))?;
+        bridge = bridge.set(name, value);
     }
-    drop(tell);
-    let mut running = jobs.len();
-    while running > 0 {
-        match ended.recv_timeout(REPORT) {
-            // The process can end at any moment, so an error in one direction needs no goodbye to the other.
-            Ok(result) => result.map(|()| running -= 1)?,
-            Err(RecvTimeoutError::Timeout) => jobs.iter().for_each(|job| job.report()),
-            Err(RecvTimeoutError::Disconnected) => return Err("a thread has panicked".into()),
+    if let Some(group) = &args.move_group {
+        bridge.move_group(group)?.iter().for_each(print_move);
+        return Ok(());
+    }
+    bridge = args.to_kafka.iter().fold(bridge, |bridge, topic| bridge.to_kafka(topic));
+    bridge = args.from_kafka.iter().fold(bridge, |bridge, topic| bridge.from_kafka(topic));
+    for (topic, partition, offset) in &args.continue_at {
+        bridge = bridge.continue_at(topic, *partition, *offset);
+    }
+    if args.key_file.is_some() {
+        bridge = bridge.encrypt_new_topics();
+    }
+
+    let mut running = bridge.start()?;
+    if args.until_end {
+        running.stop_at_end();
+    }
+    for Progress { direction, topics, .. } in running.progress() {
+        println!("{direction:<10}  {}", topics.join(", "));
+    }
+    let mut reported = [(0, 0); 2];
+    while !running.wait(REPORT)? {
+        for (now, before) in running.progress().iter().zip(&mut reported) {
+            print_progress(now, *before);
+            *before = (now.records, now.bytes);
         }
+    }
+    for Progress { direction, records, took, .. } in running.progress() {
+        let rate = records as f64 / took.as_secs_f64().max(1e-3);
+        println!("{direction:<10}  {records} records in {:.2} s, {rate:.0}/s", took.as_secs_f64());
     }
     Ok(())
 }
 
-impl Job {
-    fn run(&self) -> Result<()> {
-        println!("{:<10}  {}", self.direction, self.topics.join(", "));
-        loop {
-            match (self.copy)(self) {
-                Ok(Copied::All) => break,
-                Ok(Copied::UntilMorePartitions) => {}
-                Err(error) if kafka::may_pass(&error) => {
-                    eprintln!("{}: {error}. This continues when the cluster answers again.", self.direction);
-                    thread::sleep(RETRY);
-                }
-                Err(error) => {
-                    return Err(format!("{}: {error}{}", self.direction, kafka::advice(&error)).into());
-                }
-            }
-        }
-        let progress = self.progress.lock().expect("no thread panics with the lock");
-        let took =
-            progress.began.zip(progress.ended).map_or(0.0, |(began, ended)| (ended - began).as_secs_f64());
-        let rate = progress.records as f64 / took.max(1e-3);
-        println!("{:<10}  {} records in {took:.2} s, {rate:.0}/s", self.direction, progress.records);
-        Ok(())
+fn open(args: &Args) -> Result<Store> {
+    let mut options = Store::options();
+    if let Some(file) = &args.key_file {
+        options = options.keyring(read_keys(file).map_err(|why| format!("{}: {why}", file.display()))?);
     }
+    if let Some(vault) = &args.vault {
+        options = Store::options().keyring(SubjectKeys::open(&options.open_read_only(vault)?)?);
+    }
+    Ok(if args.from_kafka.is_empty() {
+        options.open_read_only(&args.store)?
+    } else {
+        options.open(&args.store)?
+    })
+}
 
-    /// Called after each transaction with the records and bytes in it, and the time when it began.
-    fn committed(&self, began: Instant, records: u64, bytes: u64) {
-        let mut progress = self.progress.lock().expect("no thread panics with the lock");
-        progress.records += records;
-        progress.bytes += bytes;
-        progress.began.get_or_insert(began);
-        progress.ended = Some(Instant::now());
-    }
+fn read_keys(file: &Path) -> Result<Vec<Key>> {
+    let key = |line: &str| {
+        let byte = |at: usize| u8::from_str_radix(line.get(at..at + 2)?, 16).ok();
+        let bytes: Option<Vec<u8>> = (0..line.len()).step_by(2).map(byte).collect();
+        Some(Key::from_bytes(bytes?.try_into().ok()?))
+    };
+    let keys: Option<Vec<Key>> = std::fs::read_to_string(file)?.split_whitespace().map(key).collect();
+    Ok(keys.filter(|keys| !keys.is_empty()).ok_or("each line must be a key of 64 hexadecimal digits")?)
+}
 
-    /// Notes how many offsets are not copied yet.
-    fn set_lag(&self, lag: u64) {
-        self.progress.lock().expect("no thread panics with the lock").lag = lag;
-    }
+fn place(text: &str) -> std::result::Result<(String, i32, i64), &'static str> {
+    let parse = || {
+        let (at, offset) = text.split_once('=')?;
+        let (topic, partition) = at.rsplit_once('-')?;
+        Some((topic.to_owned(), partition.parse().ok()?, offset.parse().ok()?))
+    };
+    parse().ok_or("write it like orders-0=120")
+}
 
-    /// Prints what was copied since the last line.
-    fn report(&self) {
-        let mut progress = self.progress.lock().expect("no thread panics with the lock");
-        let per_second = |more: u64| more as f64 / REPORT.as_secs_f64();
-        println!(
-            "{:<10}  {} records  {:.0}/s  {:.1} MB/s  {} behind",
-            self.direction,
-            progress.records,
-            per_second(progress.records - progress.reported.0),
-            per_second(progress.bytes - progress.reported.1) / 1e6,
-            progress.lag,
-        );
-        progress.reported = (progress.records, progress.bytes);
-    }
+/// `before`: the records and bytes in the last line.
+fn print_progress(now: &Progress, before: (u64, u64)) {
+    let per_second = |more: u64| more as f64 / REPORT.as_secs_f64();
+    println!(
+        "{:<10}  {} records  {:.0}/s  {:.1} MB/s  {} behind",
+        now.direction,
+        now.records,
+        per_second(now.records - before.0),
+        per_second(now.bytes - before.1) / 1e6,
+        now.behind.map_or("?".to_owned(), |behind| behind.to_string()),
+    );
+}
+
+fn print_move(Moved { topic, partition, in_store, in_kafka, .. }: &Moved) {
+    let from = in_store.map_or("no offset".to_owned(), |offset| format!("offset {offset}"));
+    let to = in_kafka.map_or("not moved: the bridge does not copy this topic".to_owned(), |offset| {
+        format!("offset {offset} in Kafka")
+    });
+    println!("{topic}-{partition}  {from} in the store, {to}");
 }

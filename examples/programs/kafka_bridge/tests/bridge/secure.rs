@@ -1,17 +1,15 @@
 //! The bridge talks to a broker that wants TLS and a password, with settings from a file.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-
-mod common;
-
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use common::{Broker, PARTITIONS, Plain, bridge, check, finish, in_kafka};
+use crate::broker::Broker;
+use crate::common::{PARTITIONS, Plain, bridge, check, fail, finish, in_kafka};
 use logstead::{Store, TopicConfig};
+use rdkafka::Offset;
 
 /// Creates a certificate for 127.0.0.1, as a key store for the broker and as a file for clients.
 fn certificate(dir: &Path) {
@@ -20,16 +18,13 @@ fn certificate(dir: &Path) {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     };
     let store = "-alias broker -keystore broker.p12 -storepass changeit";
-    keytool(&format!("-genkeypair {store} -keyalg RSA -dname CN=broker -ext SAN=ip:127.0.0.1"));
+    keytool(&format!("-genkeypair {store} -keyalg EC -dname CN=broker -ext SAN=ip:127.0.0.1"));
     keytool(&format!("-exportcert {store} -rfc -file ca.pem"));
 }
 
-#[test]
-fn tls_and_sasl_work_by_the_names_of_kafkas_settings() {
-    let Some(mut broker) = Broker::start() else { return };
-    let home = broker.home.path().to_owned();
-    certificate(&home);
-    broker.kill();
+/// Adds a listener to the settings of the broker in `home`, and returns its address.
+pub(crate) fn add_listener(home: &Path) -> String {
+    certificate(home);
     let secure = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let file = home.join("server.properties");
     let settings = fs::read_to_string(&file).unwrap();
@@ -48,8 +43,17 @@ fn tls_and_sasl_work_by_the_names_of_kafkas_settings() {
         "ssl.keystore.type=PKCS12".to_owned(),
     ];
     fs::OpenOptions::new().append(true).open(&file).unwrap().write_all(more.join("\n").as_bytes()).unwrap();
-    broker.start_again();
+    secure.to_string()
+}
 
+#[test]
+fn tls_and_sasl_work_by_the_names_of_kafkas_settings_and_a_refusal_ends_the_bridge() {
+    let Some(mut broker) = Broker::alone() else { return };
+    if !broker.has_restarted {
+        broker.kill();
+        broker.start_again();
+    }
+    let (home, secure) = (&broker.home, &broker.secure_address);
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     store.create_topic("orders", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
@@ -67,7 +71,13 @@ fn tls_and_sasl_work_by_the_names_of_kafkas_settings() {
     let properties = ["--to-kafka", "orders", "--properties", client.to_str().unwrap()];
     let said = finish(bridge(dir.path(), &properties));
     assert!(said.contains("100 records"), "{said}");
-    check(&in_kafka(&broker.client(), "orders"), &[100, 0, 0]);
+    check(&in_kafka(&broker.client(), "orders", Offset::Beginning), &[100, 0, 0]);
+
+    for (wrong, expected) in [("sasl.password=guess", "password"), ("ssl.ca.location=probe", "certificate")] {
+        let why = fail(bridge(dir.path(), &[&properties[..], &["--set", wrong]].concat()));
+        let why = why.lines().last().unwrap();
+        assert!(why.contains("cannot log in") && why.contains(expected), "{why}");
+    }
 }
 
 #[test]

@@ -1,25 +1,20 @@
 //! Compares the bridge with a producer of `rdkafka` that sends the same records from memory to the same broker.
 //!
 //! ```text
-//! cargo test --release -p kafka_bridge --test speed -- --ignored --nocapture
+//! cargo test --release -p kafka_bridge speed -- --ignored --nocapture
 //! ```
-
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-
-mod common;
 
 use std::time::Instant;
 
-use common::{ANSWER, Broker, bridge, finish};
+use crate::broker::Broker;
+use crate::common::{ANSWER, bridge, finish};
 use logstead::{Record, Store, TopicConfig};
-use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
-use rdkafka::client::DefaultClientContext;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::producer::{BaseRecord, DefaultProducerContext, Producer, ThreadedProducer};
 
 const RECORDS: usize = 1_000_000;
 const ROUNDS: usize = 5;
-/// The same as the bridge's defaults, as far as they matter without transactions.
+/// The bridge's defaults, as far as they matter without transactions. Only the bridge needs all delivery reports.
 const SETTINGS: [(&str, &str); 4] = [
     ("enable.idempotence", "true"),
     ("linger.ms", "20"),
@@ -30,7 +25,7 @@ const SETTINGS: [(&str, &str); 4] = [
 #[test]
 #[ignore = "measures the speed; run it by hand on an idle machine"]
 fn the_bridge_sends_at_least_four_fifths_of_what_rdkafka_alone_sends() {
-    let Some(broker) = Broker::start() else { return };
+    let Some(broker) = Broker::alone() else { return };
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let row = |i: usize| {
@@ -66,9 +61,7 @@ fn the_bridge_sends_at_least_four_fifths_of_what_rdkafka_alone_sends() {
 
 /// Returns the records per second, from the first `send` until all are delivered.
 fn alone(broker: &Broker, topic: &str, rows: &[(String, String)]) -> f64 {
-    let admin: AdminClient<DefaultClientContext> = broker.client().create().unwrap();
-    let new = NewTopic::new(topic, 1, TopicReplication::Fixed(1));
-    pollster::block_on(admin.create_topics([&new], &AdminOptions::new())).unwrap()[0].as_ref().unwrap();
+    broker.create(topic, 1, &[]);
     let mut config = broker.client();
     for (name, value) in SETTINGS {
         config.set(name, value);

@@ -1,77 +1,26 @@
-//! Code that the tests share. It starts a real broker and the bridge, and creates and checks records.
+//! Code that the tests share. It starts the bridge, and creates and checks records.
 
-#![allow(clippy::unwrap_used, reason = "tests may panic")]
-#![allow(dead_code, reason = "each test uses only a part of this module")]
-
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use logstead::{IsolationLevel, Record, Store};
+use kafka_bridge::{Bridge, Error, Mismatch, Progress, Running};
+use logstead::{IsolationLevel, Record, Store, TopicConfig};
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaError;
 use rdkafka::message::{Header, Headers, Message, OwnedHeaders};
 use rdkafka::producer::BaseRecord;
 use rdkafka::{Offset, TopicPartitionList};
-use tempfile::TempDir;
 
 pub(crate) const PARTITIONS: i32 = 3;
-pub(crate) const ANSWER: Duration = Duration::from_secs(30);
-
-/// A broker of Kafka on the loopback interface, which is killed when this is dropped.
-pub(crate) struct Broker {
-    script: PathBuf,
-    pub(crate) home: TempDir,
-    pub(crate) address: String,
-}
-
-impl Broker {
-    /// Prints why there is none if Kafka's classes are not installed. With `LOGSTEAD_ORACLE=required` that is a failure.
-    pub(crate) fn start() -> Option<Broker> {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../../shared/tools/kafka/broker.sh");
-        let wanted = std::env::var("LOGSTEAD_ORACLE").unwrap_or_default();
-        let java = Command::new("java").arg("-version").stderr(Stdio::null()).status().is_ok();
-        if wanted == "never" || !script.exists() || !java {
-            assert!(wanted != "required", "required, but java or {} is missing", script.display());
-            eprintln!("skipped: this needs java and ../shared/tools/kafka");
-            return None;
-        }
-        let mut broker = Broker { script, home: tempfile::tempdir().unwrap(), address: String::new() };
-        broker.start_again();
-        Some(broker)
-    }
-
-    pub(crate) fn start_again(&mut self) {
-        self.address = self.run("start").trim().to_owned();
-    }
-
-    pub(crate) fn kill(&self) {
-        self.run("kill9");
-    }
-
-    fn run(&self, action: &str) -> String {
-        let output = Command::new(&self.script).arg(action).arg(self.home.path()).output().unwrap();
-        assert!(output.status.success(), "{action}: {}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap()
-    }
-
-    pub(crate) fn client(&self) -> ClientConfig {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", &self.address).set("group.id", "test");
-        config
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let _ = Command::new(&self.script).arg("kill9").arg(self.home.path()).stderr(Stdio::null()).status();
-    }
-}
+pub(crate) const ANSWER: Duration = Duration::from_secs(120);
 
 /// The bridge as a process of its own, which is killed when this is dropped.
-pub(crate) struct Bridge(Child);
+pub(crate) struct Process(Child);
 
-impl Drop for Bridge {
+impl Drop for Process {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -80,13 +29,13 @@ impl Drop for Bridge {
 
 pub(crate) fn bridge(store: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kafka_bridge"));
-    command.arg(store).args(args);
+    command.arg(store).args(args).env_remove("LOGSTEAD_KEY_FILE");
     command
 }
 
 /// Starts the bridge without waiting for its end.
-pub(crate) fn start(mut command: Command) -> Bridge {
-    Bridge(command.stdout(Stdio::null()).spawn().unwrap())
+pub(crate) fn start(mut command: Command) -> Process {
+    Process(command.stdout(Stdio::null()).spawn().unwrap())
 }
 
 /// Runs the bridge until everything is copied, and returns what it printed.
@@ -96,6 +45,60 @@ pub(crate) fn finish(mut command: Command) -> String {
     assert!(output.status.success(), "{errors}");
     eprint!("{errors}");
     String::from_utf8(output.stdout).unwrap()
+}
+
+/// Runs the bridge until it fails, and returns why.
+pub(crate) fn fail(mut command: Command) -> String {
+    let output = command.arg("--until-end").output().unwrap();
+    assert_eq!(output.status.code(), Some(1), "{output:?}");
+    String::from_utf8(output.stderr).unwrap()
+}
+
+/// Copies everything with the library. Returns the number of records.
+pub(crate) fn copy(bridge: &Bridge) -> Result<u64, Error> {
+    Ok(bridge.start()?.finish()?.iter().map(|progress| progress.records).sum())
+}
+
+#[track_caller]
+pub(crate) fn mismatch<T: std::fmt::Debug>(result: Result<T, Error>) -> Mismatch {
+    match result {
+        Err(Error::Position { why, .. }) => why,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Waits until the progress of all directions is as wanted. The bridge must not end before.
+#[track_caller]
+pub(crate) fn until(running: &mut Running, is_wanted: impl Fn(&Progress) -> bool) {
+    while !running.progress().iter().all(&is_wanted) {
+        assert!(!running.wait(Duration::from_millis(20)).unwrap());
+    }
+}
+
+/// Returns a store in memory with a topic of one partition.
+pub(crate) fn store_with(topic: &str, text: &str) -> Store {
+    let store = Store::in_memory().unwrap();
+    store.create_topic(topic, TopicConfig::keep_all()).unwrap();
+    write(&store, topic, 0, text);
+    store
+}
+
+/// Sends records. The words of `text` are their values, or `key=value`.
+pub(crate) fn write(store: &Store, topic: &str, partition: i32, text: &str) {
+    let records = text.split_whitespace().map(|word| record(topic, partition, word));
+    store.producer().unwrap().send_all(records).unwrap();
+}
+
+pub(crate) fn record<'r>(topic: &'r str, partition: i32, word: &'r str) -> Record<'r> {
+    let record = Record::to(topic).partition(partition);
+    word.split_once('=').map_or(record.value(word), |(key, value)| record.key(key).value(value))
+}
+
+/// Returns the values with spaces between them, and ` | ` between the partitions.
+pub(crate) fn text(partitions: &[Vec<Plain>]) -> String {
+    let value = |record: &Plain| String::from_utf8(record.value.clone().unwrap_or(b"null".to_vec())).unwrap();
+    let values = |records: &Vec<Plain>| records.iter().map(value).collect::<Vec<_>>().join(" ");
+    partitions.iter().map(values).collect::<Vec<_>>().join(" | ")
 }
 
 /// A record without its place.
@@ -166,38 +169,45 @@ pub(crate) fn check(found: &[Vec<Plain>], counts: &[usize]) {
 }
 
 /// The committed records of a topic in Kafka, by partition.
-pub(crate) fn in_kafka(client: &ClientConfig, topic: &str) -> Vec<Vec<Plain>> {
+pub(crate) fn in_kafka(client: &ClientConfig, topic: &str, from: Offset) -> Vec<Vec<Plain>> {
+    let mut client = client.clone();
+    client.set("enable.partition.eof", "true").set("enable.auto.commit", "false");
     let consumer: BaseConsumer = client.create().unwrap();
+    let partitions =
+        consumer.fetch_metadata(Some(topic), ANSWER).unwrap().topics()[0].partitions().len() as i32;
+    // The markers of a transaction are written after its commit has returned.
+    let all: BaseConsumer = client.set("isolation.level", "read_uncommitted").create().unwrap();
+    for partition in 0..partitions {
+        let end = |client: &BaseConsumer| client.fetch_watermarks(topic, partition, ANSWER).ok();
+        while end(&consumer).is_none_or(|stable| Some(stable) != end(&all)) {}
+    }
     let mut start = TopicPartitionList::new();
-    start.add_partition_range(topic, 0, PARTITIONS - 1);
-    start.set_all_offsets(Offset::Beginning).unwrap();
+    start.add_partition_range(topic, 0, partitions - 1);
+    start.set_all_offsets(from).unwrap();
     consumer.assign(&start).unwrap();
-    let mut found = vec![Vec::new(); PARTITIONS as usize];
-    let is_at_end = || {
-        let positions = consumer.position().unwrap();
-        positions.elements().iter().all(|at| {
-            let (_, end) = consumer.fetch_watermarks(topic, at.partition(), ANSWER).unwrap();
-            end == 0 || at.offset() == Offset::Offset(end)
-        })
-    };
-    while !is_at_end() {
-        while let Some(message) = consumer.poll(Duration::from_millis(200)) {
-            let message = message.unwrap();
-            let headers = message.headers().into_iter().flat_map(Headers::iter);
-            found[message.partition() as usize].push(Plain {
-                key: message.key().map(<[u8]>::to_vec),
-                value: message.payload().map(<[u8]>::to_vec),
-                headers: headers.map(|h| (h.key.to_owned(), h.value.map(<[u8]>::to_vec))).collect(),
-                timestamp: message.timestamp().to_millis().unwrap_or(-1),
-            });
-        }
+    let (mut found, mut ended) = (vec![Vec::new(); partitions as usize], BTreeSet::new());
+    while ended.len() < found.len() {
+        let message = match consumer.poll(ANSWER).unwrap() {
+            Err(KafkaError::PartitionEOF(partition)) => {
+                ended.insert(partition);
+                continue;
+            }
+            message => message.unwrap(),
+        };
+        let headers = message.headers().into_iter().flat_map(Headers::iter);
+        found[message.partition() as usize].push(Plain {
+            key: message.key().map(<[u8]>::to_vec),
+            value: message.payload().map(<[u8]>::to_vec),
+            headers: headers.map(|h| (h.key.to_owned(), h.value.map(<[u8]>::to_vec))).collect(),
+            timestamp: message.timestamp().to_millis().unwrap_or(-1),
+        });
     }
     found
 }
 
 /// The committed records of a topic in a store, by partition.
-pub(crate) fn in_store(dir: &Path, topic: &str) -> Vec<Vec<Plain>> {
-    let topic = Store::open(dir).unwrap().topic(topic).unwrap();
+pub(crate) fn in_store(store: &Store, topic: &str) -> Vec<Vec<Plain>> {
+    let topic = store.topic(topic).unwrap();
     let read = |partition| {
         let partition = topic.partition(partition).unwrap().isolation_level(IsolationLevel::ReadCommitted);
         let (mut found, mut next) = (Vec::new(), 0);
