@@ -4,7 +4,7 @@
 //! cd examples/programs && cargo run -p database
 //! ```
 //!
-//! It teaches how to copy data between a database and a topic exactly once. The copying itself is in `lib.rs`. To copy
+//! It teaches how to copy data between a database and a topic exactly once. The copying itself is in the library. To copy
 //! tables of your own:
 //!
 //! ```sh
@@ -14,11 +14,19 @@
 //!
 //! Both end when everything is copied, and continue there the next time.
 
+use std::process::ExitCode;
+
 use database::{Result, Write, to_table, to_topic};
 use logstead::{Record, Store};
 use rusqlite::Connection;
 
-fn main() -> Result<()> {
+fn main() -> ExitCode {
+    let Err(error) = run() else { return ExitCode::SUCCESS };
+    eprintln!("Error: {error}");
+    ExitCode::FAILURE
+}
+
+fn run() -> Result<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = args.iter().map(String::as_str).collect();
     let report = |count| println!("{count} copied");
