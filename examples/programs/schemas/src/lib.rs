@@ -4,29 +4,38 @@
 //! So programs that use Confluent's registry can read these topics after a move to Kafka, and the other way round. Only
 //! Avro schemas without references to other subjects can be used here. Others are kept.
 
+mod resolver;
+
 use std::collections::HashMap;
 use std::error::Error;
 
 use apache_avro::Schema;
 use apache_avro::reader::datum::GenericDatumReader;
-use apache_avro::schema_compatibility::{Compatibility, SchemaCompatibility};
 use apache_avro::writer::datum::GenericDatumWriter;
 use logstead::{Acks, Cleanup, ErrorKind, Offset, Partition, Record, RecordRef, Store, TopicConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
 
+use resolver::Resolver;
+
 /// The errors of the store, of Avro, and of schemas that are refused.
 pub type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
 const TOPIC: &str = "_schemas";
 
+/// A `min.compaction.lag.ms` that never passes.
+const NEVER: u64 = i64::MAX as u64;
+
 /// The schemas in the topic `_schemas`. Several threads can each open one for the same store.
 pub struct Registry {
+    store: Store,
     log: Partition,
     /// The offset of the next record to read.
     next: Offset,
     versions: Vec<Version>,
+    /// The highest id in the topic, also of schemas that were deleted.
+    highest_id: u32,
     /// The compatibility level of each subject. That of the empty name applies to all others.
     levels: HashMap<String, String>,
 }
@@ -37,6 +46,8 @@ struct Version {
     number: u64,
     id: u32,
     text: String,
+    /// The text without its layout. `None` if it is not JSON.
+    json: Option<Json>,
     /// `None` if Avro does not understand it.
     schema: Option<Schema>,
     is_deleted: bool,
@@ -50,31 +61,37 @@ impl Registry {
     pub fn open(store: &Store) -> Result<Registry> {
         let compacted = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
         let log = store.topic(TOPIC).or_else(|_| store.open_topic(TOPIC, compacted))?.partition(0)?;
-        let next = log.log_start_offset();
-        let mut registry = Registry { log, next, versions: Vec::new(), levels: HashMap::new() };
+        let (store, next) = (store.clone(), log.try_log_start_offset()?);
+        let mut registry =
+            Registry { store, log, next, versions: Vec::new(), highest_id: 0, levels: HashMap::new() };
         registry.refresh()?;
         Ok(registry)
     }
 
-    /// Adds a version to a subject and returns the id of its schema. A schema that the subject has already keeps its id.
-    /// The values of the topic `orders` belong to the subject `orders-value`.
+    /// Adds a version to a subject and returns the id of its schema. A schema that the subject has already keeps its id,
+    /// also with other white space. The values of the topic `orders` belong to the subject `orders-value`.
+    ///
+    /// An id is never given to another schema, because records with it may still exist. So the records of deleted schemas
+    /// must stay in the topic, and this sets its `min.compaction.lag.ms` to the largest value.
     ///
     /// # Errors
     /// Returns an error if the schema is not compatible with the earlier ones: see [`Registry::set_compatibility`].
     pub fn register(&mut self, subject: &str, text: &str) -> Result<u32> {
-        let schema = Schema::parse_str(text)?;
+        let (schema, json) = (Schema::parse_str(text)?, serde_json::from_str(text)?);
         loop {
-            let end = self.log.high_watermark();
+            let end = self.log.try_high_watermark()?;
             self.refresh()?;
-            if let Some(known) = self.versions_of(subject).find(|version| version.text == text) {
+            if let Some(known) = find_same(self.versions_of(subject), text, &json) {
                 return Ok(known.id);
             }
             self.check(subject, &schema)?;
             let all = || self.versions.iter();
             let number = all().filter(|v| v.subject == subject).map(|v| v.number).max().unwrap_or(0) + 1;
             // A schema has the same id in all subjects.
-            let same = all().find(|version| version.text == text).map(|version| version.id);
-            let id = same.unwrap_or_else(|| all().map(|version| version.id).max().unwrap_or(0) + 1);
+            let same = find_same(all(), text, &json);
+            let id = same.map(|same| same.id).or(self.highest_id.checked_add(1)).ok_or("all ids are used")?;
+            // Confluent's registry expects one text for an id.
+            let text = same.map_or(text, |same| &same.text);
             // The registry recognizes a key by its bytes, so the order of the fields matters.
             let key = format!(
                 r#"{{"keytype":"SCHEMA","subject":{},"version":{number},"magic":1}}"#,
@@ -82,8 +99,18 @@ impl Registry {
             );
             let value =
                 json!({"subject": subject, "version": number, "id": id, "schema": text, "deleted": false});
+            self.keep_all_records()?;
             self.append(&key, &value, end)?;
         }
+    }
+
+    fn keep_all_records(&self) -> Result<()> {
+        let config = self.log.topic().config();
+        let keeping = config.clone().max_compaction_lag_ms(NEVER).min_compaction_lag_ms(NEVER);
+        if keeping.properties() != config.properties() {
+            self.store.alter_topic(TOPIC, keeping)?;
+        }
+        Ok(())
     }
 
     /// Sets which changes of a subject's schema are allowed. These are the levels of Confluent's registry:
@@ -102,7 +129,7 @@ impl Registry {
     pub fn set_compatibility(&mut self, subject: &str, level: &str) -> Result<()> {
         directions(level)?;
         while self.levels.get(subject).is_none_or(|current| current != level) {
-            let end = self.log.high_watermark();
+            let end = self.log.try_high_watermark()?;
             self.refresh()?;
             let key = format!(r#"{{"keytype":"CONFIG","subject":{},"magic":0}}"#, json!(subject));
             self.append(&key, &json!({"compatibilityLevel": level}), end)?;
@@ -122,7 +149,7 @@ impl Registry {
     }
 
     /// Decodes a value that was written with any registered schema, as the schema `wanted` describes it: fields that it
-    /// does not have are left out, and missing ones get their defaults.
+    /// does not have are left out, missing ones get their defaults, and renamed ones are found by their aliases.
     ///
     /// # Errors
     /// Returns an error if the bytes are not in this format, or if the schemas do not fit.
@@ -131,9 +158,9 @@ impl Registry {
             return Err("the value does not begin with the id of a schema".into());
         };
         let (mut data, written) = (data, self.schema(u32::from_be_bytes([*a, *b, *c, *d]))?);
-        let value =
-            GenericDatumReader::builder(written).reader_schema(wanted).build()?.read_value(&mut data)?;
-        Ok(apache_avro::from_value(&value)?)
+        let mut value = GenericDatumReader::builder(written).build()?.read_value(&mut data)?;
+        Resolver::new(written, wanted)?.rename_fields(&mut value);
+        Ok(apache_avro::from_value(&value.resolve(wanted)?)?)
     }
 
     /// Returns a schema by its id.
@@ -161,12 +188,10 @@ impl Registry {
         for version in self.versions_of(subject).rev().take(count) {
             let old = version.schema.as_ref().ok_or("the earlier version is not an Avro schema")?;
             for (applies, writer, reader) in [(backward, old, new), (forward, new, old)] {
-                let why = match SchemaCompatibility::can_read(writer, reader) {
-                    _ if !applies => continue,
-                    Ok(Compatibility::Full) => continue,
-                    Ok(Compatibility::Partial) => "some values cannot be read".to_owned(),
-                    Err(error) => error.to_string(),
-                };
+                if !applies {
+                    continue;
+                }
+                let Err(why) = Resolver::new(writer, reader)?.check() else { continue };
                 let number = version.number;
                 return Err(format!(
                     "{subject} is {level}, but the schema does not fit version {number}: {why}"
@@ -207,8 +232,9 @@ impl Registry {
                 if let (Some(id), Some(text)) = (value["id"].as_u64(), value["schema"].as_str()) {
                     let (id, text, is_deleted) =
                         (u32::try_from(id)?, text.to_owned(), value["deleted"] == true);
-                    let schema = Schema::parse_str(&text).ok();
-                    self.versions.push(Version { subject, number, id, text, schema, is_deleted });
+                    let (schema, json) = (Schema::parse_str(&text).ok(), serde_json::from_str(&text).ok());
+                    self.highest_id = self.highest_id.max(id);
+                    self.versions.push(Version { subject, number, id, text, json, schema, is_deleted });
                 }
             }
             Some("DELETE_SUBJECT") => {
@@ -224,6 +250,16 @@ impl Registry {
         }
         Ok(())
     }
+}
+
+/// Finds a version with the same schema. One with the same text comes first, because the topic can have a schema in
+/// several layouts, each with its own id.
+fn find_same<'r>(
+    versions: impl Iterator<Item = &'r Version>,
+    text: &str,
+    json: &Json,
+) -> Option<&'r Version> {
+    versions.filter(|version| version.json.as_ref() == Some(json)).min_by_key(|version| version.text != text)
 }
 
 /// Whether a new schema must be able to read old records, and whether old schemas must be able to read new ones.

@@ -152,3 +152,80 @@ fn damaged_values_are_refused() {
         assert!(registry.decode::<String>(bytes, &Schema::String).is_err(), "{bytes:?}");
     }
 }
+
+#[test]
+fn the_id_of_a_deleted_schema_is_not_given_again_even_after_a_compaction() {
+    let store = Store::in_memory().unwrap();
+    let mut registry = Registry::open(&store).unwrap();
+    for (id, kind) in (1..).zip(["long", "bytes", "double"]) {
+        assert_eq!(registry.register(kind, &json!(kind).to_string()).unwrap(), id);
+        let key = format!(r#"{{"keytype":"SCHEMA","subject":"{kind}","version":1,"magic":1}}"#);
+        store.producer().unwrap().send(Record::to("_schemas").key(&key)).unwrap().wait().unwrap();
+        if id == 2 {
+            store.compact_now("_schemas").unwrap();
+            registry = Registry::open(&store).unwrap();
+        }
+    }
+}
+
+#[test]
+fn the_layout_of_a_schema_does_not_change_its_id_but_its_content_does() {
+    let mut registry = Registry::open(&Store::in_memory().unwrap()).unwrap();
+    let text = record(&[field("a", "int")]);
+    let pretty = format!("{:#}\n", serde_json::from_str::<Json>(&text).unwrap());
+    let reordered = r#"{"type":"record","fields":[{"type":"int","name":"a"}],"name":"R"}"#;
+    for (subject, text) in [("s", &*text), ("s", &pretty), ("s", reordered), ("other", &pretty)] {
+        assert_eq!(registry.register(subject, text).unwrap(), 1, "{text}");
+    }
+    let with_default = record(&[json!({"name": "a", "type": "int", "default": 1})]);
+    assert_eq!(registry.register("s", &with_default).unwrap(), 2);
+}
+
+#[test]
+fn references_and_aliases_are_followed_and_what_is_allowed_can_be_read() {
+    let named = |name: &str, aliases: &[&str], fields: Json| json!({"type": "record", "name": name, "namespace": "shop", "aliases": aliases, "fields": fields});
+    let of = |name: &str, kind: &Json| json!({"name": name, "type": kind});
+    let optional = |name: &str, kind: &Json| json!({"name": name, "type": ["null", kind], "default": null});
+    let top = |fields: Json| named("Top", &[], fields);
+    let (int, point_ref) = (json!("int"), json!("Point"));
+    let point = named("Point", &[], json!([of("x", &int)]));
+    let wider = named("Point", &[], json!([of("x", &int), of("y", &int)]));
+    let renamed =
+        named("Place", &["Point"], json!([{"name": "east", "aliases": ["x"], "type": "long", "default": 0}]));
+    let old = top(json!([of("from", &point), of("to", &point_ref)]));
+    let list = |kind: &str| named("List", &[], json!([field("x", kind), optional("rest", &json!("List"))]));
+    let colours = |name: &str, symbols: &[&str]| json!({"type": "enum", "name": name, "aliases": ["Old"], "symbols": symbols});
+    let old_colours = json!({"type": "enum", "name": "Old", "symbols": ["red", "blue"]});
+    let many = |kind: &Json| json!({"type": "array", "items": ["null", kind]});
+    // The old schema, a value in it, the new schema, and what that reads or why it is refused.
+    let cases: [(_, &[u8], _, _); 10] = [
+        (&old, &[2, 4], top(json!([of("to", &point)])), Ok(json!({"to": {"x": 2}}))),
+        (
+            &old,
+            &[2, 4],
+            top(json!([optional("via", &point), of("from", &point_ref)])),
+            Ok(json!({"via": null, "from": {"x": 1}})),
+        ),
+        (&old, &[], top(json!([optional("via", &wider), of("to", &point_ref)])), Err("shop.Point.y")),
+        (&old, &[2, 4], top(json!([of("to", &renamed)])), Ok(json!({"to": {"east": 2}}))),
+        (&renamed, &[], point.clone(), Err("shop.Point has no alias shop.Place")),
+        (&many(&point), &[4, 2, 6, 0, 0], many(&renamed), Ok(json!([{"east": 3}, null]))),
+        (&list("int"), &[2, 2, 4, 0], list("long"), Ok(json!({"x": 1, "rest": {"x": 2, "rest": null}}))),
+        (&list("long"), &[], list("int"), Err("long cannot be read as int")),
+        (&old_colours, &[2], colours("New", &["blue", "red"]), Ok(json!("blue"))),
+        (&old_colours, &[], colours("New", &["red"]), Err("symbol blue")),
+    ];
+    for (old, data, new, expected) in cases {
+        let mut registry = Registry::open(&Store::in_memory().unwrap()).unwrap();
+        registry.register("s", &old.to_string()).unwrap();
+        match (registry.register("s", &new.to_string()), expected) {
+            (Ok(id), Ok(expected)) => {
+                let wanted = registry.schema(id).unwrap().clone();
+                let read: Json = registry.decode(&[&[0, 0, 0, 0, 1], data].concat(), &wanted).unwrap();
+                assert_eq!(read, expected, "{new}");
+            }
+            (Err(error), Err(expected)) => assert!(error.to_string().contains(expected), "{new}: {error}"),
+            (found, expected) => panic!("{new}: {found:?}, not {expected:?}"),
+        }
+    }
+}
