@@ -26,6 +26,15 @@ groups:
         annotations:
           summary: "{{ $labels.group }} is {{ $value }} records of {{ $labels.topic }} behind"
 
+      - alert: LogsteadGroupLagUnknown
+        expr: logstead_group_lag_unknown > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The offsets of the group {{ $labels.group }}, or one of its partitions, cannot be read"
+          description: "Group::lag says why. Without the name of a group, Store::group_names does."
+
       - alert: LogsteadGroupKeepsRecords
         expr: sum by (instance, group, topic) (logstead_kept_bytes{group!=""}) > 10e9
         for: 10m

@@ -7,7 +7,7 @@
 //!
 //! It teaches how to monitor a program that uses logstead. Your own program needs only the file `exporter.rs`.
 //! `prometheus.yml` reads its figures and loads the alerts in `alerts.yml`. Import `grafana.json` in Grafana to see the
-//! throughput, the lag of each group, what uses the disk and why it is kept, the times of syncs, and errors.
+//! throughput, the lag of each group, what uses the disk and why it is kept, the times of syncs and commits, and errors.
 //!
 //! In this shop the group `billing` handles each order at once, and `reports` only a few now and then. So its lag
 //! grows, and the store keeps old orders for it.
@@ -30,7 +30,7 @@ fn main() -> Result<(), Error> {
     store.create_topic("orders", config.hold_for(["reports"]).hold_max_bytes(1 << 30))?;
     store.create_topic("invoices", TopicConfig::keep_all())?;
 
-    let address = exporter::serve(&store, SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
+    let address = exporter::serve(&store, dir.path(), SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
     println!("figures: http://{address}/metrics");
     println!("orders are written to {} until you press Ctrl-C", dir.path().display());
 
@@ -45,7 +45,7 @@ fn main() -> Result<(), Error> {
 }
 
 fn take_orders(store: &Store) -> logstead::Result<()> {
-    let producer = store.producer()?;
+    let producer = exporter::TimedProducer::new(store.producer()?, "orders", 17)?;
     for number in 0_u64.. {
         let customer = format!("customer-{}", number * 7 % 1_000);
         let order = format!("order {number}: {} apples", number % 12 + 1);
