@@ -176,7 +176,7 @@ pub struct Found {
 pub fn find(store: &Store, level: Level, times: Range<i64>) -> Result<Vec<Found>> {
     let logs = store.topic(TOPIC)?.partition(0)?;
     let offset_at = |time| -> Result<i64> {
-        Ok(logs.offset_for_time(time)?.map_or(logs.high_watermark(), |(offset, _)| offset))
+        logs.offset_for_time(time)?.map_or_else(|| logs.try_high_watermark(), |(offset, _)| Ok(offset))
     };
     let offsets = offset_at(times.start)?..offset_at(times.end)?;
     let mut lines = Vec::new();
