@@ -81,7 +81,8 @@ fn a_time_that_no_record_can_have_is_refused_before_anything_is_stored() {
     for (time, said) in [
         ("-9223372036854775808", "before 1970"),
         ("1969-12-31", "before 1970"),
-        ("9223372036854775807", "further from now"),
+        ("2300-01-01", "further from now"),
+        ("9223372036854775807", "seconds or milliseconds"),
     ] {
         shell.file("a.csv", format!("at\n1\n{time}\n"));
         assert_has(&shell.bad(1, &words("write t a.csv --time at")), &["line 3: ", said]);
