@@ -79,18 +79,19 @@ impl ThreadPool {
     /// Queues work, and starts a thread if there are fewer than `wanted`. Returns `false` and drops the work if there
     /// is no thread and the system cannot start one.
     pub(crate) fn submit(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
-        self.send(work, wanted.min(self.threads_max));
-        self.threads.load(Ordering::SeqCst) > 0 || self.receiver.try_recv().is_err()
+        self.send(work, wanted.min(self.threads_max))
+            || self.threads.load(Ordering::SeqCst) > 0
+            || self.receiver.try_recv().is_err()
     }
 
-    /// If no further thread can be started, the others do more.
-    fn send(&self, work: Arc<dyn Task>, wanted: usize) {
+    /// Returns `false` if a further thread was wanted and could not be started. The others do more then.
+    fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         // This cannot fail, because `self` has a receiver. The work is sent before the threads are counted: a thread
         // that ends lowers the count first, and then checks the channel a last time.
         let _ = self.sender.send(Some(work));
         let is_wanted = |threads| (threads < wanted).then_some(threads + 1);
         if self.threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
-            return;
+            return true;
         }
         let (receiver, counted) = (self.receiver.clone(), ThreadCount(Arc::clone(&self.threads)));
         let (idle, is_joined) = (self.idle, self.handles.is_some());
@@ -108,13 +109,13 @@ impl ThreadPool {
             drop(counted);
             receiver.try_iter().map_while(|work| work).for_each(run);
         };
-        if let (Ok(thread), Some(handles)) =
-            (Builder::new().name(self.name.to_owned()).spawn(body), &self.handles)
-        {
+        let Ok(thread) = Builder::new().name(self.name.to_owned()).spawn(body) else { return false };
+        if let Some(handles) = &self.handles {
             let mut handles = handles.lock();
             handles.retain(|thread| !thread.is_finished());
             handles.push(thread);
         }
+        true
     }
 
     /// Waits until the queued work is done and the threads have ended. No work may be added from now on.
