@@ -80,6 +80,8 @@
 //! - `lz4` and `zstd` (enabled by default), `snappy`, `gzip`: compression codecs
 //! - `events`: event stores, with streams, expected versions, subscriptions and aggregates
 //! - `encryption`: topics whose values and headers are encrypted
+//! - `serde`: events, rows and records as JSON, for types with `Serialize` and `Deserialize`
+//! - `futures`: subscriptions as a `futures_core::Stream`
 //! - `bytes`: returns keys and values as `bytes::Bytes`
 //! - `metrics` and `tracing`: exports metrics and spans
 //! - `cli`: the command `logstead`, which reads, checks, changes and copies stores from the shell
@@ -89,6 +91,7 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod cipher;
+pub mod codec;
 mod config;
 mod consumer;
 #[cfg(feature = "encryption")]

@@ -1,0 +1,69 @@
+//! How values become bytes and back: for typed topics, events, snapshots, rows of views, and stream processing.
+//!
+//! A [`Codec`] is a value of its own, and not a trait of the encoded type. So it also works for tuples and for the
+//! types of other crates, and one type can have several encodings.
+//!
+//! | codec | types | bytes |
+//! |---|---|---|
+//! | `Json` (feature `serde`) | all with `Serialize` and `Deserialize` | JSON |
+//! | [`Plain`] | strings, byte vectors, numbers, `bool` | those of Kafka's own serializers |
+//! | [`Ordered`] | strings, byte vectors, integers, `bool`, and tuples of these | sorted like the values |
+
+#[cfg(feature = "serde")]
+mod json;
+mod ordered;
+mod plain;
+
+#[cfg(feature = "serde")]
+pub use json::Json;
+pub use ordered::{Key, Ordered, Prefix};
+pub use plain::Plain;
+
+/// The reason why a value cannot be encoded or decoded. Any error converts into it with `?`, and text with `.into()`.
+pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Converts values of the type `T` to bytes and back.
+///
+/// ```
+/// use std::net::Ipv4Addr;
+/// use logstead::codec::{Codec, CodecError};
+///
+/// struct Octets;
+///
+/// impl Codec<Ipv4Addr> for Octets {
+///     fn encode(&self, address: &Ipv4Addr, out: &mut Vec<u8>) -> Result<(), CodecError> {
+///         out.extend(address.octets());
+///         Ok(())
+///     }
+///
+///     fn decode(&self, bytes: &[u8]) -> Result<Ipv4Addr, CodecError> {
+///         Ok(<[u8; 4]>::try_from(bytes)?.into())
+///     }
+/// }
+///
+/// assert_eq!(Octets.to_vec(&Ipv4Addr::LOCALHOST)?, [127, 0, 0, 1]);
+/// # Ok::<(), CodecError>(())
+/// ```
+pub trait Codec<T>: Send + Sync + 'static {
+    /// Appends the bytes of `value` to `out`.
+    ///
+    /// # Errors
+    /// Returns an error if this encoding cannot express the value. A part of it may be in `out` then.
+    fn encode(&self, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError>;
+
+    /// Returns the value that was encoded as `bytes`. It must read every form that was ever stored.
+    ///
+    /// # Errors
+    /// Returns an error if these are not the bytes of such a value.
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError>;
+
+    /// Returns the bytes of `value`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Codec::encode`].
+    fn to_vec(&self, value: &T) -> Result<Vec<u8>, CodecError> {
+        let mut bytes = Vec::new();
+        self.encode(value, &mut bytes)?;
+        Ok(bytes)
+    }
+}
