@@ -787,6 +787,42 @@ pub enum ErrorKind {
         why: String,
     },
 
+    // ───────── Codecs
+    /// A codec cannot read the key or the value of a record.
+    #[error(
+        "the record at offset {offset} of {topic}-{partition} cannot be decoded: {why}; use a codec that reads this form, or skip the record"
+    )]
+    Undecodable {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: i32,
+        /// The offset of the record.
+        offset: i64,
+        /// The error of the codec.
+        why: String,
+    },
+    /// A codec cannot write a key or a value.
+    #[error("a record for topic {topic:?} cannot be encoded: {why}; change the value or the codec")]
+    Unencodable {
+        /// The topic.
+        topic: String,
+        /// The error of the codec.
+        why: String,
+    },
+    /// A codec cannot read a row of a view.
+    #[error(
+        "the row {key:?} of view {view:?} cannot be decoded: {why}; if its types have changed, give the view a new version"
+    )]
+    UndecodableRow {
+        /// The topic of the view.
+        view: String,
+        /// The bytes of the key, with escapes.
+        key: String,
+        /// The error of the codec.
+        why: String,
+    },
+
     // ───────── Any call
     /// The timeout of a call has passed.
     #[error(

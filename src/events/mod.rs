@@ -49,7 +49,7 @@ use heads::Heads;
 pub use query::Query;
 pub use read::EventIter;
 pub use subscription::{Progress, Subscription};
-pub use view::{Rows, View};
+pub use view::*;
 
 // The earlier names.
 #[doc(hidden)]
