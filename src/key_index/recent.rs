@@ -1,6 +1,11 @@
 //! The entries that are not in a file yet, with a chain for each hash that leads from its last entry back.
 //!
 //! [`Recent::link`] adds entries to the chains. Most entries of a busy log are in a file before a search needs that.
+//!
+//! Each entry has a pseudo-random rank, and a second link to the last earlier entry of its chain with a higher rank. As
+//! in a skip list, these links lead to any offset of a long chain in few steps.
+
+use std::ops::Range;
 
 use super::Entry;
 use crate::types::Offset;
@@ -13,6 +18,14 @@ struct Link {
     position: u32,
     /// The number of the previous entry with this hash, plus one. 0 if there is none.
     before: u32,
+    /// Like `before`, for the last earlier entry that also has a higher [`rank`].
+    skip: u32,
+}
+
+/// Mixes the bits of an entry's number.
+fn rank(number: u32) -> u32 {
+    let mixed = number.wrapping_mul(0x9e37_79b1);
+    (mixed ^ mixed >> 15).wrapping_mul(0x85eb_ca6b)
 }
 
 /// Entries of consecutive offsets. The memory grows with their number.
@@ -74,7 +87,7 @@ impl Recent {
     /// first offset. It is found after [`Recent::link`].
     pub(crate) fn push(&mut self, entry: Entry) {
         let delta = u32::try_from(entry.offset - self.from).unwrap_or(u32::MAX);
-        self.links.push(Link { hash: entry.hash, delta, position: entry.position, before: 0 });
+        self.links.push(Link { hash: entry.hash, delta, position: entry.position, before: 0, skip: 0 });
     }
 
     /// Adds the new entries to the chains.
@@ -84,7 +97,12 @@ impl Recent {
         }
         for number in self.linked..self.links.len() {
             let slot = self.slot(self.links[number].hash);
-            self.links[number].before = std::mem::replace(&mut self.last[slot], number as u32 + 1);
+            let before = std::mem::replace(&mut self.last[slot], number as u32 + 1);
+            let mut skip = before;
+            while let Some(earlier) = self.numbered(skip).filter(|_| rank(skip) < rank(number as u32 + 1)) {
+                skip = earlier.skip;
+            }
+            (self.links[number].before, self.links[number].skip) = (before, skip);
         }
         self.linked = self.links.len();
     }
@@ -111,17 +129,41 @@ impl Recent {
     }
 
     fn link_at(&self, slot: usize) -> Option<&Link> {
-        self.links.get(self.last.get(slot)?.checked_sub(1)? as usize)
+        self.numbered(*self.last.get(slot)?)
+    }
+
+    /// Returns the entry whose number plus one is given.
+    fn numbered(&self, number: u32) -> Option<&Link> {
+        self.links.get(number.checked_sub(1)? as usize)
     }
 
     /// Returns the entries with a hash, the last one first.
     pub(crate) fn back(&self, hash: u64) -> impl Iterator<Item = Entry> + '_ {
-        let mut next = self.last.get(self.slot(hash)).copied().unwrap_or(0);
-        std::iter::from_fn(move || {
-            let link = self.links.get(next.checked_sub(1)? as usize)?;
-            next = link.before;
-            Some(self.entry(link))
-        })
+        self.back_from(self.link_at(self.slot(hash)))
+    }
+
+    /// Returns the entries with a hash at these offsets, the last one first.
+    pub(crate) fn back_within(&self, hash: u64, offsets: Range<Offset>) -> impl Iterator<Item = Entry> + '_ {
+        let last = match self.first_link(hash, offsets.end) {
+            Some(behind) => self.numbered(behind.before),
+            None => self.link_at(self.slot(hash)),
+        };
+        self.back_from(last).take_while(move |entry| entry.offset >= offsets.start)
+    }
+
+    fn back_from<'r>(&'r self, last: Option<&'r Link>) -> impl Iterator<Item = Entry> + 'r {
+        std::iter::successors(last, |link| self.numbered(link.before)).map(|link| self.entry(link))
+    }
+
+    /// Returns the first offset from `from` on that has an entry with this hash.
+    pub(crate) fn first_offset(&self, hash: u64, from: Offset) -> Option<Offset> {
+        self.first_link(hash, from).map(|link| self.entry(link).offset)
+    }
+
+    fn first_link(&self, hash: u64, from: Offset) -> Option<&Link> {
+        let within = |number| self.numbered(number).filter(|link| self.entry(link).offset >= from);
+        let last = within(*self.last.get(self.slot(hash))?);
+        std::iter::successors(last, |link| within(link.skip).or_else(|| within(link.before))).last()
     }
 
     /// Returns all entries in the order in which they were added.

@@ -220,7 +220,13 @@ proptest! {
         for hash in 0..41 {
             let back: Vec<_> = recent.back(hash << 7).collect();
             let expected: Vec<_> = all.iter().rev().copied().filter(|entry| entry.hash == hash << 7).collect();
-            prop_assert_eq!(back, expected);
+            prop_assert_eq!(&back, &expected);
+            for offsets in (hash as Offset..2_000).step_by(191).map(|start| start..start + 500) {
+                let within = expected.iter().copied().filter(|entry| offsets.contains(&entry.offset));
+                prop_assert!(recent.back_within(hash << 7, offsets.clone()).eq(within));
+                let first = expected.iter().map(|entry| entry.offset).rfind(|offset| *offset >= offsets.start);
+                prop_assert_eq!(recent.first_offset(hash << 7, offsets.start), first);
+            }
         }
         recent.restart(7);
         prop_assert_eq!((recent.len(), recent.to(), recent.back(0).count()), (0, 7, 0));

@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 use std::iter::FusedIterator;
 use std::ops::Range;
 
+use super::recent_matches::{RecentMatches, RecordLocation, Unlisted};
 use super::unread::search_unread;
-use super::{IndexState, KeyIndex, SearchTerm};
+use super::{IndexSpec, IndexState, KeyIndex, SearchTerm};
 use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::Run;
@@ -18,13 +19,30 @@ use crate::types::Offset;
 /// for every file, the search ends with an error.
 const REPAIRS_MAX: usize = 10;
 
-/// Where a record may be: its offset, and the position of its batch.
-type RecordLocation = (Offset, u32);
+/// The reason why [`Locations`] cannot return the next place yet.
+enum Obstacle {
+    Damaged(Arc<Run>),
+    Unlisted,
+}
+
+impl From<Arc<Run>> for Obstacle {
+    fn from(run: Arc<Run>) -> Obstacle {
+        Obstacle::Damaged(run)
+    }
+}
+
+impl From<Unlisted> for Obstacle {
+    fn from(_: Unlisted) -> Obstacle {
+        Obstacle::Unlisted
+    }
+}
 
 /// The places of a hash in an index, in order. They can be taken from both ends. A run is only searched when it is
 /// its turn.
 #[derive(Debug)]
 struct Locations {
+    /// The index to which the hash belongs.
+    spec: Option<Arc<IndexSpec>>,
     hash: u64,
     /// The offsets that were not returned yet.
     offsets: Range<Offset>,
@@ -33,7 +51,7 @@ struct Locations {
     left: Range<usize>,
     front: Option<RunMatches>,
     back: Option<RunMatches>,
-    recent: VecDeque<RecordLocation>,
+    recent: RecentMatches,
 }
 
 /// The entries that were found in a run and not returned yet.
@@ -59,8 +77,8 @@ impl Locations {
         Ok(Some(RunMatches { run: Arc::clone(run), entries }))
     }
 
-    /// Returns the next place. The error is a run that is damaged.
-    fn take(&mut self, from_back: bool) -> Result<Option<RecordLocation>, Arc<Run>> {
+    /// Returns the next place.
+    fn take(&mut self, from_back: bool) -> Result<Option<RecordLocation>, Obstacle> {
         while !self.offsets.is_empty() {
             let place = if from_back { self.take_last()? } else { self.take_first()? };
             let Some(place) = place else { break };
@@ -76,7 +94,7 @@ impl Locations {
         Ok(None)
     }
 
-    fn take_first(&mut self) -> Result<Option<RecordLocation>, Arc<Run>> {
+    fn take_first(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
         loop {
             if let Some(found) = &mut self.front
                 && let Some(place) = found.take(false)?
@@ -89,11 +107,11 @@ impl Locations {
             }
         }
         let last = self.back.as_mut().map(|found| found.take(false)).transpose()?.flatten();
-        Ok(last.or_else(|| self.recent.pop_front()))
+        Ok(if last.is_some() { last } else { self.recent.pop_front()? })
     }
 
-    fn take_last(&mut self) -> Result<Option<RecordLocation>, Arc<Run>> {
-        if let Some(place) = self.recent.pop_back() {
+    fn take_last(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
+        if let Some(place) = self.recent.pop_back()? {
             return Ok(Some(place));
         }
         loop {
@@ -107,7 +125,7 @@ impl Locations {
                 None => break,
             }
         }
-        self.front.as_mut().map(|found| found.take(true)).transpose().map(Option::flatten)
+        Ok(self.front.as_mut().map(|found| found.take(true)).transpose()?.flatten())
     }
 }
 
@@ -200,6 +218,22 @@ impl KeyIndex<'_> {
         Ok(KeyRecords { searches })
     }
 
+    /// Returns the number of entries for this value, without reading records. A result of `enough` or more can be too
+    /// small.
+    #[cfg(feature = "events")]
+    pub(crate) fn count(&self, wanted: &SearchTerm, offsets: Range<Offset>, enough: usize) -> Result<usize> {
+        self.check_indexed(wanted)?;
+        let (hash, runs, recent) = {
+            let state = self.up_to_date()?;
+            let hash = state.spec.as_ref().map_or(0, |spec| wanted.hash(spec));
+            let recent = state.tail.recent.back_within(hash, offsets.clone()).take(enough).count();
+            (hash, Arc::clone(&state.runs), recent)
+        };
+        // A damaged run is repaired by the search that needs it.
+        let in_runs = runs.iter().map(|run| run.find(hash, &offsets).map_or(enough, |entries| entries.len()));
+        Ok(recent + in_runs.sum::<usize>())
+    }
+
     fn check_indexed(&self, wanted: &SearchTerm) -> Result<()> {
         if wanted.is_indexed(&self.log.config().index) {
             return Ok(());
@@ -230,17 +264,14 @@ fn read_at_location(
 impl IndexState {
     fn locations(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Locations {
         let hash = self.spec.as_ref().map_or(0, |spec| wanted.hash(spec));
-        let mut recent = VecDeque::new();
-        if self.tail.recent.to() > offsets.start && !offsets.is_empty() {
-            let back = self.tail.recent.back(hash).skip_while(|entry| entry.offset >= offsets.end);
-            for entry in back.take_while(|entry| entry.offset >= offsets.start) {
-                recent.push_front((entry.offset, entry.position));
-            }
-        }
+        // Records that are indexed later do not belong to this search.
+        let offsets = offsets.start..offsets.end.min(self.tail.recent.linked_to());
+        let recent = RecentMatches::new(&self.tail.recent, hash, &offsets);
         let runs = Arc::clone(&self.runs);
         let first = runs.partition_point(|run| run.head.to <= offsets.start);
         let end = runs.partition_point(|run| run.head.from < offsets.end);
-        Locations { hash, offsets, runs, left: first..end.max(first), front: None, back: None, recent }
+        let (spec, left) = (self.spec.clone(), first..end.max(first));
+        Locations { spec, hash, offsets, runs, left, front: None, back: None, recent }
     }
 }
 
@@ -278,8 +309,12 @@ impl Search {
                 Ok(Some(place)) => place,
                 Ok(None) if from_back => return self.found.pop_back().transpose(),
                 Ok(None) => return self.found.pop_front().transpose(),
-                Err(damaged) => {
-                    self.repair(&damaged)?;
+                Err(Obstacle::Damaged(run)) => {
+                    self.repair(&run)?;
+                    continue;
+                }
+                Err(Obstacle::Unlisted) => {
+                    self.list_more(from_back)?;
                     continue;
                 }
             };
@@ -298,6 +333,23 @@ impl Search {
         if let Some(keys) = self.log.key_index.loaded.get() {
             keys.drop_run(&self.log, damaged);
         }
+        self.restart()
+    }
+
+    /// Lists more of the recent entries. If they were written to a file meanwhile, the search continues there.
+    fn list_more(&mut self, from_back: bool) -> Result<()> {
+        let is_listed = {
+            let Locations { spec, hash, recent, .. } = &mut self.locations;
+            let state = self.log.key_index().keys().state.read();
+            let is_same = state.spec.as_ref().map(Arc::as_ptr) == spec.as_ref().map(Arc::as_ptr);
+            is_same && recent.list_more(&state.tail.recent, *hash, from_back)
+        };
+        if is_listed { Ok(()) } else { self.restart() }
+    }
+
+    /// Searches the current index for the offsets that were not returned yet.
+    fn restart(&mut self) -> Result<()> {
+        self.log.key_index().check_indexed(&self.wanted)?;
         let offsets = self.locations.offsets.start.max(self.log.log_start())..self.locations.offsets.end;
         let state = self.log.key_index().up_to_date()?;
         if state.spec.as_ref().is_some_and(|spec| !spec.unread.within(&offsets).is_empty()) {

@@ -20,6 +20,7 @@ mod files;
 mod find;
 mod maintenance;
 mod memory;
+mod recent_matches;
 mod tail;
 mod unread;
 

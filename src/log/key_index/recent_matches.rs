@@ -1,0 +1,88 @@
+//! The entries of one hash that are not in a file yet. They are listed a part at a time, so that the cost of a search
+//! follows the records that it returns.
+
+use std::collections::VecDeque;
+use std::ops::Range;
+
+use crate::key_index::Recent;
+use crate::types::Offset;
+
+/// How many entries are listed first. Most values have fewer.
+const FIRST_PART: usize = 8;
+/// Each part has twice the size of the one before, up to this.
+const PART_MAX: usize = 4_096;
+
+/// Where a record may be: its offset, and the position of its batch.
+pub(super) type RecordLocation = (Offset, u32);
+
+/// The next place is known after [`RecentMatches::list_more`].
+pub(super) struct Unlisted;
+
+#[derive(Debug)]
+pub(super) struct RecentMatches {
+    front: VecDeque<RecordLocation>,
+    /// The offsets between `front` and `back`.
+    unlisted: Range<Offset>,
+    back: VecDeque<RecordLocation>,
+    part: usize,
+}
+
+impl RecentMatches {
+    pub(super) fn new(recent: &Recent, hash: u64, offsets: &Range<Offset>) -> RecentMatches {
+        let (front, back) = (VecDeque::new(), VecDeque::new());
+        let unlisted = offsets.start.max(recent.from())..offsets.end;
+        let mut matches = RecentMatches { front, unlisted, back, part: FIRST_PART };
+        if !matches.unlisted.is_empty() {
+            matches.list_back(recent, hash);
+        }
+        matches
+    }
+
+    pub(super) fn pop_front(&mut self) -> Result<Option<RecordLocation>, Unlisted> {
+        match self.front.pop_front() {
+            None if self.unlisted.is_empty() => Ok(self.back.pop_front()),
+            place => place.map(Some).ok_or(Unlisted),
+        }
+    }
+
+    pub(super) fn pop_back(&mut self) -> Result<Option<RecordLocation>, Unlisted> {
+        match self.back.pop_back() {
+            None if self.unlisted.is_empty() => Ok(self.front.pop_back()),
+            place => place.map(Some).ok_or(Unlisted),
+        }
+    }
+
+    /// Lists the next part at one end. Returns `false` if `recent` does not cover the unlisted offsets any more.
+    pub(super) fn list_more(&mut self, recent: &Recent, hash: u64, from_back: bool) -> bool {
+        if self.unlisted.start < recent.from() || recent.linked_to() < self.unlisted.end {
+            return false;
+        }
+        self.part = (self.part * 2).min(PART_MAX);
+        match from_back {
+            true => self.list_back(recent, hash),
+            false => self.list_front(recent, hash),
+        }
+        true
+    }
+
+    fn list_back(&mut self, recent: &Recent, hash: u64) {
+        let mut entries = recent.back_within(hash, self.unlisted.clone());
+        for entry in entries.by_ref().take(self.part) {
+            self.back.push_front((entry.offset, entry.position));
+            self.unlisted.end = entry.offset;
+        }
+        if entries.next().is_none() {
+            self.unlisted.end = self.unlisted.start;
+        }
+    }
+
+    /// The chains lead backwards, so this lists a range of offsets, and not a number of entries. `front` is empty.
+    fn list_front(&mut self, recent: &Recent, hash: u64) {
+        let first = recent.first_offset(hash, self.unlisted.start).unwrap_or(self.unlisted.end);
+        let end = first.saturating_add(self.part as Offset).min(self.unlisted.end);
+        for entry in recent.back_within(hash, first..end) {
+            self.front.push_front((entry.offset, entry.position));
+        }
+        self.unlisted.start = end;
+    }
+}
