@@ -8,9 +8,9 @@ use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{GroupMetadata, InTransaction, OffsetAndMetadata, TxnOffsets};
 use crate::producer::{Delivery, Producer, Session};
-use crate::sync::{Arc, Mutex, callback};
+use crate::sync::{Arc, Mutex, Oneshot, callback};
 use crate::topic::Record;
-use crate::txn::{Listed, STATE_TOPIC, Status};
+use crate::txn::{AwaitedCommit, Committer, Coordinator, Listed, STATE_TOPIC, Status, TxnSlot};
 use crate::types::{Acks, TopicPartition};
 
 /// The space that is made free for the states and offsets of a transaction, which are written under locks.
@@ -183,16 +183,54 @@ impl Transaction {
     /// [`ErrorKind::TransactionInDoubt`] means that it is not known whether it is committed.
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
-        let Some(session) = self.session.take() else { return Err(ErrorKind::Closed.into()) };
+        let session = self.begin_commit()?;
+        let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
+        self.end_commit(session, &committed);
+        committed
+    }
+
+    /// Commits the transaction like [`Transaction::commit`], from a task of any async runtime. One thread of the store
+    /// commits the transactions of all tasks together.
+    ///
+    /// If the future is dropped before it was polled, the transaction is aborted. After that the commit continues
+    /// without the future. A store with [`Maintenance::Manual`](crate::admin::Maintenance::Manual) or with
+    /// `flush_threads(1)` has no such thread, so the first poll commits and blocks until that is done.
+    ///
+    /// ```
+    /// use logstead::{Producer, Record};
+    ///
+    /// async fn sell(producer: &Producer) -> logstead::Result<()> {
+    ///     let txn = producer.begin()?;
+    ///     txn.send(Record::to("invoices").key("order 7").value("12 €"))?;
+    ///     txn.send(Record::to("stock").key("apples").value("-2"))?;
+    ///     txn.commit_async().await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Transaction::commit`].
+    pub async fn commit_async(mut self) -> Result<()> {
+        callback::check_outside("Transaction::commit_async")?;
+        let session = self.begin_commit()?;
+        let (store, outcome) = (Arc::clone(&self.store), Arc::new(Oneshot::default()));
+        let reply = Reply { to: Arc::clone(&outcome), id: session.slot.id.clone(), outcome: None };
+        Committer(store).add(Box::new(QueuedCommit { session, transaction: self, reply }));
+        outcome.receive().await
+    }
+
+    fn begin_commit(&mut self) -> Result<Session> {
+        let session = self.session.take().ok_or(ErrorKind::Closed)?;
         self.store.env.prepare_room(STATES_BYTES);
         session.slot.begin_commit()?;
-        let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
-        match &committed {
+        Ok(session)
+    }
+
+    fn end_commit(self, session: Session, committed: &Result<()>) {
+        match committed {
             Ok(()) => self.producer.keep_session(session),
             // This does nothing if the transaction is in doubt. A marker that is missing is written later.
             Err(error) => drop(session.slot.abort(error, true)),
         }
-        committed
     }
 
     /// Writes everything that belongs to the transaction. It is not synced yet.
@@ -237,6 +275,47 @@ impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.session.as_ref().map(|session| &session.slot.id);
         f.debug_struct("Transaction").field("transactional_id", &id).finish_non_exhaustive()
+    }
+}
+
+impl AsRef<Coordinator> for StoreInner {
+    fn as_ref(&self) -> &Coordinator {
+        &self.coordinator
+    }
+}
+
+/// A transaction that another thread commits for a task.
+struct QueuedCommit {
+    session: Session,
+    transaction: Transaction,
+    reply: Reply,
+}
+
+impl AwaitedCommit for QueuedCommit {
+    fn write(&self) -> Result<Arc<TxnSlot>> {
+        self.transaction.write(&self.session).map(|()| Arc::clone(&self.session.slot))
+    }
+
+    fn end(self: Box<Self>, outcome: Result<()>) {
+        let QueuedCommit { session, transaction, mut reply } = *self;
+        // The transaction keeps the store open, so it is dropped before the task continues.
+        transaction.end_commit(session, reply.outcome.insert(outcome));
+    }
+}
+
+/// Gives a task the outcome of its commit when it is dropped, so that the task also continues after a panic.
+struct Reply {
+    to: Arc<Oneshot<Result<()>>>,
+    id: String,
+    outcome: Option<Result<()>>,
+}
+
+impl Drop for Reply {
+    fn drop(&mut self) {
+        self.to.set(self.outcome.take().unwrap_or_else(|| {
+            let why = "the thread that committed it has panicked".to_owned();
+            Err(ErrorKind::TransactionInDoubt { transactional_id: self.id.clone(), why }.into())
+        }));
     }
 }
 

@@ -7,6 +7,7 @@
 pub(crate) mod callback;
 mod locks;
 mod notify;
+mod oneshot;
 mod order;
 mod parallel;
 mod thread_pool;
@@ -17,6 +18,7 @@ mod user_clock;
 
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
+pub(crate) use oneshot::Oneshot;
 pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;

@@ -11,6 +11,7 @@
 //!   time the store is opened.
 //! - The producer id tells who ends a transaction: its slot if this process made the id, and otherwise the recovery.
 
+mod awaited;
 mod codec;
 mod expiry;
 mod follow;
@@ -28,6 +29,8 @@ use crate::log::{Identity, Log, LogEnv};
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
 use crate::topic::Topics;
 
+use awaited::AwaitedCommits;
+pub(crate) use awaited::{AwaitedCommit, Committer};
 pub(crate) use codec::{StateValue, Status};
 use follow::WriterDecisions;
 use ids::Ids;
@@ -53,6 +56,7 @@ pub(crate) struct Coordinator {
     states: Arc<States>,
     ids: Mutex<Ids>,
     rounds: CommitRounds,
+    awaited: AwaitedCommits,
     followed: WriterDecisions,
     /// Locked for reading while transactions are decided and marked.
     decisions: RwLock<()>,
@@ -80,6 +84,7 @@ impl Coordinator {
             states: Arc::new(States::new(env, topics)),
             ids: Mutex::ranked(Rank::TransactionalIds, Ids::default()),
             rounds: CommitRounds::default(),
+            awaited: AwaitedCommits::default(),
             followed: WriterDecisions::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),
             has_left: AtomicBool::new(false),

@@ -53,12 +53,12 @@ enum Progress {
 }
 
 impl CommitRounds {
-    /// Adds a transaction to the next round. If it is the first, this waits until the round before has synced its
+    /// Adds transactions to the next round. If they are the first, this waits until the round before has synced its
     /// partitions, and returns the round that the caller has to lead.
-    fn join(&self, commit: &Arc<Commit>) -> Option<Vec<Arc<Commit>>> {
+    fn join(&self, commits: &[Arc<Commit>]) -> Option<Vec<Arc<Commit>>> {
         let mut queue = self.queue.lock();
-        queue.waiting.push(Arc::clone(commit));
-        if queue.waiting.len() > 1 {
+        queue.waiting.extend_from_slice(commits);
+        if commits.is_empty() || queue.waiting.len() > commits.len() {
             return None;
         }
         while queue.is_syncing {
@@ -78,19 +78,27 @@ impl Coordinator {
     /// Commits a transaction whose records are written. After an error it is aborted, unless the error is
     /// [`ErrorKind::TransactionInDoubt`].
     pub(crate) fn commit(&self, slot: &Arc<TxnSlot>) -> Result<()> {
-        if slot.end_if_empty() {
-            return Ok(());
-        }
-        let (slot, logs) = (Arc::clone(slot), slot.logs());
-        let commit = Arc::new(Commit { slot, logs, outcome: Mutex::default(), ended: Condvar::new() });
-        if let Some(round) = self.rounds.join(&commit) {
+        let Some(commit) = Commit::of(slot) else { return Ok(()) };
+        self.take_part(std::slice::from_ref(&commit));
+        commit.wait()
+    }
+
+    /// Commits several transactions in one round, each like [`Coordinator::commit`].
+    pub(super) fn commit_all(&self, slots: &[Arc<TxnSlot>]) -> Vec<Result<()>> {
+        let commits: Vec<_> = slots.iter().map(Commit::of).collect();
+        self.take_part(&commits.iter().flatten().cloned().collect::<Vec<_>>());
+        commits.into_iter().map(|commit| commit.map_or(Ok(()), |commit| commit.wait())).collect()
+    }
+
+    /// Joins the next round, and leads it if nobody else does.
+    fn take_part(&self, commits: &[Arc<Commit>]) {
+        if let Some(round) = self.rounds.join(commits) {
             let mut progress = Progress::Syncing;
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.lead(&round, &mut progress))) {
                 self.end_after_panic(&round, progress);
                 resume_unwind(panic);
             }
         }
-        commit.wait()
     }
 
     /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
@@ -195,6 +203,15 @@ fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
 }
 
 impl Commit {
+    /// Returns `None` if the transaction has written nothing. It has ended then.
+    fn of(slot: &Arc<TxnSlot>) -> Option<Arc<Commit>> {
+        if slot.end_if_empty() {
+            return None;
+        }
+        let (slot, logs) = (Arc::clone(slot), slot.logs());
+        Some(Arc::new(Commit { slot, logs, outcome: Mutex::default(), ended: Condvar::new() }))
+    }
+
     fn wait(&self) -> Result<()> {
         let mut outcome = self.outcome.lock();
         loop {

@@ -1,35 +1,20 @@
-//! Awaiting deliveries from async code, with the simplest possible executors.
+//! Awaiting deliveries and the commits of transactions from async code, with the simplest possible executors.
 
 use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
-use std::thread::Thread;
 
 use logstead::{
-    Acks, Delivery, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, ProducerConfig,
-    Record, SimDisk, Store, TopicConfig,
+    Acks, Delivery, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, Maintenance, ManualClock,
+    ProducerConfig, Record, SimDisk, Store, TopicConfig,
 };
 
-struct Unpark(Thread);
+#[path = "../common/tasks.rs"]
+mod tasks;
 
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
-    }
-}
-
-fn block_on<F: Future>(future: F) -> F::Output {
-    let mut future = pin!(future);
-    let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-    loop {
-        match future.as_mut().poll(&mut Context::from_waker(&waker)) {
-            Poll::Ready(done) => return done,
-            Poll::Pending => std::thread::park(),
-        }
-    }
-}
+use tasks::{block_on, poll_and_drop, run_all};
 
 #[derive(Default)]
 struct Count(AtomicUsize);
@@ -150,4 +135,59 @@ fn a_compare_and_append_that_came_too_late_shows_what_was_appended_before_it() {
     let new = partition.read(0, 1_000).unwrap();
     assert_eq!(new.iter().next().and_then(|record| record.value()), Some(&b"first"[..]));
     partition.append([Record::to(&topic).value("second")], new.next_offset(), Acks::All).unwrap();
+}
+
+/// Returns the values of all committed transactions in the topic `t`.
+fn committed(store: &Store) -> Vec<u8> {
+    let partition =
+        store.topic("t").unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted);
+    let values =
+        |records: logstead::Records| Vec::from_iter(records.iter().map(|record| record.value().unwrap()[0]));
+    let mut all: Vec<u8> = partition.scan(0).flat_map(|records| values(records.unwrap())).collect();
+    all.sort_unstable();
+    all
+}
+
+fn transaction(producer: &logstead::Producer, value: u8) -> logstead::Transaction {
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("t").value(&[value][..])).unwrap();
+    txn
+}
+
+#[test]
+fn awaited_commits_are_durable_and_one_that_fails_or_is_dropped_affects_no_other() {
+    for maintenance in [Maintenance::Threads, Maintenance::Manual] {
+        let disk = SimDisk::new(1);
+        let store = Store::options().maintenance(maintenance).disk(&disk).open("/s").unwrap();
+        let (_topic, producer) = slow(&store, Acks::All);
+        let aborted = transaction(&producer, 100);
+        aborted.send(Record::to("t").value(&[100][..])).unwrap().wait().unwrap();
+        assert!(store.abort_transaction(&store.transactions().unwrap()[0].transactional_id).unwrap());
+        drop(transaction(&producer, 101).commit_async());
+        // A store without threads commits in the first poll.
+        let dropped = poll_and_drop(transaction(&producer, 0).commit_async());
+        assert!(dropped.is_some() || maintenance == Maintenance::Threads);
+
+        let all =
+            (1..50).map(|value| transaction(&producer, value)).chain([producer.begin().unwrap(), aborted]);
+        let commits: Vec<_> = all.map(logstead::Transaction::commit_async).collect();
+        let outcomes = std::thread::spawn(|| run_all(commits)).join().unwrap();
+        assert_eq!(outcomes.iter().position(Result::is_err), Some(50));
+        assert_eq!(
+            committed(&Store::options().disk(&disk.crash(1)).open("/s").unwrap()),
+            Vec::from_iter(0..50)
+        );
+    }
+}
+
+#[test]
+fn a_task_is_told_when_its_transaction_cannot_be_synced() {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    let (_topic, producer) = slow(&store, Acks::All);
+    block_on(transaction(&producer, 0).commit_async()).unwrap();
+    let commits = [1, 2].map(|value| transaction(&producer, value).commit_async());
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
+    assert!(run_all(commits).iter().all(Result::is_err));
+    assert_eq!(committed(&Store::options().disk(&disk.crash(1)).open("/s").unwrap()), [0]);
 }

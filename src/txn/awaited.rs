@@ -1,0 +1,88 @@
+//! Commits that async tasks await. One thread takes all that are queued and commits them in one round, so that any
+//! number of tasks shares one thread and its syncs.
+
+use super::Coordinator;
+use super::slot::TxnSlot;
+use crate::error::Result;
+use crate::sync::{Arc, Mutex, Task};
+
+/// A transaction whose commit is awaited. If it is dropped before its end, it must tell its task.
+pub(crate) trait AwaitedCommit: Send {
+    /// Writes everything that belongs to the transaction, and returns its slot.
+    fn write(&self) -> Result<Arc<TxnSlot>>;
+    fn end(self: Box<Self>, outcome: Result<()>);
+}
+
+#[derive(Default)]
+pub(super) struct AwaitedCommits(Mutex<Queue>);
+
+#[derive(Default)]
+struct Queue {
+    waiting: Vec<Box<dyn AwaitedCommit>>,
+    /// Whether a thread is going to look at `waiting`.
+    is_scheduled: bool,
+}
+
+/// The job of the thread that commits. It has the owner of the coordinator.
+#[derive(Clone)]
+pub(crate) struct Committer(pub(crate) Arc<dyn AsRef<Coordinator> + Send + Sync>);
+
+impl Committer {
+    /// Has a thread of the store commit the transaction. If there is none, this thread does.
+    pub(crate) fn add(&self, commit: Box<dyn AwaitedCommit>) {
+        let was_scheduled = {
+            let mut queue = self.coordinator().awaited.0.lock();
+            queue.waiting.push(commit);
+            std::mem::replace(&mut queue.is_scheduled, true)
+        };
+        if !was_scheduled {
+            self.schedule();
+        }
+    }
+
+    fn coordinator(&self) -> &Coordinator {
+        (*self.0).as_ref()
+    }
+
+    fn schedule(&self) {
+        let task = Arc::new(self.clone());
+        if !self.coordinator().env.pool.start(Arc::clone(&task) as Arc<dyn Task>) {
+            task.run();
+        }
+    }
+}
+
+impl Task for Committer {
+    /// Commits the queued transactions.
+    fn run(self: Arc<Self>) {
+        let _next = NextRound(&self);
+        let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
+        let (mut written, mut slots) = (Vec::new(), Vec::new());
+        for commit in waiting {
+            match commit.write() {
+                Ok(slot) => {
+                    slots.push(slot);
+                    written.push(commit);
+                }
+                Err(error) => commit.end(Err(error)),
+            }
+        }
+        for (commit, outcome) in written.into_iter().zip(self.coordinator().commit_all(&slots)) {
+            commit.end(outcome);
+        }
+    }
+}
+
+/// Schedules the transactions that were queued during a round, also after a panic.
+struct NextRound<'c>(&'c Committer);
+
+impl Drop for NextRound<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.0.coordinator().awaited.0.lock();
+        queue.is_scheduled = !queue.waiting.is_empty();
+        if queue.is_scheduled {
+            drop(queue);
+            self.0.schedule();
+        }
+    }
+}
