@@ -760,9 +760,27 @@ pub enum ErrorKind {
         /// The position of the event, which is committed.
         position: i64,
     },
+    /// The event of a bookmark is not in the event store.
+    #[error(
+        "event store {store:?} does not have the event that was read at position {position}, so it was restored from a backup or has lost events; discard the results, and follow it from the first event"
+    )]
+    UnknownBookmark {
+        /// The name of the event store.
+        store: String,
+        /// The position of the bookmark.
+        position: i64,
+    },
+    /// An event could not be encoded. Nothing was appended.
+    #[error("an event of the type {event_type} cannot be stored: {why}; change the value or the type")]
+    UnencodableEvent {
+        /// The name of the Rust type.
+        event_type: &'static str,
+        /// The error of the encoding.
+        why: String,
+    },
     /// An aggregate could not decode an event that is stored.
     #[error(
-        "the event at position {position} of event store {store:?} (kind {kind:?}) cannot be decoded: {why}; make Aggregate::decode accept every kind and form of event that was ever stored"
+        "the event at position {position} of event store {store:?} (kind {kind:?}) cannot be decoded: {why}; make Aggregate::decode or EventType::upgrade accept every kind and form of event that was ever stored"
     )]
     UnknownEvent {
         /// The name of the event store.

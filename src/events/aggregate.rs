@@ -1,4 +1,4 @@
-//! Aggregates: the state that the events of a stream lead to, and commands that are decided on it.
+//! Aggregates: the state that the events of a stream lead to.
 
 use std::any::type_name;
 use std::error::Error as StdError;
@@ -8,13 +8,15 @@ use std::ops::Deref;
 use super::cache::TwoGenerationCache;
 use super::snapshot::{Snapshot, Snapshots};
 use super::{Event, Events, Query, RecordedEvent};
+use crate::codec::Codec;
 use crate::sync::{Arc, Mutex};
-use crate::{Error, ErrorKind, Offset, Result};
+use crate::{Offset, Result};
 
 /// How many states an [`Aggregates`] remembers, at least. At most it is twice as many.
 const STATES: usize = 1 << 10;
 
-/// The state that the events of a stream lead to.
+/// The state that the events of a stream lead to. If the events are a type with `serde`, implement `TypedAggregate`
+/// instead, which needs no `encode` and `decode`.
 ///
 /// ```
 /// use std::error::Error;
@@ -78,7 +80,7 @@ pub trait Aggregate: Clone + Default {
     ///
     /// # Errors
     /// Return an error if no version of the program has written such an event. Then the stream cannot be loaded,
-    /// and the caller gets [`ErrorKind::UnknownEvent`].
+    /// and the caller gets [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
     fn decode(event: &RecordedEvent) -> Result<Self::Event, Box<dyn StdError + Send + Sync>>;
 
     /// Returns the state as a snapshot, or `None` if there are no snapshots. See [`Aggregates::snapshots`].
@@ -104,9 +106,29 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 ///
 /// It remembers the states that were used last, so that only new events have to be read. Clones share them.
 pub struct Aggregates<A> {
-    events: Events,
+    pub(super) events: Events,
     states: Arc<Mutex<TwoGenerationCache<String, CachedAggregate<A>>>>,
     snapshots: Option<Snapshots>,
+    /// After how many events a snapshot is stored.
+    every: u64,
+    /// `None` if the aggregate encodes its snapshots itself.
+    codec: Option<Arc<dyn SnapshotCodec<A>>>,
+}
+
+/// A [`Codec`] without its errors. Unlike `dyn Codec<A>` it does not need `A: 'static`.
+trait SnapshotCodec<A>: Send + Sync {
+    fn save(&self, state: &A) -> Option<Vec<u8>>;
+    fn load(&self, snapshot: &[u8]) -> Option<A>;
+}
+
+impl<A, C: Codec<A>> SnapshotCodec<A> for C {
+    fn save(&self, state: &A) -> Option<Vec<u8>> {
+        self.to_vec(state).ok()
+    }
+
+    fn load(&self, snapshot: &[u8]) -> Option<A> {
+        self.decode(snapshot).ok()
+    }
 }
 
 /// The state of a stream at one version. It dereferences to the aggregate. Clones share it.
@@ -143,10 +165,10 @@ impl<A: fmt::Debug> fmt::Debug for Loaded<A> {
 }
 
 /// A loaded state, and where its events end.
-struct CachedAggregate<A> {
-    state: Loaded<A>,
+pub(super) struct CachedAggregate<A> {
+    pub(super) state: Loaded<A>,
     /// The position after its last event.
-    next: Offset,
+    pub(super) next: Offset,
     /// The version of the last snapshot, or 0.
     saved: u64,
 }
@@ -163,11 +185,37 @@ impl<A> Clone for CachedAggregate<A> {
     }
 }
 
+impl<A: Aggregate> CachedAggregate<A> {
+    /// Applies a stored event.
+    pub(super) fn apply(&mut self, event: &RecordedEvent) -> Result<()> {
+        Arc::make_mut(&mut self.state.state).apply(&decode::<A>(event)?);
+        // Events of several streams are counted.
+        (self.state.version, self.next) = (self.state.version + 1, event.position() + 1);
+        Ok(())
+    }
+
+    /// Applies a stored event of the stream to which this state belongs.
+    fn apply_own(&mut self, event: &RecordedEvent) -> Result<()> {
+        self.apply(event).map(|()| self.state.version = event.version())
+    }
+
+    /// Applies events that were just appended to the stream, and end before `next`.
+    pub(super) fn apply_new(&mut self, events: &[A::Event], next: Offset) {
+        let state = Arc::make_mut(&mut self.state.state);
+        events.iter().for_each(|event| state.apply(event));
+        (self.state.version, self.next) = (self.state.version + events.len() as u64, next);
+    }
+}
+
+pub(super) fn decode<A: Aggregate>(event: &RecordedEvent) -> Result<A::Event> {
+    A::decode(event).map_err(|why| event.undecodable(&why))
+}
+
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
-        let states = TwoGenerationCache::new(STATES);
-        Aggregates { events: self.clone(), states: Arc::new(Mutex::new(states)), snapshots: None }
+        let states = Arc::new(Mutex::new(TwoGenerationCache::new(STATES)));
+        Aggregates { events: self.clone(), states, snapshots: None, every: u64::MAX, codec: None }
     }
 }
 
@@ -183,14 +231,24 @@ impl<A: Aggregate> Aggregates<A> {
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
     pub fn snapshots(mut self, name: &str, every: u64) -> Result<Self> {
-        self.snapshots = Some(Snapshots::open(&self.events, name, every)?);
+        (self.snapshots, self.every, self.codec) = (Some(self.events.snapshots(name)?), every.max(1), None);
         Ok(self)
+    }
+
+    /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A snapshot that
+    /// the codec cannot decode is replaced by the events.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Aggregates::snapshots`].
+    pub fn snapshots_with(self, name: &str, every: u64, codec: impl Codec<A>) -> Result<Self> {
+        Ok(Aggregates { codec: Some(Arc::new(codec)), ..self.snapshots(name, every)? })
     }
 
     /// Returns the current state of a stream. If there are no events, this is the default.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnknownEvent`] if an event cannot be decoded, and the errors of [`Events::read`].
+    /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if an event cannot be decoded, and the
+    /// errors of [`Events::read`].
     pub fn load(&self, stream: &str) -> Result<Loaded<A>> {
         let known = self.known(stream)?;
         let state = known.state.clone();
@@ -198,86 +256,59 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(state)
     }
 
-    /// Executes a command: loads the state, lets `decide` return the events that happen or an error, and appends the
-    /// events. If other events were appended to the stream in the meantime, `decide` is called again with the new
-    /// state. Returns the state after the command.
-    ///
-    /// ```
-    /// # use std::error::Error;
-    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
-    /// # #[derive(Clone, Default)]
-    /// # struct Counter(u64);
-    /// # impl Aggregate for Counter {
-    /// #     type Event = ();
-    /// #     fn apply(&mut self, _: &()) { self.0 += 1; }
-    /// #     fn encode(_: &()) -> Event { Event::new("counted", "") }
-    /// #     fn decode(_: &RecordedEvent) -> Result<(), Box<dyn Error + Send + Sync>> { Ok(()) }
-    /// # }
-    /// let events = Events::open(&logstead::Store::in_memory()?, "counters")?;
-    /// let counters = events.aggregates::<Counter>();
-    /// let counter = counters.execute("visits", |counter| {
-    ///     assert_eq!(counter.0, 0);
-    ///     Ok::<_, logstead::Error>([()])
-    /// })?;
-    /// assert_eq!(counter.0, 1);
-    /// # Ok::<(), logstead::Error>(())
-    /// ```
+    /// Returns the state that a stream had at a version. If it has fewer events, this is the current state, as
+    /// [`Loaded::version`] shows.
     ///
     /// # Errors
-    /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and [`Events::append`] except for
-    /// [`ErrorKind::VersionConflict`].
-    pub fn execute<D, E>(
-        &self,
-        stream: &str,
-        mut decide: impl FnMut(&A) -> Result<D, E>,
-    ) -> Result<Loaded<A>, E>
-    where
-        D: IntoIterator<Item = A::Event>,
-        E: From<Error>,
-    {
-        loop {
-            let mut known = self.known(stream)?;
-            let events: Vec<A::Event> = decide(&known.state)?.into_iter().collect();
-            if !events.is_empty() {
-                match self.events.append(stream, known.state.version, events.iter().map(A::encode)) {
-                    Err(error) if matches!(error.kind(), ErrorKind::VersionConflict { .. }) => {
-                        self.remember(stream, known);
-                        continue;
-                    }
-                    appended => known.next = appended?.end,
-                }
-                let state = Arc::make_mut(&mut known.state.state);
-                events.iter().for_each(|event| state.apply(event));
-                known.state.version += events.len() as u64;
-            }
-            let state = known.state.clone();
-            self.remember(stream, known);
-            return Ok(state);
-        }
+    /// Returns the errors of [`Aggregates::load`].
+    pub fn load_at_version(&self, stream: &str, version: u64) -> Result<Loaded<A>> {
+        Ok(self.known_at(stream, version)?.state)
+    }
+
+    /// Returns the state that a stream had at a time, in milliseconds since 1970: the state before its first event with
+    /// a later timestamp. This reads the stream from its first event.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Aggregates::load`].
+    pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
+        let known =
+            self.follow(stream, CachedAggregate::default(), |event| event.timestamp_ms() <= timestamp_ms)?;
+        Ok(known.unwrap_or_default().state)
     }
 
     /// Returns the state after all committed events: the remembered one, the last snapshot, or none, with the
     /// events after it.
-    fn known(&self, stream: &str) -> Result<CachedAggregate<A>> {
-        let remembered = self.states.lock().get(stream).cloned();
-        let known = match remembered {
-            Some(known) => self.follow(stream, known)?,
-            None => None,
-        };
-        let known = match known {
-            None => self.snapshot(stream).map(|known| self.follow(stream, known)).transpose()?.flatten(),
-            known => known,
-        };
-        // Without a version to compare, there is always a result.
-        known.map_or_else(
-            || self.follow(stream, CachedAggregate::default()).map(Option::unwrap_or_default),
-            Ok,
-        )
+    pub(super) fn known(&self, stream: &str) -> Result<CachedAggregate<A>> {
+        self.known_at(stream, u64::MAX)
     }
 
-    /// Applies the events after a known state. Returns `None` if the last event of that state no longer exists. This
-    /// is so if the stream was erased, or if a power cut has removed events of a `PageCache` topic.
-    fn follow(&self, stream: &str, mut known: CachedAggregate<A>) -> Result<Option<CachedAggregate<A>>> {
+    /// Like [`Aggregates::known`], but without the events after a version.
+    fn known_at(&self, stream: &str, version: u64) -> Result<CachedAggregate<A>> {
+        let follow =
+            |known: Option<CachedAggregate<A>>| match known.filter(|known| known.state.version <= version) {
+                Some(known) => self.follow(stream, known, |event| event.version() <= version),
+                None => Ok(None),
+            };
+        let remembered = self.states.lock().get(stream).cloned();
+        if let Some(known) = follow(remembered)? {
+            return Ok(known);
+        }
+        match follow(self.snapshot(stream))? {
+            Some(known) => Ok(known),
+            // Without a version to compare, there is always a result.
+            None => Ok(follow(Some(CachedAggregate::default()))?.unwrap_or_default()),
+        }
+    }
+
+    /// Applies the events after a known state, as long as they are wanted. Returns `None` if the last event of that
+    /// state no longer exists. This is so if the stream was erased, or if a power cut has removed events of a
+    /// `PageCache` topic.
+    fn follow(
+        &self,
+        stream: &str,
+        mut known: CachedAggregate<A>,
+        is_wanted: impl Fn(&RecordedEvent) -> bool,
+    ) -> Result<Option<CachedAggregate<A>>> {
         let is_new = known.state.version == 0;
         let from = if is_new { 0 } else { known.next - 1 };
         let mut events = self.events.read(&Query::stream(stream), from..)?;
@@ -289,25 +320,33 @@ impl<A: Aggregate> Aggregates<A> {
         }
         for event in events {
             let event = event?;
-            let decoded = A::decode(&event).map_err(|why| self.unknown_event(&event, why.as_ref()))?;
-            Arc::make_mut(&mut known.state.state).apply(&decoded);
-            (known.state.version, known.next) = (event.version(), event.position() + 1);
+            if !is_wanted(&event) {
+                break;
+            }
+            known.apply_own(&event)?;
         }
         Ok(Some(known))
     }
 
     fn snapshot(&self, stream: &str) -> Option<CachedAggregate<A>> {
-        let Snapshot { version, next, state } = self.snapshots.as_ref()?.last(stream)?;
-        let state = Loaded { state: Arc::new(A::load(&state)?), version };
+        let Snapshot { version, next, state } =
+            self.snapshots.as_ref()?.load(stream).filter(|last| last.version > 0)?;
+        let state = self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state))?;
+        let state = Loaded { state: Arc::new(state), version };
         Some(CachedAggregate { state, next, saved: version })
     }
 
-    fn remember(&self, stream: &str, mut known: CachedAggregate<A>) {
+    pub(super) fn remember(&self, stream: &str, mut known: CachedAggregate<A>) {
         if let Some(snapshots) = &self.snapshots
-            && known.state.version >= known.saved + snapshots.every()
-            && let Some(state) = known.state.save()
+            && known.state.version >= known.saved.saturating_add(self.every)
+            && let Some(state) = self.encode(&known.state)
         {
-            snapshots.save(stream, &Snapshot { version: known.state.version, next: known.next, state });
+            // An error does not matter, because the events are stored already.
+            let _ = snapshots.write(
+                stream,
+                &Snapshot { version: known.state.version, next: known.next, state },
+                None,
+            );
             known.saved = known.state.version;
         }
         let mut states = self.states.lock();
@@ -318,16 +357,21 @@ impl<A: Aggregate> Aggregates<A> {
         }
     }
 
-    fn unknown_event(&self, event: &RecordedEvent, why: &(dyn StdError + Send + Sync)) -> Error {
-        let (store, kind) = (self.events.name().to_owned(), event.kind().to_owned());
-        ErrorKind::UnknownEvent { store, position: event.position(), kind, why: why.to_string() }.into()
+    fn encode(&self, state: &A) -> Option<Vec<u8>> {
+        self.codec.as_ref().map_or_else(|| state.save(), |codec| codec.save(state))
     }
 }
 
 impl<A> Clone for Aggregates<A> {
     fn clone(&self) -> Self {
         let (events, states) = (self.events.clone(), Arc::clone(&self.states));
-        Aggregates { events, states, snapshots: self.snapshots.clone() }
+        Aggregates {
+            events,
+            states,
+            snapshots: self.snapshots.clone(),
+            every: self.every,
+            codec: self.codec.clone(),
+        }
     }
 }
 

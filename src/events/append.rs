@@ -1,5 +1,7 @@
 //! The events of an append, and the conditions under which they are stored.
 
+use std::collections::HashMap;
+
 use super::{Event, Query};
 use crate::sync::Arc;
 use crate::{ErrorKind, Offset, Result};
@@ -42,9 +44,24 @@ pub struct Append {
 /// The events for one stream.
 #[derive(Clone, Debug)]
 pub(super) struct Part {
+    /// Empty for events without a stream.
     pub(super) stream: Arc<str>,
+    has_stream: bool,
+    /// How many events the parts before this one have for the stream.
+    earlier: u64,
     pub(super) expected: Expected,
     pub(super) events: Vec<Event>,
+}
+
+impl Part {
+    pub(super) fn has_stream(&self) -> bool {
+        self.has_stream
+    }
+
+    /// Returns the version of the stream after `count` events of this part, if it was `stored` before the append.
+    pub(super) fn version_after(&self, stored: u64, count: usize) -> u64 {
+        if self.has_stream { stored + self.earlier + count as u64 } else { 0 }
+    }
 }
 
 /// The append fails if the query means an event at `from` or after it.
@@ -54,6 +71,11 @@ pub(super) struct Condition {
     pub(super) from: Offset,
 }
 
+/// Returns the position after this one, or the first position.
+pub(super) fn first_after(position: impl Into<Option<Offset>>) -> Offset {
+    position.into().map_or(0, |position| position.saturating_add(1).max(0))
+}
+
 impl Append {
     /// Creates an append without events.
     pub fn new() -> Append {
@@ -61,7 +83,7 @@ impl Append {
     }
 
     /// Adds events for a stream, which must have the expected version. Without events, only the version is
-    /// checked. Each stream can be named once.
+    /// checked. If the stream was named before, the version includes the events that were added there.
     #[must_use]
     pub fn to(
         mut self,
@@ -70,7 +92,23 @@ impl Append {
         events: impl IntoIterator<Item = Event>,
     ) -> Append {
         let (stream, expected) = (stream.as_ref().into(), expected.into());
-        self.parts.push(Part { stream, expected, events: events.into_iter().collect() });
+        self.parts.push(Part {
+            stream,
+            has_stream: true,
+            earlier: 0,
+            expected,
+            events: Vec::from_iter(events),
+        });
+        self
+    }
+
+    /// Adds events that belong to no stream. Queries find them by their tags and kinds.
+    #[must_use]
+    pub fn without_stream(mut self, events: impl IntoIterator<Item = Event>) -> Append {
+        let (stream, expected, events) = ("".into(), Expected::Any, Vec::from_iter(events));
+        if !events.is_empty() {
+            self.parts.push(Part { stream, has_stream: false, earlier: 0, expected, events });
+        }
         self
     }
 
@@ -79,23 +117,38 @@ impl Append {
     /// position.
     #[must_use]
     pub fn unless(mut self, query: Query, after: impl Into<Option<Offset>>) -> Append {
-        let from = after.into().map_or(0, |after| after.saturating_add(1).max(0));
-        self.conditions.push(Condition { query, from });
+        self.conditions.push(Condition { query, from: first_after(after) });
         self
     }
 
-    pub(super) fn check(&self) -> Result<()> {
+    pub(super) fn has_events(&self) -> bool {
+        self.parts.iter().any(|part| !part.events.is_empty())
+    }
+
+    /// Checks the append. Afterwards each part expects the version that its stream has before the whole append.
+    pub(super) fn prepare(&mut self) -> Result<()> {
         let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
-        if self.parts.iter().all(|part| part.events.is_empty()) {
-            return refuse("an append to an event store needs at least one event");
+        if self.parts.is_empty() && self.conditions.is_empty() {
+            return refuse("an append to an event store needs an event, a version or a condition");
         }
-        if self.parts.iter().any(|part| part.stream.is_empty()) {
+        if self.parts.iter().any(|part| part.has_stream && part.stream.is_empty()) {
             return refuse("a stream of an event store needs a name");
         }
-        let mut streams: Vec<&str> = self.parts.iter().map(|part| &*part.stream).collect();
-        streams.sort_unstable();
-        if streams.windows(2).any(|pair| pair.first() == pair.last()) {
-            return refuse("an append to an event store can name each stream only once");
+        let mut added: HashMap<Arc<str>, u64> = HashMap::new();
+        for part in self.parts.iter_mut().filter(|part| part.has_stream) {
+            let added = added.entry(Arc::clone(&part.stream)).or_default();
+            part.earlier = *added;
+            *added += part.events.len() as u64;
+            part.expected = match part.expected {
+                Expected::Exactly(version) if version < part.earlier => {
+                    return refuse(
+                        "the version of a stream that an append names again must count its earlier events",
+                    );
+                }
+                Expected::Exactly(version) => Expected::Exactly(version - part.earlier),
+                Expected::Exists if part.earlier > 0 => Expected::Any,
+                expected => expected,
+            };
         }
         self.parts.iter().flat_map(|part| &part.events).try_for_each(Event::check)
     }

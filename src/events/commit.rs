@@ -17,6 +17,7 @@ use std::ops::Range;
 use super::append::{Append, Condition, Expected, Part};
 use super::event::{KIND, TAG, VERSION};
 use super::heads::{Head, Heads, LogEnd, RecentEvent};
+use super::wait::{Wait, on_this_thread};
 use super::{Event, Events, RecordedEvent};
 use crate::cipher::Prepared;
 use crate::sync::{Arc, MutexGuard, callback};
@@ -41,9 +42,29 @@ struct Lookups {
     checked: Vec<Offset>,
 }
 
+/// The result of one attempt to append. All but the first need everything up to an offset to be committed.
+enum Attempt {
+    Again,
+    /// Others have written, so the heads of this generation are outdated.
+    Behind {
+        generation: u64,
+        end: LogEnd,
+    },
+    Conflict {
+        error: Error,
+        end: Offset,
+    },
+    /// An append without events has found what it expects.
+    Checked {
+        end: Offset,
+    },
+    Written(Range<Offset>),
+}
+
 impl Events {
     /// Appends events to a stream if it has the expected version, which is the number of its events. Either
-    /// all events are appended or none. When this returns, they are committed. Returns their positions.
+    /// all events are appended or none. When this returns, they are committed. Returns their positions. Without
+    /// events, only the version is checked.
     ///
     /// ```
     /// use logstead::events::{Event, Events, Expected};
@@ -63,7 +84,7 @@ impl Events {
     /// Nothing was appended with these errors:
     ///
     /// - [`ErrorKind::VersionConflict`] if the stream has another version
-    /// - [`ErrorKind::InvalidRecord`] if there are no events, or one of them is invalid
+    /// - [`ErrorKind::InvalidRecord`] or [`ErrorKind::UnencodableEvent`] if an event is invalid
     /// - [`ErrorKind::RecordTooLarge`] if the events together exceed `max.message.bytes` of the topic
     /// - [`ErrorKind::Full`], [`ErrorKind::StoreFull`], [`ErrorKind::TopicDeleted`], [`ErrorKind::Closed`] or
     ///   [`ErrorKind::ReadOnly`]
@@ -80,7 +101,8 @@ impl Events {
     }
 
     /// Appends events to one or several streams if all versions and conditions hold. Either everything is
-    /// appended or nothing. When this returns, it is committed. Returns the positions of the events.
+    /// appended or nothing. When this returns, it is committed. Returns the positions of the events. An append
+    /// without events only checks its versions and conditions, and returns an empty range.
     ///
     /// ```
     /// use logstead::events::{Append, Event, Events, Expected, Query};
@@ -101,80 +123,113 @@ impl Events {
     /// # Errors
     /// Returns [`ErrorKind::ConditionFailed`] if an event fails a condition, and the errors of
     /// [`Events::append`].
-    pub fn commit(&self, mut append: Append) -> Result<Range<Offset>> {
+    pub fn commit(&self, append: Append) -> Result<Range<Offset>> {
+        on_this_thread(self.commit_with(append, Wait::Thread))
+    }
+
+    /// Appends like [`Events::append`], from a task of any async runtime. See [`Events::commit_async`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::append`].
+    pub async fn append_async(
+        &self,
+        stream: impl AsRef<str>,
+        expected: impl Into<Expected>,
+        events: impl IntoIterator<Item = Event>,
+    ) -> Result<Range<Offset>> {
+        self.commit_async(Append::new().to(stream, expected, events)).await
+    }
+
+    /// Appends like [`Events::commit`], from a task of any async runtime. The task compares and writes. Then it sleeps
+    /// while the threads of the store sync for all tasks together. In a store with
+    /// [`Maintenance::Manual`](crate::admin::Maintenance::Manual), [`Store::maintain`](crate::Store::maintain) syncs.
+    ///
+    /// Nothing happens before the first poll. If the future is dropped after that, either all events are committed or
+    /// none: those that were written are not taken back, and those that were not written never will be.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::commit`].
+    pub async fn commit_async(&self, append: Append) -> Result<Range<Offset>> {
+        self.commit_with(append, Wait::Task).await
+    }
+
+    pub(super) async fn commit_with(&self, mut append: Append, wait: Wait) -> Result<Range<Offset>> {
         callback::check_outside("Events::commit")?;
-        append.check()?;
+        append.prepare()?;
+        let partition = &self.inner.partition;
         let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
-            if self.inner.partition.log()?.are_outdated(&keys)? {
+            if partition.log()?.are_outdated(&keys)? {
                 (keys, found) = (self.prepare_keys(&append)?, Lookups::default());
             }
-            let mut locked = self.lock()?;
-            // Nobody tells the heads when a key is deleted. The stream then gets another one.
-            let has_other_key = |part: &Part| {
-                locked
-                    .heads
-                    .of(&part.stream)
-                    .is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
-            };
-            if append.parts.iter().any(has_other_key) {
-                locked.heads.invalidate();
-            }
-            let heads = &locked.heads;
-            if heads.end != Some(self.log_end()?) {
-                let generation = heads.generation;
-                drop(locked);
-                self.catch_up(generation)?;
-                continue;
-            }
-            if found.generation != Some(heads.generation) {
-                let checked = append.conditions.iter().map(|condition| condition.from).collect();
-                found = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
-            }
-            let Some(versions) = self.versions(&append, heads, &found) else {
-                drop(locked);
-                self.look_up(&append, &mut found)?;
-                continue;
-            };
-            if let Some((conflict, met)) = self.conflict(&append, heads, &found, &versions) {
-                drop(locked);
-                self.inner.partition.wait_committed(met, None)?;
-                if self.is_forgotten(&conflict)? {
-                    self.inner.heads.lock().invalidate();
-                    continue;
+            match self.attempt(&mut append, &keys, &mut found)? {
+                Attempt::Again => {}
+                Attempt::Behind { generation, end } => {
+                    wait.until_committed(partition, end.offset).await?;
+                    let mut heads = self.inner.heads.lock();
+                    // If another thread was faster, there may be events again that are not committed.
+                    if heads.generation == generation {
+                        heads.reset(end);
+                    }
                 }
-                return Err(conflict);
-            }
-            let written = self.write(locked, &mut append, &versions, &keys);
-            match written.as_ref().map_err(Error::kind) {
-                // Somebody has written past this handle since the end was compared.
-                Err(ErrorKind::OffsetMismatch { .. }) => {}
-                Err(_) => return written,
-                Ok(offsets) => {
-                    let committed = self.inner.partition.wait_committed(offsets.end, None);
+                Attempt::Conflict { error, end } => {
+                    wait.until_committed(partition, end).await?;
+                    if !self.is_forgotten(&error)? {
+                        return Err(error);
+                    }
+                    self.inner.heads.lock().invalidate();
+                }
+                Attempt::Checked { end } => {
+                    return wait.until_committed(partition, end).await.map(|()| end..end);
+                }
+                Attempt::Written(offsets) => {
+                    let committed = wait.until_committed(partition, offsets.end).await;
                     if committed.is_err() {
                         self.inner.heads.lock().invalidate();
                     }
-                    return committed.and(written);
+                    return committed.map(|()| offsets);
                 }
             }
+        }
+    }
+
+    /// Compares and writes, or finds out what has to be done first.
+    fn attempt(&self, append: &mut Append, keys: &Prepared, found: &mut Lookups) -> Result<Attempt> {
+        let mut locked = self.lock()?;
+        // Nobody tells the heads when a key is deleted. The stream then gets another one.
+        let has_other_key = |part: &Part| {
+            locked.heads.of(&part.stream).is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
+        };
+        if append.parts.iter().any(has_other_key) {
+            locked.heads.invalidate();
+        }
+        let (heads, end) = (&locked.heads, self.log_end()?);
+        if heads.end != Some(end) {
+            return Ok(Attempt::Behind { generation: heads.generation, end });
+        }
+        if found.generation != Some(heads.generation) {
+            let checked = append.conditions.iter().map(|condition| condition.from).collect();
+            *found = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };
+        }
+        let Some(versions) = self.versions(append, heads, found) else {
+            drop(locked);
+            return self.look_up(append, found).map(|()| Attempt::Again);
+        };
+        if let Some((error, end)) = self.conflict(append, heads, found, &versions) {
+            return Ok(Attempt::Conflict { error, end });
+        }
+        if !append.has_events() {
+            return Ok(Attempt::Checked { end: end.offset });
+        }
+        match self.write(locked, append, &versions, keys) {
+            // Somebody has written past this handle since the end was compared.
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(Attempt::Again),
+            written => written.map(Attempt::Written),
         }
     }
 
     fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
         self.inner.partition.log()?.prepare_keys(append.parts.iter().map(|part| part.stream.as_bytes()))
-    }
-
-    /// Waits until everything is committed that others have written, and forgets what is outdated.
-    fn catch_up(&self, generation: u64) -> Result<()> {
-        let end = self.log_end()?;
-        self.inner.partition.wait_committed(end.offset, None)?;
-        let mut heads = self.inner.heads.lock();
-        // If another thread was faster, there may be events again that are not committed.
-        if heads.generation == generation {
-            heads.reset(end);
-        }
-        Ok(())
     }
 
     fn lock(&self) -> Result<HeadsGuard<'_>> {
@@ -193,14 +248,17 @@ impl Events {
         if !found.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
-        let head = |part: &Part| heads.of(&part.stream).or_else(|| found.heads.get(&part.stream).copied());
+        let head = |part: &Part| match part.has_stream() {
+            true => heads.of(&part.stream).or_else(|| found.heads.get(&part.stream).copied()),
+            false => Some(Head::default()),
+        };
         append.parts.iter().map(head).collect()
     }
 
     /// Reads from the log what is not remembered, without a lock.
     fn look_up(&self, append: &Append, found: &mut Lookups) -> Result<()> {
         for part in &append.parts {
-            if !found.heads.contains_key(&part.stream) {
+            if part.has_stream() && !found.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
                 let head =
                     last.map(|last| Head { version: last.version(), end: last.position() + 1, key: None });
@@ -272,10 +330,8 @@ impl Events {
         let (topic, partition) = (&self.inner.topic, &self.inner.partition);
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         let numbered = append.parts.iter().zip(versions).flat_map(|(part, head)| {
-            part.events
-                .iter()
-                .zip(head.version + 1..)
-                .map(move |(event, version)| (part, event, version.to_string()))
+            let version = move |count| part.version_after(head.version, count).to_string();
+            part.events.iter().zip(1..).map(move |(event, count)| (part, event, version(count)))
         });
         let numbered: Vec<(&Part, &Event, String)> = numbered.collect();
         let headers: Vec<Vec<Header<'_>>> =
@@ -289,7 +345,7 @@ impl Events {
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
         let new = append.parts.iter().zip(versions).filter(|(part, _)| !part.events.is_empty());
         let new = new.map(|(part, head)| {
-            let version = head.version + part.events.len() as u64;
+            let version = part.version_after(head.version, part.events.len());
             (
                 Arc::clone(&part.stream),
                 Head { version, end: offsets.end, key: keys.id_of(part.stream.as_bytes()) },

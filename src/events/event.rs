@@ -2,7 +2,7 @@
 //!
 //! An event is a record of the topic. Its key is the stream, its value the data. The headers `type`, `version`
 //! and `tag` have the kind, the number in the stream, and the tags, as text. So any program that reads Kafka's
-//! format can read an event store.
+//! format can read an event store. An event without a stream has an empty key and the version 0.
 
 use crate::{Error, ErrorKind, Offset, RecordRef, Result, SharedRecord};
 
@@ -28,6 +28,8 @@ pub struct Event {
     pub(super) tags: Vec<String>,
     pub(super) headers: Vec<(String, Vec<u8>)>,
     pub(super) timestamp_ms: Option<i64>,
+    /// The type of a value that could not be encoded, and the reason. The append returns this as its error.
+    pub(super) unencodable: Option<(&'static str, String)>,
 }
 
 impl Event {
@@ -39,6 +41,7 @@ impl Event {
             tags: Vec::new(),
             headers: Vec::new(),
             timestamp_ms: None,
+            unencodable: None,
         }
     }
 
@@ -66,6 +69,9 @@ impl Event {
     }
 
     pub(super) fn check(&self) -> Result<()> {
+        if let Some((event_type, why)) = self.unencodable.clone() {
+            return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
+        }
         let reserved = self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
         let why = match reserved {
             true => "the header names type, version and tag are reserved in event stores",
@@ -100,12 +106,13 @@ impl RecordedEvent {
         self.record.record().offset()
     }
 
-    /// Returns the stream.
+    /// Returns the stream. It is empty if the event has none.
     pub fn stream(&self) -> &str {
         text(self.record.record().key())
     }
 
-    /// Returns the number of the event in its stream. The first event has version 1.
+    /// Returns the number of the event in its stream. The first event has version 1. It is 0 if the event has no
+    /// stream.
     pub fn version(&self) -> u64 {
         self.version
     }
@@ -126,6 +133,11 @@ impl RecordedEvent {
         headers.filter(|header| header.key == TAG).map(|header| text(header.value))
     }
 
+    /// Returns the value of a header that [`Event::header`] has added. If it was added twice, this is the last value.
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.record.record().headers().get(name)
+    }
+
     /// Returns the time in milliseconds since 1970.
     pub fn timestamp_ms(&self) -> i64 {
         self.record.record().timestamp_ms()
@@ -134,6 +146,12 @@ impl RecordedEvent {
     /// Returns the record in the topic, which also has the headers.
     pub fn record(&self) -> RecordRef<'_> {
         self.record.record()
+    }
+
+    /// Returns the error for an event that the program cannot decode.
+    pub(super) fn undecodable(&self, why: &dyn std::fmt::Display) -> Error {
+        let (store, kind) = (self.record().topic().to_owned(), self.kind().to_owned());
+        ErrorKind::UnknownEvent { store, position: self.position(), kind, why: why.to_string() }.into()
     }
 }
 

@@ -27,7 +27,9 @@
 
 mod aggregate;
 mod append;
+mod bookmark;
 mod cache;
+mod command;
 mod commit;
 mod derived;
 mod erase;
@@ -36,19 +38,32 @@ mod heads;
 mod query;
 mod read;
 mod snapshot;
+mod streams;
 mod subscription;
+mod turns;
+#[cfg(feature = "serde")]
+mod typed;
 mod view;
+mod wait;
 
 use crate::sync::{Arc, Mutex, Rank};
 use crate::{Partition, Result, Store, Topic, TopicConfig};
 
 pub use aggregate::{Aggregate, Aggregates, Loaded, given};
 pub use append::{Append, Expected};
+pub use bookmark::Bookmark;
+pub use command::{Command, Outcome};
 pub use event::{Event, RecordedEvent};
 use heads::Heads;
 pub use query::Query;
 pub use read::EventIter;
-pub use subscription::{Progress, Subscription};
+pub use snapshot::{Snapshot, Snapshots};
+use streams::StreamNames;
+pub use streams::Streams;
+pub use subscription::{AsyncSubscription, Progress, Subscription};
+use turns::Turns;
+#[cfg(feature = "serde")]
+pub use typed::{EventType, TypedAggregate};
 pub use view::*;
 
 // The earlier names.
@@ -72,6 +87,8 @@ struct EventsInner {
     /// Whether the index also knows the kinds of events.
     kinds_are_indexed: bool,
     heads: Mutex<Heads>,
+    turns: Turns,
+    stream_names: Mutex<StreamNames>,
 }
 
 impl Events {
@@ -112,7 +129,8 @@ impl Events {
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
         let heads = Mutex::ranked(Rank::EventHeads, Heads::new());
-        let inner = EventsInner { store: store.clone(), topic, partition, kinds_are_indexed, heads };
+        let (store, turns, stream_names) = (store.clone(), Turns::default(), Mutex::default());
+        let inner = EventsInner { store, topic, partition, kinds_are_indexed, heads, turns, stream_names };
         Ok(Events { inner: Arc::new(inner) })
     }
 

@@ -9,20 +9,24 @@
 /// let account = Query::stream("account-1");
 /// // Events that have one of these kinds and all of these tags.
 /// let seat = Query::matching(["taken", "released"], ["flight:LH400", "seat:12A"]);
+/// // The same with any kind of strings.
+/// assert_eq!(seat, Query::kinds(["taken", "released"]).with_tags(["flight:LH400".into(), format!("seat:{}A", 12)]));
 /// // Events that one of both means.
 /// let either = account.or(seat);
 /// # let _ = (all, either);
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Query {
     /// An event is meant if one of them matches.
     pub(super) items: Vec<Item>,
 }
 
 /// Matches events that satisfy all that is given.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct Item {
     pub(super) stream: Option<String>,
+    /// The beginning of the stream's name.
+    prefix: String,
     /// One of them; none means any.
     pub(super) kinds: Vec<String>,
     /// All of them.
@@ -47,15 +51,29 @@ impl Query {
         Query { items: vec![Item { stream: Some(stream.into()), ..Item::default() }] }
     }
 
+    /// Means the events of all streams whose names begin with `prefix`. No index finds these, so reading them takes
+    /// as long as reading all events, unless the query also has a tag.
+    pub fn stream_prefix(prefix: impl Into<String>) -> Query {
+        Query { items: vec![Item { prefix: prefix.into(), ..Item::default() }] }
+    }
+
+    /// Means the events that have one of these kinds. Without kinds, all events are meant.
+    pub fn kinds(kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        Query::all().with_kinds(kinds)
+    }
+
+    /// Means the events that have all of these tags.
+    pub fn tags(tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        Query::all().with_tags(tags)
+    }
+
     /// Means the events that have one of these kinds and all of these tags. Without kinds, events of every
     /// kind are meant; without tags, the tags do not matter.
     pub fn matching<'a>(
         kinds: impl IntoIterator<Item = &'a str>,
         tags: impl IntoIterator<Item = &'a str>,
     ) -> Query {
-        let kinds = kinds.into_iter().map(str::to_owned).collect();
-        let tags = tags.into_iter().map(str::to_owned).collect();
-        Query { items: vec![Item { stream: None, kinds, tags }] }
+        Query::kinds(kinds).with_tags(tags)
     }
 
     /// Means the events of both queries.
@@ -65,15 +83,45 @@ impl Query {
         self
     }
 
+    /// Means those events of this query that have one of these kinds. Without kinds, the query stays as it is.
+    #[must_use]
+    pub fn with_kinds(mut self, kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        let kinds = owned(kinds);
+        if !kinds.is_empty() {
+            self.items.retain_mut(|item| {
+                item.kinds = kinds.iter().filter(|kind| item.has_kind(kind)).cloned().collect();
+                !item.kinds.is_empty()
+            });
+        }
+        self
+    }
+
+    /// Means those events of this query that have all of these tags.
+    #[must_use]
+    pub fn with_tags(mut self, tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        let tags = owned(tags);
+        self.items.iter_mut().for_each(|item| item.tags.extend_from_slice(&tags));
+        self
+    }
+
     pub(super) fn matches(&self, event: &impl EventFields) -> bool {
         self.items.iter().any(|item| item.matches(event))
     }
 }
 
+fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    texts.into_iter().map(|text| text.as_ref().to_owned()).collect()
+}
+
 impl Item {
+    fn has_kind(&self, kind: &str) -> bool {
+        self.kinds.is_empty() || self.kinds.iter().any(|own| own == kind)
+    }
+
     fn matches(&self, event: &impl EventFields) -> bool {
         self.stream.as_ref().is_none_or(|stream| stream == event.stream())
-            && (self.kinds.is_empty() || self.kinds.iter().any(|kind| kind == event.kind()))
+            && (self.prefix.is_empty() || event.stream().starts_with(&self.prefix))
+            && (self.kinds.is_empty() || self.has_kind(event.kind()))
             && self.tags.iter().all(|tag| event.has_tag(tag))
     }
 }

@@ -1,7 +1,7 @@
 //! Reading events in the order of their positions, from either end.
 //!
-//! A query becomes one list of records for each stream, tag or kind that the index knows. [`EventIter`] merges
-//! the lists and leaves out what the query does not mean.
+//! Each alternative of a query becomes a list of records: that of its stream, of one of its tags, or of its kinds,
+//! whichever is the shortest in the index. [`EventIter`] merges the lists and leaves out what the query does not mean.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, Range, RangeBounds};
@@ -9,13 +9,18 @@ use std::ops::{Bound, Range, RangeBounds};
 use super::event::{KIND, TAG};
 use super::query::Item;
 use super::{Events, Query, RecordedEvent};
+use crate::log::SearchTerm;
 use crate::types::offset_range;
-use crate::{KeyRecords, Offset, Partition, Records, Result, SharedRecord};
+use crate::{IsolationLevel, KeyRecords, Offset, Partition, Records, Result, SharedRecord};
 
 /// How many bytes are read at once where no index helps.
 const SCAN_BYTES: usize = 256 * 1024;
 /// How many positions are read at once from the end, where no index helps.
 const SCAN_POSITIONS: Offset = 256;
+/// Lists are counted up to each of these lengths in turn, until one of them is shorter.
+const COUNT_LIMITS: [usize; 3] = [16, 256, 4_096];
+/// A version this close to the end of its stream is found by reading backwards.
+const NEAR_END: u64 = 16;
 
 impl Events {
     /// Returns an iterator over the committed events that a query means, at these positions. `rev()` returns the
@@ -60,17 +65,71 @@ impl Events {
     fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
         let partition = &self.inner.partition;
         let mut add = |source| lists.push(List { source, front: None, back: None });
-        match (&item.stream, item.tags.first()) {
-            (Some(stream), _) => add(Source::Indexed(partition.of_key(stream, positions.clone())?)),
-            (None, Some(tag)) => add(Source::Indexed(partition.of_header(TAG, tag, positions.clone())?)),
-            (None, None) if self.inner.kinds_are_indexed && !item.kinds.is_empty() => {
-                for kind in &item.kinds {
-                    add(Source::Indexed(partition.of_header(KIND, kind, positions.clone())?));
-                }
-            }
-            (None, None) => add(Source::FullScan(FullScan::new(partition, positions.clone()))),
+        let Some(terms) = self.shortest(self.searches(item), positions)? else {
+            add(Source::FullScan(FullScan::new(partition, positions.clone())));
+            return Ok(());
+        };
+        for term in terms {
+            let found =
+                partition.log()?.key_index().find(term, positions.clone(), IsolationLevel::ReadUncommitted);
+            add(Source::Indexed(found?));
         }
         Ok(())
+    }
+
+    /// Returns the ways in which the index can find all events of an item. Each is a search for any of some values.
+    fn searches(&self, item: &Item) -> Vec<Vec<SearchTerm>> {
+        let header =
+            |name: &str, value: &String| SearchTerm::Header(name.to_owned(), value.as_bytes().to_vec());
+        let stream = item.stream.iter().map(|stream| vec![SearchTerm::Key(stream.as_bytes().to_vec())]);
+        let tags = item.tags.iter().map(|tag| vec![header(TAG, tag)]);
+        let has_kinds = self.inner.kinds_are_indexed && !item.kinds.is_empty();
+        let kinds = has_kinds.then(|| item.kinds.iter().map(|kind| header(KIND, kind)).collect());
+        stream.chain(tags).chain(kinds).collect()
+    }
+
+    /// Returns the search with the fewest entries in the index.
+    fn shortest(
+        &self,
+        mut searches: Vec<Vec<SearchTerm>>,
+        positions: &Range<Offset>,
+    ) -> Result<Option<Vec<SearchTerm>>> {
+        if searches.len() <= 1 {
+            return Ok(searches.pop());
+        }
+        let log = self.inner.partition.log()?;
+        let mut best = (usize::MAX, 0);
+        for limit in COUNT_LIMITS {
+            best.0 = usize::MAX;
+            for (number, terms) in searches.iter().enumerate() {
+                let counts = terms.iter().map(|term| log.key_index().count(term, positions.clone(), limit));
+                best = best.min((counts.sum::<Result<usize>>()?, number));
+            }
+            if best.0 < limit {
+                break;
+            }
+        }
+        Ok(Some(searches.swap_remove(best.1)))
+    }
+
+    /// Returns the position of the last committed event, or `None` if there is none.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::read`].
+    pub fn last_position(&self) -> Result<Option<Offset>> {
+        Ok(self.read(&Query::all(), ..)?.next_back().transpose()?.map(|last| last.position()))
+    }
+
+    /// Returns the committed event at a position, or `None` if there is none.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::read`].
+    pub fn get(&self, position: Offset) -> Result<Option<RecordedEvent>> {
+        let partition = &self.inner.partition;
+        if !(partition.try_log_start_offset()?..partition.try_high_watermark()?).contains(&position) {
+            return Ok(None);
+        }
+        Ok(partition.get(position)?.and_then(RecordedEvent::new))
     }
 
     /// Returns an iterator over the events of a stream with these versions. The first event has version 1.
@@ -107,32 +166,31 @@ impl Events {
         self.read(&query, start..end.max(start))
     }
 
-    /// Returns the position of the first event of a stream that has this version or a later one. Searches from
-    /// the nearer end.
+    /// Returns the position of the first event of a stream that has this version or a later one. This is a binary
+    /// search in the positions.
     fn position_of(&self, stream: &Query, version: u64) -> Result<Offset> {
         let mut reading = self.read(stream, ..)?;
-        let Some(last) = reading.next_back().transpose()? else { return Ok(Offset::MAX) };
-        if last.version() < version {
-            return Ok(Offset::MAX);
-        }
-        if version <= last.version() / 2 {
-            for event in reading {
-                let event = event?;
-                if event.version() >= version {
-                    return Ok(event.position());
-                }
+        let last = reading.next_back().transpose()?.filter(|last| last.version() >= version);
+        let Some(mut found) = last else { return Ok(Offset::MAX) };
+        if found.version() - version <= NEAR_END {
+            while found.version() > version
+                && let Some(before) =
+                    reading.next_back().transpose()?.filter(|event| event.version() >= version)
+            {
+                found = before;
             }
-            return Ok(last.position());
+            return Ok(found.position());
         }
-        let mut found = last.position();
-        for event in reading.rev() {
-            let event = event?;
-            if event.version() < version {
-                break;
+        // Any better event is at these positions.
+        let mut open = 0..found.position();
+        while found.version() > version && !open.is_empty() {
+            let middle = open.start.midpoint(open.end);
+            match self.read(stream, middle..open.end)?.next().transpose()? {
+                Some(event) if event.version() < version => open.start = event.position() + 1,
+                event => (found, open.end) = (event.unwrap_or(found), middle),
             }
-            found = event.position();
         }
-        Ok(found)
+        Ok(found.position())
     }
 }
 

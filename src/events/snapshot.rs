@@ -5,37 +5,69 @@
 //! | not encrypted | `<event store>.snapshots` | the stream, a zero byte, and the name of the snapshots |
 //! | encrypted | `<event store>.snapshots.<name>` | the stream, so that its snapshots are forgotten with it |
 //!
-//! A snapshot has the version, the position and a checksum of the last event that it includes, so that it can be
+//! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
 //! compared with the event store. Snapshots of earlier versions of this crate have no checksum.
 
 use super::Events;
 use crate::sync::Arc;
-use crate::{Acks, CleanupPolicy, Durability, Offset, Partition, Record, Result, Topic, TopicConfig, header};
+use crate::{
+    Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig, header,
+};
 
 const VERSION: &str = "version";
 const NEXT: &str = "next";
 const SUM: &str = "sum";
 
+/// The last snapshot of each stream, or of any other key, for programs that build their state without
+/// [`Aggregates`](super::Aggregates). Created by [`Events::snapshots`].
+///
+/// Snapshots are disposable: nothing waits for a sync, and a power cut can take the last ones. [`Events::erase`] erases
+/// those whose key is the name of the stream.
+///
+/// ```
+/// use logstead::events::{Event, Events};
+///
+/// let events = Events::open(&logstead::Store::in_memory()?, "bank")?;
+/// events.append("account-1", 0, [Event::new("deposited", "50"), Event::new("deposited", "20")])?;
+/// let balances = events.snapshots("balances")?;
+/// assert!(balances.save("account-1", 2, b"70")?);
+/// assert!(!balances.save("account-1", 1, b"50")?); // a slower thread
+/// let last = balances.load("account-1").unwrap();
+/// assert_eq!((last.version, last.state), (2, b"70".to_vec()));
+/// # Ok::<(), logstead::Error>(())
+/// ```
 #[derive(Clone, Debug)]
-pub(super) struct Snapshots {
+pub struct Snapshots {
     events: Events,
     topic: Topic,
     partition: Partition,
     /// The end of each key, behind the name of the stream.
     suffix: Arc<str>,
-    every: u64,
 }
 
-/// The state of an aggregate, and the place of the last event that it includes.
-pub(super) struct Snapshot {
-    pub(super) version: u64,
-    /// The position after that event.
+/// A stored state, returned by [`Snapshots::load`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The version with which it was saved.
+    pub version: u64,
+    /// The position after the last event that it can include.
     pub(super) next: Offset,
-    pub(super) state: Vec<u8>,
+    /// The bytes that were saved.
+    pub state: Vec<u8>,
+}
+
+impl Events {
+    /// Opens the snapshots with this name. See [`Aggregates::snapshots`](super::Aggregates::snapshots) for their topic.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
+    pub fn snapshots(&self, name: &str) -> Result<Snapshots> {
+        Snapshots::open(self, name)
+    }
 }
 
 impl Snapshots {
-    pub(super) fn open(events: &Events, name: &str, every: u64) -> Result<Snapshots> {
+    fn open(events: &Events, name: &str) -> Result<Snapshots> {
         // A lost snapshot is no loss, so nothing waits for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
@@ -46,42 +78,62 @@ impl Snapshots {
         };
         let topic = events.inner.store.open_topic(&topic, config)?;
         let partition = topic.partition(0)?;
-        Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into(), every: every.max(1) })
-    }
-
-    pub(super) fn every(&self) -> u64 {
-        self.every
+        Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into() })
     }
 
     fn key(&self, stream: &str) -> String {
         format!("{stream}{}", self.suffix)
     }
 
-    /// Returns the last snapshot of a stream. If there is none that can be read, or if its last event was lost, the
-    /// events are read instead.
-    pub(super) fn last(&self, stream: &str) -> Option<Snapshot> {
-        let found = self.partition.last_of(&self.key(stream)).ok()??;
+    /// Returns the last snapshot of a key. Returns `None` if there is none that can be read, or if the event store has
+    /// lost events that it had when the snapshot was saved. Read the events instead then.
+    pub fn load(&self, key: &str) -> Option<Snapshot> {
+        let found = self.partition.last_of(&self.key(key)).ok()??;
         let record = found.record();
         let number =
             |name: &str| std::str::from_utf8(record.headers().get(name)?).ok()?.parse::<Offset>().ok();
-        let version = u64::try_from(number(VERSION)?).ok().filter(|version| *version > 0)?;
-        let next = number(NEXT).filter(|next| *next > 0)?;
-        if record.headers().get(SUM).is_some()
-            && number(SUM)? != i64::from(self.events.sum_before(next).ok()??)
-        {
+        let version = std::str::from_utf8(record.headers().get(VERSION)?).ok()?.parse().ok()?;
+        let next = number(NEXT).filter(|next| *next >= 0)?;
+        if record.headers().get(SUM).is_some() && number(SUM)? != i64::from(self.sum_before(next).ok()??) {
             return None;
         }
         Some(Snapshot { version, next, state: record.value()?.to_vec() })
     }
 
-    /// Stores a snapshot. Errors are ignored, because the events are stored already.
-    pub(super) fn save(&self, stream: &str, saved: &Snapshot) {
-        let (key, version, next) = (self.key(stream), saved.version.to_string(), saved.next.to_string());
-        let Ok(Some(sum)) = self.events.sum_before(saved.next) else { return };
+    /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
+    /// [`Snapshots::load`] returns a snapshot with this version or a later one.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::append`].
+    pub fn save(&self, key: &str, version: u64, state: &[u8]) -> Result<bool> {
+        let last = self.events.last_position()?;
+        let snapshot = Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec() };
+        loop {
+            let end = self.partition.try_log_end_offset()?;
+            if self.load(key).is_some_and(|stored| stored.version >= version) {
+                return Ok(false);
+            }
+            match self.write(key, &snapshot, Some(end)) {
+                Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {}
+                written => return written,
+            }
+        }
+    }
+
+    /// Stores a snapshot. Returns `false` if its last event was erased meanwhile.
+    pub(super) fn write(&self, key: &str, saved: &Snapshot, expected_end: Option<Offset>) -> Result<bool> {
+        let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
+        let Some(sum) = self.sum_before(saved.next)? else { return Ok(false) };
         let sum = sum.to_string();
         let headers = [header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
-        let _ = self.events.append_derived(&self.partition, [record].into_iter(), None, Acks::Leader);
+        self.events
+            .append_derived(&self.partition, [record].into_iter(), expected_end, Acks::Leader)
+            .map(|_| true)
+    }
+
+    fn sum_before(&self, next: Offset) -> Result<Option<u32>> {
+        if next == 0 { Ok(Some(0)) } else { self.events.sum_before(next) }
     }
 }
 

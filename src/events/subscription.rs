@@ -8,12 +8,16 @@
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::future::poll_fn;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use super::append::first_after;
 use super::read::shared;
-use super::{Events, Query, RecordedEvent};
+use super::{Bookmark, Events, Query, RecordedEvent};
+use crate::group::OFFSETS_TOPIC;
 use crate::sync::{Arc, Condvar, Mutex};
-use crate::{AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Offset, Result, Waker};
+use crate::{AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Offset, Records, Result, Waker};
 
 /// How long one poll waits. Between two polls the subscription notices that its group has given it the events.
 const POLL: Duration = Duration::from_secs(1);
@@ -25,7 +29,7 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 /// [`Events::subscribe`] and [`Events::follow`].
 ///
 /// As an iterator it waits for events. It ends when its [`Waker`] is used or the store is closed. Asking for the next
-/// event says that the previous one is handled.
+/// event says that the previous one is handled. Async code uses [`Subscription::into_async`].
 pub struct Subscription {
     events: Events,
     query: Query,
@@ -88,7 +92,8 @@ impl Events {
     }
 
     /// Follows the events after a position, for a program that stores the position itself. If it stores it together
-    /// with the results, each event takes effect exactly once. `None` begins with the first event.
+    /// with the results, each event takes effect exactly once. `None` begins with the first event. A position does not show
+    /// whether the store was restored from a backup since; [`Events::follow_from`] notices that.
     ///
     /// ```
     /// use std::time::Duration;
@@ -113,13 +118,45 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Store::consumer`](crate::Store::consumer).
     pub fn follow(&self, query: Query, after: impl Into<Option<Offset>>) -> Result<Subscription> {
-        let from = after.into().map_or(0, |after| after.saturating_add(1).max(0));
         // A position that does not exist is an error. The results do not belong to this event store then.
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);
         let mut consumer = self.inner.store.consumer_with(config)?;
         consumer.assign([(self.name(), 0)])?;
-        consumer.seek(self.name(), 0, from)?;
+        consumer.seek(self.name(), 0, first_after(after))?;
         Ok(Subscription::new(self, query, consumer, false))
+    }
+
+    /// Follows the events after a bookmark like [`Events::follow`], if the event store still has the event of the
+    /// bookmark. `None` begins with the first event. See [`Bookmark`].
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownBookmark`] if the event is lost, and the errors of [`Events::get`] and
+    /// [`Events::follow`].
+    pub fn follow_from(&self, query: Query, after: impl Into<Option<Bookmark>>) -> Result<Subscription> {
+        let after = after.into();
+        after.map_or(Ok(()), |after| after.check(self))?;
+        self.follow(query, after.map(|after| after.position()))
+    }
+
+    /// Returns the stored position of a subscription with a name: it has handled all events up to this position.
+    /// Returns `None` if it begins with the first event.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::committed`](crate::Group::committed).
+    pub fn subscription_position(&self, name: &str) -> Result<Option<Offset>> {
+        let stored = self.inner.store.group(name).committed()?;
+        let next = stored.into_iter().find(|(at, _)| *at.topic == *self.name()).map(|(_, next)| next.offset);
+        Ok(next.filter(|next| *next > 0).map(|next| next - 1))
+    }
+
+    /// Makes the next subscription with this name continue after a position, or with `None` at the first event. When
+    /// this returns, the position is durable.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::commit_offsets`](crate::Group::commit_offsets). It refuses a position after the
+    /// last event, and any position while a subscription with this name is reading.
+    pub fn set_subscription_position(&self, name: &str, after: impl Into<Option<Offset>>) -> Result<()> {
+        self.inner.store.group(name).driven().commit_offsets([(self.name(), 0, first_after(after))])
     }
 }
 
@@ -147,10 +184,7 @@ impl Subscription {
     /// [`Consumer::commit_async`](crate::Consumer::commit_async). The next call tries again.
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
         let deadline = Instant::now().checked_add(timeout);
-        self.mark_handled();
-        if self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL {
-            self.store_position()?;
-        }
+        self.begin_next()?;
         // The first poll does not wait, so that the progress is right while the others do.
         let mut wait = Duration::ZERO;
         while self.ready.is_empty() {
@@ -159,13 +193,50 @@ impl Subscription {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
                 records => records?,
             };
-            self.read_to = self.consumer.position(self.events.name(), 0).ok();
-            let events = shared(&records).filter_map(RecordedEvent::new);
-            self.ready.extend(events.filter(|event| self.query.matches(event)));
-            self.mark_handled();
+            self.take_in(&records);
             wait = deadline.map_or(POLL, |end| end.saturating_duration_since(Instant::now())).min(POLL);
             if records.is_empty() && wait.is_zero() {
                 return Ok(None);
+            }
+        }
+        Ok(self.ready.pop_front())
+    }
+
+    /// Returns the subscription in the form that async code awaits.
+    pub fn into_async(self) -> AsyncSubscription {
+        AsyncSubscription(self)
+    }
+
+    /// Marks the previous event as handled, and stores the position if that is due.
+    fn begin_next(&mut self) -> Result<()> {
+        self.mark_handled();
+        let is_due = self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL;
+        if is_due { self.store_position() } else { Ok(()) }
+    }
+
+    /// Keeps the events of a poll that the query means.
+    fn take_in(&mut self, records: &Records) {
+        self.read_to = self.consumer.position(self.events.name(), 0).ok();
+        let events = shared(records).filter_map(RecordedEvent::new);
+        self.ready.extend(events.filter(|event| self.query.matches(event)));
+        self.mark_handled();
+    }
+
+    /// Returns the next event, or wakes the task when there may be one.
+    fn poll_event(&mut self, cx: &mut Context<'_>) -> Result<Option<RecordedEvent>> {
+        self.begin_next()?;
+        if self.ready.is_empty() {
+            self.store_position()?;
+            let records = match self.consumer.poll_ready(cx) {
+                Poll::Ready(records) => records?,
+                Poll::Pending => Records::default(),
+            };
+            self.take_in(&records);
+            if self.ready.is_empty() && records.is_empty() {
+                self.store_position()?;
+            } else if self.ready.is_empty() {
+                // Other tasks can run while many events are left out.
+                cx.waker().wake_by_ref();
             }
         }
         Ok(self.ready.pop_front())
@@ -240,6 +311,79 @@ impl Drop for Subscription {
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Subscription").field("query", &self.query).field("handled", &self.handled).finish()
+    }
+}
+
+/// A [`Subscription`] for a task of any async runtime, created by [`Subscription::into_async`]. It needs no thread.
+/// With the feature `futures` it is a `futures_core::Stream`.
+///
+/// ```
+/// use logstead::events::{Events, Query};
+///
+/// async fn print_orders(events: &Events) -> logstead::Result<()> {
+///     let mut feed = events.follow(Query::stream_prefix("order-"), None)?.into_async();
+///     while let Some(event) = feed.next().await {
+///         println!("{}", event?.kind());
+///     }
+///     Ok(())
+/// }
+/// ```
+#[derive(Debug)]
+pub struct AsyncSubscription(Subscription);
+
+impl AsyncSubscription {
+    /// Waits for the next event, and marks the previous one as handled. Returns `None` if the [`Waker`] was used or the
+    /// store is closed. Dropping the future loses no event.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::next_within`]. The next call tries again.
+    pub async fn next(&mut self) -> Option<Result<RecordedEvent>> {
+        poll_fn(|cx| self.poll_event(cx)).await
+    }
+
+    fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<RecordedEvent>>> {
+        match self.0.poll_event(cx) {
+            Ok(None) => Poll::Pending,
+            Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => Poll::Ready(None),
+            next => Poll::Ready(next.transpose()),
+        }
+    }
+
+    /// Stores the position like [`Subscription::commit`]. If the future is dropped after its first poll, the position
+    /// is stored nevertheless.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::commit`].
+    pub async fn commit(&mut self) -> Result<()> {
+        let subscription = &mut self.0;
+        subscription.mark_handled();
+        let Some(handled) = subscription.handled.filter(|_| subscription.is_named) else { return Ok(()) };
+        subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
+        subscription.committed = Some(handled);
+        let logs = subscription.events.inner.store.topic(OFFSETS_TOPIC)?.inner.opened_logs();
+        for (_, log) in logs {
+            log.committed(log.log_end()).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a handle that tells other threads which events were handled.
+    pub fn progress(&self) -> Progress {
+        self.0.progress()
+    }
+
+    /// Returns a handle with which another task or thread ends the current wait, or the next one.
+    pub fn waker(&self) -> Waker {
+        self.0.waker()
+    }
+}
+
+#[cfg(feature = "futures")]
+impl futures_core::Stream for AsyncSubscription {
+    type Item = Result<RecordedEvent>;
+
+    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.get_mut().poll_event(cx)
     }
 }
 

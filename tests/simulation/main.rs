@@ -9,7 +9,10 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/tasks.rs"]
+mod tasks;
 
+mod commands_crash;
 mod crash_states;
 mod damage;
 mod damage_unknown;

@@ -4,12 +4,18 @@ use std::collections::VecDeque;
 
 use crate::error::Result;
 use crate::log::Log;
-use crate::sync::{Arc, AtomicUsize, Mutex, Ordering, callback};
+use crate::sync::{Arc, AtomicUsize, Mutex, Oneshot, Ordering, callback};
 use crate::types::{Durability, Offset};
 
 /// Called once, with no lock held, when its records are committed or can no longer be.
 pub(crate) trait Completion: std::fmt::Debug + Send + Sync {
     fn complete(&self, outcome: Result<Durability>);
+}
+
+impl Completion for Oneshot<Result<()>> {
+    fn complete(&self, outcome: Result<Durability>) {
+        self.set(outcome.map(drop));
+    }
 }
 
 #[derive(Debug, Default)]
@@ -50,6 +56,22 @@ impl Log {
             completions.len.store(queue.waiting.len(), Ordering::SeqCst);
         }
         self.run_completions();
+    }
+
+    /// Waits like [`Log::wait_committed`] without blocking the thread: the maintenance threads sync, also if the
+    /// future is dropped.
+    #[cfg(feature = "events")]
+    pub(crate) async fn committed(self: &Arc<Self>, end: Offset) -> Result<()> {
+        if self.high_watermark() >= end {
+            return Ok(());
+        }
+        if self.env.is_read_only() {
+            return self.check_writable();
+        }
+        let outcome = Arc::new(Oneshot::default());
+        self.when_committed(end, Arc::clone(&outcome) as Arc<dyn Completion>);
+        self.ask_for_sync_once();
+        outcome.receive().await
     }
 
     /// Calls the completions whose outcome is known. If this thread has a [`callback::DelayedNotifications`], this

@@ -175,6 +175,14 @@ impl Log {
         self.env.flush.timer.wake();
     }
 
+    /// Like [`Log::ask_for_sync`], but wakes no thread if such a sync was asked for and has not begun.
+    #[cfg(feature = "events")]
+    pub(super) fn ask_for_sync_once(&self) {
+        if self.flush.unsynced.since_ms.load(Ordering::SeqCst) != AT_ONCE {
+            self.ask_for_sync();
+        }
+    }
+
     /// Has the maintenance threads sync the log after this time, unless another sync comes first. To be called
     /// after an append. Has no effect in a `PageCache` topic.
     pub(crate) fn ask_for_sync_within(&self, wait: Duration) {

@@ -1,5 +1,5 @@
 //! Event stores under load: many threads append to the same streams, and afterwards every answer that they got is
-//! compared with the events that are stored.
+//! compared with the events that are stored. Half of the threads await their appends, and drop some of the futures.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use logstead::events::{Append, Event, Events, Expected, Query, Recorded};
 use logstead::{Durability, ErrorKind, Offset, Store, TopicConfig};
 
+use super::tasks::{block_on, poll_and_drop};
 use crate::common::{Random, seed, soak};
 
 const THREADS: usize = 8;
@@ -19,7 +20,8 @@ enum Told {
     /// For each stream the version that it had to have, and the data of its events.
     Appended {
         parts: Vec<(u64, Expected, Vec<String>)>,
-        at: std::ops::Range<Offset>,
+        /// `None` if the future was dropped, so that all events are stored or none.
+        at: Option<std::ops::Range<Offset>>,
         unless: Option<(u64, Option<Offset>)>,
     },
     /// The caller knew that the stream had at least `known` events.
@@ -64,7 +66,11 @@ impl Caller<'_> {
         let exactly = |known: &[u64], stream: u64| Expected::Exactly(known[stream as usize]);
         let (parts, tag): (Vec<(u64, Expected, Vec<String>)>, _) = match self.random.below(20) {
             0..=11 => (vec![(stream, exactly(&self.known, stream), data(0, count))], None),
-            12 => (vec![(stream, Expected::Any, data(0, count))], None),
+            12 if self.random.one_in(2) => (vec![(stream, Expected::Any, data(0, count))], None),
+            12 => {
+                let again = (stream, Expected::Exactly(self.known[stream as usize] + count), data(1, 1));
+                (vec![(stream, Expected::Any, data(0, count)), again], None)
+            }
             13 => (vec![(stream, Expected::Exists, data(0, count))], None),
             14..=17 => {
                 let other = (stream + 1 + self.random.below(STREAMS - 1)) % STREAMS;
@@ -86,14 +92,21 @@ impl Caller<'_> {
         if let Some(tag) = tag {
             append = append.unless(tagged(tag), after);
         }
-        match self.events.commit(append) {
+        let unless = tag.map(|tag| (tag, after));
+        let answer = match thread % 2 {
+            0 => Some(self.events.commit(append)),
+            _ if self.random.one_in(4) => poll_and_drop(self.events.commit_async(append)),
+            _ => Some(block_on(self.events.commit_async(append))),
+        };
+        let Some(answer) = answer else { return self.told.push(Told::Appended { parts, at: None, unless }) };
+        match answer {
             Ok(at) => {
                 for (stream, expected, data) in &parts {
                     if let Expected::Exactly(version) = expected {
                         self.known[*stream as usize] = version + data.len() as u64;
                     }
                 }
-                self.told.push(Told::Appended { parts, at, unless: tag.map(|tag| (tag, after)) });
+                self.told.push(Told::Appended { parts, at: Some(at), unless });
             }
             Err(error) => match error.kind() {
                 ErrorKind::VersionConflict { stream, expected, actual, .. } => {
@@ -126,10 +139,16 @@ fn judge(events: &[Recorded], told: &[Told]) -> (usize, usize) {
         assert_eq!(event.version(), *version, "the versions of {} are not dense", event.stream());
     }
     let has_tag = |at: Offset, tag: u64| events[at as usize].tags().any(|own| own == format!("tag-{tag}"));
+    let by_data: HashMap<&[u8], Offset> =
+        events.iter().map(|event| (event.data(), event.position())).collect();
     let (mut stored, mut appends) = (0, 0);
     for told in told {
         match told {
             Told::Appended { parts, at, unless } => {
+                let count: usize = parts.iter().map(|(_, _, data)| data.len()).sum();
+                let found =
+                    by_data.get(parts[0].2[0].as_bytes()).map(|first| *first..first + count as Offset);
+                let Some(at) = at.clone().or(found) else { continue };
                 let mut batch = events[at.start as usize..at.end as usize].iter();
                 for (stream, expected, data) in parts {
                     for (i, data) in data.iter().enumerate() {
@@ -195,7 +214,7 @@ fn race(store: &Store, durability: Durability, handles: usize, commands: usize) 
             })
             .collect();
         callers.into_iter().for_each(|caller| caller.join().unwrap());
-        let end = store.topic("race").unwrap().partition(0).unwrap().high_watermark();
+        let end = store.topic("race").unwrap().partition(0).unwrap().log_end_offset();
         assert!(seen.wait_for(end - 1, Duration::from_secs(60)).unwrap());
         stop.wake();
         follower.join().unwrap()

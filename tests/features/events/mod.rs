@@ -1,7 +1,14 @@
 //! Event stores and their views.
 
+mod awaited;
+mod commands;
 mod load;
 mod panics;
+mod reading;
 mod resume;
+mod room;
 mod store;
+#[path = "../../common/tasks.rs"]
+mod tasks;
+mod types;
 mod views;

@@ -120,9 +120,9 @@ fn an_append_that_makes_no_sense_is_refused() {
         assert!(matches!(error.kind(), ErrorKind::InvalidRecord { .. }), "{error}");
     };
     refused(Append::new());
-    refused(Append::new().to("a", 0, []));
+    refused(Append::new().without_stream([]));
     refused(Append::new().to("", 0, happened("")));
-    refused(Append::new().to("a", 0, happened("")).to("a", 1, happened("")));
+    refused(Append::new().to("a", 0, happened("")).to("a", 0, happened("")));
     refused(Append::new().to("a", 0, [Event::new("", "")]));
     refused(Append::new().to("a", 0, [Event::new("k", "").header("version", "7")]));
     let large = events.append("a", 0, happened(&"x".repeat(2 << 20))).unwrap_err();

@@ -14,13 +14,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use logstead::events::{Event, Events, Expected};
+use logstead::events::{Aggregate, Event, Events, RecordedEvent};
 use logstead::stream::AppConfig;
 use logstead::{
     Acks, IsolationLevel, Maintenance, ManualClock, Record, Result, SimDisk, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{Random, cases, in_parallel, seed, soak, telling, used};
+use crate::tasks::poll_and_drop;
 use programs::{Effects, Programs, number};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -44,6 +45,26 @@ struct Input {
     /// The number of the record.
     value: i64,
     time_ms: i64,
+}
+
+/// Counts the events of a key, each of which has the number of a record.
+#[derive(Clone, Default)]
+struct Counter(u64);
+
+impl Aggregate for Counter {
+    type Event = i64;
+
+    fn apply(&mut self, _: &i64) {
+        self.0 += 1;
+    }
+
+    fn encode(value: &i64) -> Event {
+        Event::new("input", value.to_be_bytes())
+    }
+
+    fn decode(event: &RecordedEvent) -> Result<i64, Box<dyn std::error::Error + Send + Sync>> {
+        Ok(number(Some(event.data())))
+    }
 }
 
 /// Returns records with different timestamps from 1970, some of them late. They are in the order in which an application
@@ -265,14 +286,18 @@ fn schedule(seed: u64, history: &Arc<Mutex<Vec<String>>>) -> usize {
         let (backlog, live) = arrived.split_at(arrived.len().saturating_sub(live));
         world.note(format!("{} records, and {} while they run", backlog.len(), live.len()));
         backlog.iter().for_each(|input| append(&world.store, input));
-        let events = Events::open(&world.store, "events").unwrap();
+        let counters = Events::open(&world.store, "events").unwrap().aggregates::<Counter>();
         for input in arrived {
-            events
-                .append(&input.key, Expected::Any, [Event::new("input", input.value.to_be_bytes())])
-                .unwrap();
+            // A client gives up on some requests, and repeats them.
+            let request = || counters.command(&input.key).once(input.value.to_string());
+            let decide = |_: &Counter| Ok::<_, logstead::Error>([input.value]);
+            if input.value % 3 == 0 {
+                poll_and_drop(request().run(decide));
+            }
+            request().execute(decide).unwrap();
             view.entry(input.key.clone()).or_default().extend(input.value.to_be_bytes());
         }
-        drop(events);
+        drop(counters);
         world.one_run(live);
     }
 

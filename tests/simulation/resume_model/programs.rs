@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use logstead::events::{Events, Query, View};
+use logstead::events::{Events, Query, RecordedEvent, View};
 use logstead::stream::{AppConfig, Running, Windowed};
 use logstead::{ManualClock, Record, RecordRef, Result, Store, WorkerPool};
 
 use super::topology::{self, Tables};
 use super::{INPUTS, be_slow};
+use crate::tasks::poll_and_drop;
 
 /// What handlers have done outside of the store.
 #[derive(Default)]
@@ -92,11 +93,17 @@ impl Programs {
             Ok(())
         })?;
         let mut subscription = events.subscribe("subscriber", Query::all())?;
+        let mut next: Box<dyn FnMut() -> Result<Option<RecordedEvent>> + Send> = if seed % 2 == 0 {
+            Box::new(move || subscription.next_within(Duration::ZERO))
+        } else {
+            let mut awaited = subscription.into_async();
+            Box::new(move || poll_and_drop(awaited.next()).flatten().transpose())
+        };
         let (act_on_event, stop) = (act(|effects| &mut effects.events), Arc::new(AtomicBool::new(false)));
         let (stopped, updated) = (Arc::clone(&stop), view.clone());
         let reader = std::thread::spawn(move || {
             while !stopped.load(Ordering::SeqCst)
-                && let Some(event) = subscription.next_within(Duration::ZERO)?
+                && let Some(event) = next()?
             {
                 act_on_event(number(Some(event.data())));
                 if event.position() % 3 == 0 {

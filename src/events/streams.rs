@@ -1,0 +1,108 @@
+//! Lists the streams of an event store in the order of their names.
+//!
+//! The index has only hashes, so a handle collects the names from the log when it is first asked. The names are hints:
+//! the version of each one is looked up, which leaves out erased streams and the keys of records that are no events.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use super::Events;
+use crate::{Offset, Result};
+
+/// The keys of all records before `end`.
+#[derive(Debug, Default)]
+pub(super) struct StreamNames {
+    names: BTreeSet<Box<str>>,
+    /// The instance of the log that was read, and the offset up to which it was.
+    end: Option<(u64, Offset)>,
+}
+
+impl Events {
+    /// Returns an iterator over the streams whose names begin with `prefix`, sorted by name, each with its version.
+    ///
+    /// The first call reads all events. From then on the handle keeps the names in memory, and reads only new events.
+    ///
+    /// ```
+    /// use logstead::events::{Event, Events};
+    ///
+    /// let events = Events::open(&logstead::Store::in_memory()?, "shop")?;
+    /// for stream in ["order-2", "customer-1", "order-1", "order-3"] {
+    ///     events.append(stream, 0, [Event::new("created", "")])?;
+    /// }
+    /// let page: Vec<_> = events.streams("order-")?.after("order-1").take(50).collect::<Result<_, _>>()?;
+    /// assert_eq!(page, [("order-2".to_owned(), 1), ("order-3".to_owned(), 1)]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::read`].
+    pub fn streams(&self, prefix: impl Into<String>) -> Result<Streams> {
+        self.collect_names()?;
+        Ok(Streams { events: self.clone(), prefix: prefix.into(), after: None })
+    }
+
+    /// Adds the names of new records. No lock is held while they are read.
+    fn collect_names(&self) -> Result<()> {
+        let log = self.inner.partition.log()?;
+        let (instance, end) = (log.instance(), log.high_watermark());
+        let before = self.inner.stream_names.lock().end;
+        let from = before.filter(|before| before.0 == instance).map_or(log.log_start(), |before| before.1);
+        let mut keys_only = self.inner.partition.clone();
+        keys_only.without_values = true;
+        let mut new = BTreeSet::<Box<str>>::new();
+        for records in keys_only.scan(from) {
+            for record in &records? {
+                let name = record.key().and_then(|key| std::str::from_utf8(key).ok());
+                if let Some(name) = name.filter(|name| !new.contains(*name)) {
+                    new.insert(name.into());
+                }
+            }
+        }
+        let mut known = self.inner.stream_names.lock();
+        known.names.extend(new);
+        known.end = Some((instance, end));
+        Ok(())
+    }
+}
+
+/// An iterator over the names and versions of streams, returned by [`Events::streams`].
+#[derive(Debug)]
+pub struct Streams {
+    events: Events,
+    prefix: String,
+    after: Option<String>,
+}
+
+impl Streams {
+    /// Continues after this name, which is usually the last one of the previous page.
+    #[must_use]
+    pub fn after(mut self, name: impl Into<String>) -> Streams {
+        self.after = Some(name.into());
+        self
+    }
+
+    fn next_name(&self) -> Option<String> {
+        let start = match self.after.as_deref().filter(|after| **after >= *self.prefix) {
+            Some(after) => Bound::Excluded(after),
+            None => Bound::Included(self.prefix.as_str()),
+        };
+        let known = self.events.inner.stream_names.lock();
+        let next = known.names.range::<str, _>((start, Bound::Unbounded)).next();
+        next.filter(|name| name.starts_with(&self.prefix)).map(|name| name.to_string())
+    }
+}
+
+impl Iterator for Streams {
+    type Item = Result<(String, u64)>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let name = self.next_name()?;
+            self.after = Some(name.clone());
+            match self.events.version(&name) {
+                Ok(0) => {}
+                version => return Some(version.map(|version| (name, version))),
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The two ways to wait. Appends and commands are written once, as async functions. For a blocking call they block
+//! wherever a task would sleep, so one poll completes them.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use crate::{Offset, Partition, Result};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    /// The thread blocks, and syncs if no other one does.
+    Thread,
+    /// The task sleeps, and the store's threads sync.
+    Task,
+}
+
+impl Wait {
+    pub(super) async fn until_committed(self, partition: &Partition, end: Offset) -> Result<()> {
+        let log = partition.log()?;
+        // A recovery has cut the log if it ends earlier. The blocking call returns that error at once.
+        match self == Wait::Task && end <= log.log_end() {
+            true => log.committed(end).await,
+            false => partition.wait_committed(end, None).map(drop),
+        }
+    }
+}
+
+/// Runs a future that waits only with [`Wait::Thread`].
+pub(super) fn on_this_thread<T>(future: impl Future<Output = T>) -> T {
+    match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(output) => output,
+        Poll::Pending => unreachable!("a blocking call has awaited something"),
+    }
+}

@@ -1,0 +1,134 @@
+//! Appends, commands and subscriptions in async tasks.
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+
+use futures_core::Stream;
+use logstead::events::{Event, Expected, Query};
+use logstead::{ErrorKind, FaultKind, FaultOp, SimDisk};
+
+use super::room::{Room, book, open_manual, open_threaded};
+use super::tasks::{block_on, poll, poll_and_drop, run_all};
+
+fn happened() -> [Event; 1] {
+    [Event::new("happened", "")]
+}
+
+fn sent<T: Send>(future: T) -> T {
+    future
+}
+
+#[test]
+fn no_task_syncs_and_one_sync_completes_them_all() {
+    let disk = SimDisk::new(1);
+    let (store, events) = open_manual(&disk);
+    let rooms = events.aggregates::<Room>();
+    events.append("first", 0, happened()).unwrap();
+    let before = disk.counts().syncs;
+    let mut appends: Vec<_> =
+        (0..50).map(|_| Box::pin(sent(events.append_async("a", Expected::Any, happened())))).collect();
+    let mut late = pin!(events.append_async("a", 0, happened()));
+    let mut command = pin!(sent(rooms.command("room").once("r").run(book(1))));
+    assert!(appends.iter_mut().all(|append| poll(append.as_mut()).is_none()));
+    assert!(poll(late.as_mut()).is_none() && poll(command.as_mut()).is_none());
+    assert_eq!((disk.counts().syncs, events.last_position().unwrap()), (before, Some(0)));
+
+    store.maintain().unwrap();
+    assert!(appends.iter_mut().map(|append| poll(append.as_mut()).unwrap().unwrap().start).eq(1..=50));
+    assert!(poll(late).unwrap().unwrap_err().is_conflict());
+    assert_eq!(poll(command).unwrap().unwrap().positions(), 51..52);
+    assert_eq!(open_manual(&disk.crash(1)).1.last_position().unwrap(), Some(51));
+}
+
+#[test]
+fn a_dropped_append_is_committed_if_it_was_polled_and_never_otherwise() {
+    let (_store, events) = open_threaded();
+    drop(events.append_async("a", 0, [Event::new("never", "")]));
+    poll_and_drop(events.append_async("a", 0, happened()));
+    let mut feed = events.follow(Query::all(), None).unwrap().into_async();
+    assert_eq!(block_on(feed.next()).unwrap().unwrap().kind(), "happened");
+    assert_eq!(block_on(events.append_async("a", 1, happened())).unwrap(), 1..2);
+}
+
+#[test]
+fn a_waiting_task_is_woken_by_a_failed_sync_a_deleted_topic_and_a_closed_store() {
+    for end in ["failure", "deletion", "close"] {
+        let disk = SimDisk::new(1);
+        let (store, events) = open_manual(&disk);
+        let mut feed = events.follow(Query::kinds(["other"]), None).unwrap().into_async();
+        let (mut appended, mut followed) = (None, None);
+        let tasks: [Pin<Box<dyn Future<Output = ()>>>; 3] = [
+            Box::pin(async { appended = Some(events.append_async("a", 0, happened()).await) }),
+            Box::pin(async { followed = if end == "failure" { None } else { feed.next().await } }),
+            Box::pin(async {
+                match end {
+                    "failure" => {
+                        disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+                        assert!(store.maintain().is_err());
+                    }
+                    "deletion" => store.delete_topic("hotel").unwrap(),
+                    _ => store.clone().close().unwrap(),
+                }
+            }),
+        ];
+        run_all(tasks);
+        let (appended, followed) = (appended.unwrap(), followed.transpose());
+        match end {
+            "failure" => assert!(matches!(appended.unwrap_err().kind(), ErrorKind::Poisoned { .. })),
+            "deletion" => assert!(matches!(followed.unwrap_err().kind(), ErrorKind::TopicDeleted { .. })),
+            _ => assert!(appended.is_ok() && followed.unwrap().is_none()),
+        }
+    }
+}
+
+#[test]
+fn feeds_and_appends_share_one_thread_and_no_feed_misses_an_event() {
+    let (_store, events) = open_threaded();
+    let events = &events;
+    let task = |number: u64| async move {
+        if number % 2 == 1 {
+            for version in 0..5 {
+                let stream = format!("{}-{number}", if number % 4 == 1 { "room" } else { "other" });
+                events.append_async(stream, version, happened()).await.unwrap();
+            }
+            return Vec::new();
+        }
+        let mut feed = events.follow(Query::stream_prefix("room-"), None).unwrap().into_async();
+        let mut positions = Vec::new();
+        while positions.len() < 50 {
+            positions
+                .push(poll_fn(|cx| Pin::new(&mut feed).poll_next(cx)).await.unwrap().unwrap().position());
+        }
+        feed.waker().wake();
+        assert!(sent(feed.next()).await.is_none());
+        positions
+    };
+    let seen = run_all((0..40).map(task));
+    let stored = events.read(&Query::stream_prefix("room-"), ..).unwrap();
+    let stored: Vec<_> = stored.map(|event| event.unwrap().position()).collect();
+    assert!(seen.iter().step_by(2).all(|positions| *positions == stored));
+}
+
+#[test]
+fn an_awaited_subscription_stores_its_position_and_another_one_takes_over() {
+    let disk = SimDisk::new(1);
+    let (store, events) = open_manual(&disk);
+    events.append("a", 0, ["one", "skipped", "two", "three"].map(|kind| Event::new(kind, ""))).unwrap();
+    let subscribe = || events.subscribe("mail", Query::kinds(["one", "two", "three"])).unwrap().into_async();
+    let (mut first, mut standby) = (subscribe(), subscribe());
+    assert_eq!(block_on(first.next()).unwrap().unwrap().kind(), "one");
+    assert_eq!(block_on(first.next()).unwrap().unwrap().kind(), "two");
+    assert_eq!(first.progress().position(), Some(1));
+    {
+        let mut commit = pin!(sent(first.commit()));
+        assert!(poll(commit.as_mut()).is_none());
+        store.maintain().unwrap();
+        poll(commit).unwrap().unwrap();
+    }
+    assert_eq!(open_manual(&disk.crash(1)).1.subscription_position("mail").unwrap(), Some(2));
+    let tasks: [Pin<Box<dyn Future<Output = ()>>>; 2] = [
+        Box::pin(async { assert_eq!(standby.next().await.unwrap().unwrap().kind(), "three") }),
+        Box::pin(async { drop(first) }),
+    ];
+    run_all(tasks);
+}

@@ -1,0 +1,198 @@
+//! Commands with options, commands over queries, and appends that do more than add to one stream.
+
+use std::pin::pin;
+use std::sync::Barrier;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use logstead::events::{Aggregates, Append, Command, Event, Events, Expected, Query};
+use logstead::{Error, ErrorKind, SimDisk};
+
+use super::room::{Change, Failure, Room, book, open_manual, open_threaded};
+use super::tasks::{block_on, poll, run_all};
+
+fn command<'a>(rooms: &'a Aggregates<Room>, over_query: bool) -> Command<'a, Room> {
+    if over_query { rooms.command_over(Query::kinds(["Booked"])) } else { rooms.command("room") }
+}
+
+fn kind(error: &Failure) -> &ErrorKind {
+    error.downcast_ref::<Error>().unwrap().kind()
+}
+
+#[test]
+fn a_command_adds_its_headers_and_tags_and_checks_its_condition() {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let rooms = events.aggregates::<Room>();
+    let closed = || Query::tags(["closed".to_owned()]);
+    let command =
+        || rooms.command("room").header("user", "ada").tag(String::from("web")).unless(closed(), None);
+    let booked = command().execute(book(1)).unwrap();
+    assert_eq!(
+        (booked.events(), booked.positions(), booked.version()),
+        (&[Change::Booked { day: 1 }][..], 0..1, 1)
+    );
+    let stored = events.get(0).unwrap().unwrap();
+    assert_eq!((stored.header("user"), stored.header("other")), (Some(&b"ada"[..]), None));
+    assert!(stored.tags().eq(["day:1", "web"]));
+
+    events.append("hotel", 0, [Event::new("closed", "").tag("closed")]).unwrap();
+    let refused = command().execute(book(2)).unwrap_err();
+    assert!(matches!(kind(&refused), ErrorKind::ConditionFailed { position: 1, .. }), "{refused}");
+    let unnamed = rooms.command("room").once("").execute(book(2)).unwrap_err();
+    assert!(matches!(kind(&unnamed), ErrorKind::InvalidRecord { .. }), "{unnamed}");
+    assert_eq!(events.version("room").unwrap(), 1);
+}
+
+#[test]
+fn a_repeated_request_returns_the_first_outcome_after_later_events_and_a_power_cut() {
+    for over_query in [false, true] {
+        let disk = SimDisk::new(1);
+        let (_store, events) = open_manual(&disk);
+        let rooms = events.aggregates::<Room>();
+        let both = |_: &Room| Ok::<_, Failure>([2, 3].map(|day| Change::Booked { day }));
+        command(&rooms, over_query).execute(book(1)).unwrap();
+        // A refusal is not stored, so the id is still free.
+        assert!(command(&rooms, over_query).once("r").execute(book(1)).is_err());
+        let first = command(&rooms, over_query).once("r").execute(both).unwrap();
+        command(&rooms, over_query).once("later").execute(book(4)).unwrap();
+
+        let (_store, restarted) = open_manual(&disk.crash(1));
+        for rooms in [rooms.clone(), restarted.aggregates()] {
+            let again = command(&rooms, over_query).once("r").execute(book(2)).unwrap();
+            assert_eq!((again.is_repeated(), first.is_repeated()), (true, false));
+            assert_eq!((&again.days, again.version(), again.positions()), (&vec![1, 2, 3], 3, 1..3));
+            assert_eq!((again.events(), &*again), (first.events(), &*first));
+            assert!(!rooms.command("other room").once("r").execute(book(2)).unwrap().is_repeated());
+        }
+    }
+}
+
+#[test]
+fn a_duplicate_that_overtakes_a_request_on_another_handle_gives_it_its_outcome() {
+    for (over_query, has_condition) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (store, events) = open_manual(&SimDisk::new(1));
+        let (rooms, others) = (events.aggregates(), Events::open(&store, "hotel").unwrap().aggregates());
+        let request = |rooms| {
+            let request = command(rooms, over_query).once("r");
+            if has_condition { request.unless(Query::tags(["day:1"]), None) } else { request }
+        };
+        let overtaken = request(&rooms).execute(|room| {
+            assert!(!request(&others).execute(book(1))?.is_repeated());
+            book(1)(room)
+        });
+        assert!(overtaken.unwrap().is_repeated());
+        assert_eq!(events.last_position().unwrap(), Some(0));
+    }
+}
+
+#[test]
+fn of_racing_duplicates_one_is_decided_and_all_have_its_outcome() {
+    let (store, events) = open_threaded();
+    let handles = [events.aggregates::<Room>(), Events::open(&store, "hotel").unwrap().aggregates()];
+    let start = Barrier::new(4);
+    let outcomes: Vec<Vec<_>> = std::thread::scope(|scope| {
+        let race = |thread: usize| {
+            let request = |day: u32| {
+                start.wait();
+                let command = command(&handles[thread % 2], day % 2 == 0).once(day.to_string());
+                if thread < 2 { command.execute(book(day)) } else { block_on(command.run(book(day))) }
+            };
+            (0..40).map(request).collect()
+        };
+        let threads: Vec<_> = (0..4).map(|thread| scope.spawn(move || race(thread))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    });
+    for day in 0..40 {
+        let all = || outcomes.iter().map(|of_thread| of_thread[day].as_ref().unwrap());
+        assert_eq!(all().filter(|outcome| !outcome.is_repeated()).count(), 1);
+        assert!(all().all(|outcome| outcome.positions() == (day as i64..day as i64 + 1)));
+    }
+}
+
+#[test]
+fn commands_of_threads_and_tasks_take_turns_and_are_decided_about_once() {
+    for over_query in [false, true] {
+        let (_store, events) = open_threaded();
+        let (rooms, decisions) = (events.aggregates::<Room>(), AtomicU32::new(0));
+        let next_day = |room: &Room| {
+            decisions.fetch_add(1, Ordering::Relaxed);
+            book(room.applied)(room)
+        };
+        std::thread::scope(|scope| {
+            for _ in 0..20 {
+                scope.spawn(|| {
+                    (0..2).for_each(|_| drop(command(&rooms, over_query).execute(next_day).unwrap()))
+                });
+            }
+            let outcomes = run_all((0..40).map(|_| command(&rooms, over_query).run(next_day)));
+            assert!(outcomes.iter().map(|outcome| outcome.as_ref().unwrap().version()).is_sorted());
+        });
+        let last = command(&rooms, over_query).execute(|_| Ok::<_, Error>([])).unwrap();
+        assert_eq!(last.days, Vec::from_iter(0..80));
+        // Only a turn that lasts a second on a slow machine causes another decision.
+        assert!(decisions.into_inner() <= 100);
+    }
+}
+
+#[test]
+fn a_dropped_or_panicking_command_passes_its_turn_on_and_a_thread_never_waits_for_its_own_task() {
+    let (store, events) = open_manual(&SimDisk::new(1));
+    let rooms = events.aggregates::<Room>();
+    let [mut first, mut second, mut third] =
+        [1, 2, 3].map(|day| Box::pin(rooms.command("room").run(book(day))));
+    assert!(
+        [&mut first, &mut second, &mut third].into_iter().all(|command| poll(command.as_mut()).is_none())
+    );
+    // The first has written, and the second is dropped just when it has got the turn.
+    drop((first, second));
+    store.maintain().unwrap();
+    assert!(poll(third.as_mut()).is_none());
+    assert_eq!(rooms.execute("room", book(4)).unwrap().days, [1, 3, 4]);
+    assert_eq!(poll(third.as_mut()).unwrap().unwrap().days, [1, 3]);
+
+    let panics = || rooms.execute("room", |_| -> Result<[Change; 0], Error> { panic!("a part of the test") });
+    assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
+    assert!(poll(pin!(rooms.command("room").run(book(4)))).unwrap().is_err());
+}
+
+#[test]
+fn a_command_over_a_query_is_decided_again_only_after_an_event_that_the_query_means() {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let rooms = events.aggregates::<Room>();
+    let mut meanwhile = vec![Change::Booked { day: 9 }, Change::Booked { day: 1 }];
+    let mut seen = Vec::new();
+    let outcome = rooms.command_over(Query::tags(["day:1"])).execute(|days| {
+        seen.push(days.days.clone());
+        events.append("room", Expected::Any, [Event::encode(&meanwhile.pop().unwrap())])?;
+        Ok::<_, Error>([Change::Booked { day: 1 }, Change::Cleared])
+    });
+    assert_eq!((seen, &outcome.as_ref().unwrap().days), (vec![vec![], vec![1]], &vec![1, 1]));
+    let stored = events.get(outcome.unwrap().positions().start).unwrap().unwrap();
+    assert_eq!((stored.position(), stored.stream(), stored.version()), (2, "", 0));
+    assert!(events.streams("").unwrap().map(Result::unwrap).eq([("room".to_owned(), 2)]));
+}
+
+#[test]
+fn an_append_can_name_a_stream_twice_or_only_check() {
+    let (store, events) = open_manual(&SimDisk::new(1));
+    let some = |count| vec![Event::new("happened", ""); count];
+    let twice = |first: u64, second: Expected| {
+        let append =
+            Append::new().to("a", first, some(2)).to("b", Expected::Any, some(1)).without_stream(some(2));
+        events.commit(append.to("a", second, some(1)))
+    };
+    assert!(twice(0, 3.into()).unwrap_err().is_conflict());
+    assert_eq!(twice(0, Expected::Exists).unwrap(), 0..6);
+    assert_eq!(twice(3, 5.into()).unwrap(), 6..12);
+    assert!(events.read_stream("a", ..).unwrap().map(|event| event.unwrap().version()).eq(1..=6));
+
+    assert!(events.commit(Append::new().to("a", 6, []).to("c", 0, [])).unwrap().is_empty());
+    assert!(events.append("a", 5, []).unwrap_err().is_conflict());
+    assert!(events.commit(Append::new().unless(Query::stream("b"), 8)).unwrap().is_empty());
+    assert!(events.commit(Append::new().unless(Query::stream("b"), 7)).unwrap_err().is_conflict());
+    // A check succeeds only when the version that it has found is committed.
+    assert!(poll(pin!(events.append_async("a", 6, some(1)))).is_none());
+    let mut check = pin!(events.append_async("a", 7, []));
+    assert!(poll(check.as_mut()).is_none());
+    store.maintain().unwrap();
+    assert_eq!(poll(check).unwrap().unwrap(), 13..13);
+}

@@ -1,0 +1,107 @@
+//! Commands that are executed, awaited or dropped, and a power cut at any disk operation. Afterwards the clients repeat
+//! all requests: each one has happened once, and those that were acknowledged have the same outcome as before.
+
+use std::ops::Range;
+
+use logstead::events::{Aggregates, Command, EventType, Events, Query, TypedAggregate};
+use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
+use serde::{Deserialize, Serialize};
+
+use crate::common::{Random, cases, in_parallel, manual, seed, telling};
+use crate::tasks::poll;
+
+#[derive(Serialize, Deserialize)]
+enum Step {
+    /// The number of the request, and how many steps were before it.
+    Taken(u64, u64),
+}
+
+impl EventType for Step {}
+
+#[derive(Clone, Default)]
+struct Steps(u64);
+
+impl TypedAggregate for Steps {
+    type Event = Step;
+
+    fn apply(&mut self, Step::Taken(_, before): &Step) {
+        assert_eq!(*before, self.0, "a decision was made on an old state");
+        self.0 += 1;
+    }
+}
+
+fn open(disk: &SimDisk) -> (Store, Events, Aggregates<Steps>) {
+    let store = manual(&ManualClock::new(1_700_000_000_000)).disk(disk).open("/data").unwrap();
+    let events = Events::open_with(&store, "events", TopicConfig::default().segment_bytes(1_500)).unwrap();
+    let steps = events.aggregates();
+    (store, events, steps)
+}
+
+fn command(steps: &Aggregates<Steps>, request: u64) -> Command<'_, Steps> {
+    let command = match request % 3 {
+        0 => steps.command_over(Query::tags(["shared"])).tag("shared"),
+        stream => steps.command(format!("s{stream}")),
+    };
+    command.once(request.to_string())
+}
+
+fn decide(request: u64) -> impl Fn(&Steps) -> Result<[Step; 2], Error> {
+    move |steps| Ok([Step::Taken(request, steps.0), Step::Taken(request, steps.0 + 1)])
+}
+
+/// Returns the acknowledged requests, each with its positions and the number of disk operations at that time.
+fn run(disk: &SimDisk, random: &mut Random, requests: u64) -> Vec<(u64, Range<Offset>, u64)> {
+    let (store, _events, steps) = open(disk);
+    disk.record_states(true);
+    let (mut running, mut acknowledged) = (Vec::new(), Vec::new());
+    for _ in 0..requests * 12 {
+        let (request, chosen) = (random.below(requests), random.below(running.len() as u64) as usize);
+        match random.below(10) {
+            0 if running.is_empty() => {
+                let outcome = command(&steps, request).execute(decide(request)).unwrap();
+                acknowledged.push((request, outcome.positions(), disk.op_count()));
+            }
+            0 => drop(running.remove(chosen)),
+            1 | 2 => running.push((request, Box::pin(command(&steps, request).run(decide(request))))),
+            3 | 4 => drop(store.maintain().unwrap()),
+            _ => {
+                if let Some(outcome) = running.get_mut(chosen).and_then(|(_, future)| poll(future.as_mut())) {
+                    acknowledged.push((
+                        running.remove(chosen).0,
+                        outcome.unwrap().positions(),
+                        disk.op_count(),
+                    ));
+                }
+            }
+        }
+    }
+    acknowledged
+}
+
+#[test]
+fn each_request_happens_once_whichever_futures_are_dropped_and_whenever_the_power_is_cut() {
+    let (seed, requests) = (seed(), cases(15, 60));
+    let disk = SimDisk::new(seed);
+    let acknowledged = run(&disk, &mut Random(seed), requests);
+    let points = disk.crash_points();
+    assert!(!acknowledged.is_empty());
+    let every = cases(points.len().div_ceil(25), 1);
+    let points: Vec<_> = points.iter().skip(seed as usize % every).step_by(every).collect();
+    let check = |disk: &SimDisk, op: u64| {
+        let (_store, events, steps) = open(disk);
+        for request in 0..requests {
+            let again = command(&steps, request).execute(decide(request)).unwrap();
+            assert_eq!(again.events().len(), 2);
+            for (_, positions, _) in acknowledged.iter().filter(|told| told.0 == request && told.2 <= op) {
+                assert_eq!((again.is_repeated(), &again.positions()), (true, positions));
+            }
+        }
+        assert_eq!(events.read(&Query::all(), ..).unwrap().count() as u64, 2 * requests);
+    };
+    in_parallel(points.len(), |i| {
+        for (n, disk) in points[i].states(cases(2, 10), seed).enumerate() {
+            let op = points[i].op();
+            telling(|| format!("LOGSTEAD_SEED={seed}, state {n} at operation {op}"), || check(&disk, op));
+        }
+    });
+}
