@@ -64,9 +64,11 @@
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
 //! - [`guide::transactions`]: records in several partitions that count together or not at all
+//! - [`typed`]: topics whose keys and values have types, with a [`codec`] such as JSON
 //! - [`guide::groups`]: consumers that share topics and remember their positions
 //! - [`guide::worker_pool`]: threads that handle the records of a group, with retries
 //! - [`guide::events`]: streams of events with expected versions, views, and aggregates (with the feature `events`)
+//! - [`guide::views`]: rows in key order that follow the events, in memory or in a database
 //! - [`guide::streams`]: tables, windows and joins that follow the topics (with the feature `stream`)
 //! - [`guide::retention`]: when records are deleted
 //! - [`guide::compaction`]: how to keep only the last record of each key
@@ -82,6 +84,7 @@
 //! - `encryption`: topics whose values and headers are encrypted
 //! - `serde`: events, rows and records as JSON, for types with `Serialize` and `Deserialize`
 //! - `futures`: subscriptions as a `futures_core::Stream`
+//! - `database`: views and stream tables that are larger than memory
 //! - `bytes`: returns keys and values as `bytes::Bytes`
 //! - `metrics` and `tracing`: exports metrics and spans
 //! - `cli`: the command `logstead`, which reads, checks, changes and copies stores from the shell
@@ -114,6 +117,8 @@ pub mod pool;
 mod producer;
 mod record;
 mod segment;
+#[cfg(any(feature = "events", feature = "stream"))]
+pub mod state;
 mod storage;
 mod store;
 #[cfg(feature = "stream")]
@@ -122,6 +127,7 @@ mod sync;
 mod time;
 mod topic;
 mod txn;
+pub mod typed;
 mod types;
 mod workers;
 
@@ -252,7 +258,7 @@ pub mod guide {
     #[cfg_attr(any(not(doctest), all(feature = "encryption", feature = "events")), doc = include_str!("../docs/encryption.md"))]
     pub mod encryption {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[cfg_attr(any(not(doctest), feature = "events"), doc = include_str!("../docs/events.md"))]
+    #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/events.md"))]
     pub mod events {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/exactly-once.md")]
@@ -290,6 +296,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/transactions.md")]
     pub mod transactions {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), all(feature = "database", feature = "events", feature = "stream")), doc = include_str!("../docs/views.md"))]
+    pub mod views {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/worker-pool.md")]
     pub mod worker_pool {}

@@ -31,7 +31,7 @@ const LAYERS: &[(u8, &[&str])] = &[
     (5, &["group", "txn"]),
     (6, &["producer", "consumer"]),
     (7, &["store"]),
-    (8, &["workers"]),
+    (8, &["workers", "state", "typed"]),
     (9, &["pool", "events", "encryption", "stream", "inspect", "fuzzing"]),
     (10, &["bin"]),
 ];

@@ -94,7 +94,7 @@ impl<T: AsRef<[u8]>> Prefix<Vec<u8>> for T {
 }
 
 /// Appends bytes of any length as a part of a key, with a mark at their end.
-pub(crate) fn write_part(bytes: &[u8], out: &mut Vec<u8>) {
+fn write_part(bytes: &[u8], out: &mut Vec<u8>) {
     for byte in bytes {
         match byte {
             0 => out.extend([0, 1]),

@@ -16,6 +16,7 @@ mod reader;
 mod schedule;
 #[cfg(test)]
 mod tests;
+mod typed;
 mod worker;
 
 use std::any::type_name;

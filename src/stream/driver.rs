@@ -12,7 +12,7 @@ use super::graph::{TimerClock, Topology};
 use super::ids::TopicId;
 use super::messages::Message;
 use super::serde::{Data, Stored, publish};
-use super::state::{LocalState, MemoryStore, SharedState};
+use super::state::{Builtin, LocalState, SharedState};
 use super::task::Task;
 use super::view::View;
 use crate::config::to_ms;
@@ -77,7 +77,7 @@ impl TestDriver {
         let states = topology.states.iter();
         let states: Vec<SharedState> = states
             .map(|state| {
-                let store = Box::new(MemoryStore::default());
+                let store = Builtin::in_memory();
                 Arc::new(Mutex::new(LocalState::new(&state.name, store, false)))
             })
             .collect();

@@ -59,6 +59,7 @@ mod table;
 mod table_group;
 mod task;
 mod time_windows;
+mod typed;
 mod view;
 mod window_results;
 mod windows;

@@ -5,11 +5,13 @@ use serde::de::DeserializeOwned;
 
 use super::fault::{StepResult, stored};
 use crate::HandlerError;
+use crate::codec::{self, Codec, Plain};
 
 /// A key or value that can be written to a topic and read back.
 ///
-/// Numbers, strings and byte vectors are encoded like Kafka's own serializers do it. For a type with `serde`,
-/// implement [`Json`], which takes one line.
+/// This gives a type one fixed encoding. Numbers, `bool`, strings and byte vectors have that of the codec [`Plain`], and
+/// tuples that of [`codec::Json`]. For a type with `serde`, implement [`Json`], which takes one line. For the types of
+/// other crates, and for any other [`Codec`], use [`Builder::stream_of`](super::Builder::stream_of).
 ///
 /// ```
 /// use logstead::HandlerError;
@@ -62,36 +64,29 @@ pub trait Json: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Json> Serde for T {
     fn encode(&self, out: &mut Vec<u8>) {
-        // Only a map with keys that are not strings, or an error of the type's own code, makes this fail.
-        if let Err(error) = serde_json::to_writer(&mut *out, self) {
-            panic!("{} cannot be written as JSON: {error}", std::any::type_name::<T>());
-        }
+        encode_with(&codec::Json, self, out);
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
-        Ok(serde_json::from_slice(bytes)?)
+        Ok(codec::Json.decode(bytes)?)
     }
 }
 
-impl Serde for String {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self.as_bytes());
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
-        Ok(std::str::from_utf8(bytes)?.to_owned())
+#[inline]
+fn encode_with<T>(codec: &impl Codec<T>, value: &T, out: &mut Vec<u8>) {
+    // Only JSON can fail: for a map with keys that are not strings, or by an error of the type's own code.
+    if let Err(error) = codec.encode(value, out) {
+        panic!("{} cannot be written as JSON: {error}", std::any::type_name::<T>());
     }
 }
 
-impl Serde for Vec<u8> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(self);
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
-        Ok(bytes.to_owned())
-    }
+macro_rules! tuples {
+    ($(($($part:ident),*))*) => {$(
+        impl<$($part: Serialize + DeserializeOwned + 'static),*> Json for ($($part,)*) {}
+    )*};
 }
+
+tuples!((A)(A, B)(A, B, C)(A, B, C, D)(A, B, C, D, E));
 
 /// For keys or values whose content does not matter. It reads anything, also if there is no key or no value,
 /// and writes records without one.
@@ -107,25 +102,21 @@ impl Serde for () {
     }
 }
 
-macro_rules! numbers {
-    ($($number:ty),*) => {$(
-        impl Serde for $number {
+macro_rules! plain {
+    ($($plain:ty),*) => {$(
+        impl Serde for $plain {
             fn encode(&self, out: &mut Vec<u8>) {
-                out.extend_from_slice(&self.to_be_bytes());
+                encode_with(&Plain, self, out);
             }
 
             fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
-                let bytes = bytes.try_into().map_err(|_| {
-                    let expected = size_of::<$number>();
-                    format!("{} bytes are no {}, which has {expected}", bytes.len(), stringify!($number))
-                })?;
-                Ok(<$number>::from_be_bytes(bytes))
+                Ok(Plain.decode(bytes)?)
             }
         }
     )*};
 }
 
-numbers!(u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
+plain!(String, Vec<u8>, bool, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
 
 /// The types that a table can have as key or value: every [`Serde`] type, and the keys of windows.
 ///

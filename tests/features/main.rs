@@ -14,3 +14,4 @@ mod encryption;
 mod events;
 mod figures;
 mod stream;
+mod typed;

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::duration_setters;
-use crate::stream::state::{MemoryStore, StateStore};
+use crate::state::StateStorage;
+use crate::stream::state::StateStore;
 use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
 
 type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> + Send + Sync;
@@ -25,19 +26,21 @@ pub struct AppConfig {
     pub(super) exactly_once: bool,
     pub(super) on_error: OnError,
     max_future_ms: Option<u64>,
-    pub(super) open_state: Arc<OpenState>,
+    pub(super) storage: StateStorage,
+    /// The user's own stores, which replace `storage`.
+    pub(super) open_state: Option<Arc<OpenState>>,
 }
 
 impl Default for AppConfig {
     fn default() -> Self {
-        let open_state = |_: &str, _| Ok(Box::new(MemoryStore::default()) as Box<dyn StateStore>);
         AppConfig {
             threads: 1,
             commit_interval_ms: None,
             exactly_once: false,
             on_error: OnError::Stop,
             max_future_ms: None,
-            open_state: Arc::new(open_state),
+            storage: StateStorage::default(),
+            open_state: None,
         }
     }
 }
@@ -127,14 +130,23 @@ impl AppConfig {
         self.max_future_ms.map_or(i64::MAX, |ms| now_ms.saturating_add_unsigned(ms))
     }
 
-    /// Sets where the application keeps the rows of its tables. `open` gets the name of a state and the number
-    /// of a partition. By default they are in memory.
+    /// Sets where the application keeps the rows of its tables. By default they are in memory. This replaces a
+    /// [`state_store`](AppConfig::state_store).
+    #[must_use]
+    pub fn storage(mut self, storage: StateStorage) -> Self {
+        (self.storage, self.open_state) = (storage, None);
+        self
+    }
+
+    /// Keeps the rows of the tables in stores of your own. `open` gets the name of a state and the number of a
+    /// partition. This replaces the [`storage`](AppConfig::storage).
     #[must_use]
     pub fn state_store<S: StateStore + 'static>(
         mut self,
         open: impl Fn(&str, i32) -> Result<S, HandlerError> + Send + Sync + 'static,
     ) -> Self {
-        self.open_state = Arc::new(move |name, partition| Ok(Box::new(open(name, partition)?)));
+        self.storage = StateStorage::default();
+        self.open_state = Some(Arc::new(move |name, partition| Ok(Box::new(open(name, partition)?))));
         self
     }
 

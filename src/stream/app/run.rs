@@ -21,7 +21,7 @@ use super::unit::Routes;
 use crate::stream::fault::StepResult;
 use crate::stream::graph::TimerClock;
 use crate::stream::ids::{StateId, TopicId};
-use crate::stream::state::{LocalState, MemoryStore, SharedState};
+use crate::stream::state::{Builtin, LocalState, SharedState};
 use crate::stream::task::Task;
 use crate::workers::Stoppable;
 use crate::{Consumer, Error, ErrorKind, Result};
@@ -49,6 +49,10 @@ pub(super) struct PreparedRun {
 
 impl PreparedRun {
     pub(super) fn new(context: &AppContext, plan: Plan) -> Result<Self> {
+        if !plan.topology.states.is_empty() && plan.inputs().any(|(_, topic)| topic.config().get_encrypted())
+        {
+            context.config.storage.check_plain_values()?;
+        }
         let outbox = Outbox::new(&context.store, context.config.exactly_once)?;
         let resume = Resume::new(&plan, &context.store)?;
         let consumer = inputs::subscribe(context, &plan, &resume)?;
@@ -156,7 +160,7 @@ fn rebuild(context: &AppContext, plan: &Plan, resume: &Resume, states: &mut Stat
             true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
             false => {
                 let name = &plan.topology.states[id.0].name;
-                Arc::new(Mutex::new(LocalState::new(name, Box::new(MemoryStore::default()), false)))
+                Arc::new(Mutex::new(LocalState::new(name, Builtin::in_memory(), false)))
             }
         });
         task.rebuilding()

@@ -1,6 +1,7 @@
 //! The states of all tasks: how they are restored from their changelogs, and what a commit writes of them.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -10,12 +11,16 @@ use super::plan::{Plan, numbers};
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
 use crate::cipher::SUBJECT;
+use crate::state::Usage;
 use crate::stream::clock::Clock;
 use crate::stream::fault::{Fault, StepResult};
 use crate::stream::ids::StateId;
-use crate::stream::state::{LocalState, SharedState};
+use crate::stream::state::{Builtin, LocalState, SharedState, StateStore};
 use crate::workers::Stoppable;
-use crate::{Offset, Partition, Record, Topic, header};
+use crate::{HandlerError, Offset, Partition, Record, Topic, header};
+
+/// How long a start waits for threads that still read the tables of the run before it.
+const READERS_END: Duration = Duration::from_secs(60);
 
 /// A state of one task.
 pub(super) struct RestoredState {
@@ -50,27 +55,23 @@ impl<'a> States<'a> {
         resume: &Resume,
     ) -> StepResult<Option<Self>> {
         let mut unused = resume.metadata.clone();
+        let shares = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
         let mut entries: Vec<Vec<RestoredState>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
         for (part, planned) in plan.parts.iter().enumerate() {
             for (id, number) in
                 planned.states.iter().flat_map(|id| numbers(planned.partitions).map(|n| (*id, n)))
             {
                 let name = &plan.topology.states[id.0].name;
-                let store = (context.config.open_state)(name, number).map_err(|error| {
-                    Box::new(Fault::State { table: name.clone(), why: error.to_string() })
-                })?;
+                let changelog =
+                    progress::committed(&context.store, plan.name(), &resume.changelogs[id.0], number)?;
+                let store = open_store(context, name, &changelog, shares)?;
                 let is_kept = resume.starts[id.0] == Start::Changelog;
                 let mut one = RestoredState {
                     id,
                     part,
                     state: Arc::new(Mutex::new(LocalState::new(name, store, true))),
                     clock: Clock::default(),
-                    changelog: progress::committed(
-                        &context.store,
-                        plan.name(),
-                        &resume.changelogs[id.0],
-                        number,
-                    )?,
+                    changelog,
                     meta: unused.remove(&metadata_key(name, number)).filter(|_| is_kept),
                     is_ahead: true,
                 };
@@ -172,6 +173,26 @@ impl<'a> States<'a> {
             }
         }
     }
+}
+
+/// Opens the store for the rows of one state in one task. There are `shares` of them.
+fn open_store(
+    context: &AppContext,
+    name: &str,
+    changelog: &Partition,
+    shares: usize,
+) -> StepResult<Box<dyn StateStore>> {
+    if let Some(open) = &context.config.open_state {
+        let failed =
+            |error: HandlerError| Box::new(Fault::State { table: name.to_owned(), why: error.to_string() });
+        return open(name, changelog.number()).map_err(failed);
+    }
+    let is_temporary = changelog.topic().config().get_encrypted();
+    if is_temporary {
+        context.config.storage.check_plain_values()?;
+    }
+    let usage = Usage { shares, generation: 0, is_temporary, patience: READERS_END };
+    Ok(Box::new(Builtin(context.config.storage.open(changelog, usage)?)))
 }
 
 impl RestoredState {

@@ -126,7 +126,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use super::*;
-    use crate::stream::state::MemoryStore;
+    use crate::stream::state::Builtin;
 
     #[test]
     fn reads_scans_and_taken_changes_are_those_of_a_plain_map() {
@@ -135,7 +135,7 @@ mod tests {
             seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (seed >> 33) % below
         };
-        let mut changes = Changes::new(Box::new(MemoryStore::default()), true);
+        let mut changes = Changes::new(Builtin::in_memory(), true);
         let (mut model, mut changed) = (BTreeMap::new(), BTreeSet::new());
         for step in 0..30_000_u32 {
             let key = random(200).to_string().into_bytes();

@@ -3,10 +3,9 @@
 //! A [`StateStore`] holds the rows as bytes. `rows` is for tables, `windows` for tumbling and hopping windows,
 //! and `spans` for sliding windows, sessions and joins of streams.
 
-mod block;
+mod builtin;
 mod changes;
 mod layout;
-mod memory;
 mod rows;
 mod spans;
 mod windows;
@@ -19,19 +18,19 @@ use super::clock::UNKNOWN;
 use super::fault::{Fault, StepResult};
 use super::ids::StateId;
 use super::serde::Stored;
-use crate::{HandlerError, Offset};
+use crate::{Error, HandlerError, Offset};
 use changes::Changes;
 
+pub(super) use builtin::Builtin;
 pub(super) use layout::{Layout, SpansOf};
-pub(super) use memory::MemoryStore;
 pub(super) use rows::Rows;
 pub(super) use spans::{Span, Spans};
 pub(super) use windows::WindowRows;
 
 /// Holds the rows of a state, sorted by key.
 ///
-/// Applications keep their state in memory by default. Implement this trait to put a large state into an
-/// embedded database.
+/// Applications keep their state in memory by default, and [`AppConfig::storage`](super::AppConfig::storage) chooses the
+/// database of this crate. Implement this trait for another database.
 pub trait StateStore: Send {
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     ///
@@ -56,6 +55,27 @@ pub trait StateStore: Send {
     /// # Errors
     /// Returns an error if a row cannot be read. The application stops.
     fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), HandlerError>;
+
+    /// Removes all rows. By default it scans and deletes them.
+    ///
+    /// # Errors
+    /// Returns an error if this fails. The application stops.
+    fn clear(&mut self) -> Result<(), HandlerError> {
+        const KEYS_AT_ONCE: usize = 10_000;
+        let mut from = Vec::new();
+        loop {
+            let mut keys = Vec::new();
+            self.scan(&from, &mut |key, _| {
+                keys.push(key.to_owned());
+                keys.len() < KEYS_AT_ONCE
+            })?;
+            keys.iter().try_for_each(|key| self.delete(key))?;
+            match keys.pop() {
+                Some(last) => from = last,
+                None => return Ok(()),
+            }
+        }
+    }
 
     /// Returns the position that the last [`commit`](StateStore::commit) had, if the rows are still there after
     /// a restart. Then the application reads only the newer part of its changelog. By default it reads all.
@@ -180,20 +200,7 @@ impl LocalState {
 
     /// Removes all rows from the store. The changelog stays as it is.
     pub(super) fn clear(&mut self) -> StepResult {
-        const KEYS_AT_ONCE: usize = 10_000;
-        let mut from = Vec::new();
-        loop {
-            let mut keys = Vec::new();
-            self.scan_from(&from, |key, _| {
-                keys.push(key.to_owned());
-                Ok(keys.len() < KEYS_AT_ONCE)
-            })?;
-            keys.iter().try_for_each(|key| self.set_unlogged(key, None))?;
-            match keys.pop() {
-                Some(last) => from = last,
-                None => return Ok(()),
-            }
-        }
+        self.rows.store().clear().map_err(|error| self.fault(&error))
     }
 
     /// The offset up to which the store has the changelog, if it keeps its rows by itself.
@@ -281,7 +288,11 @@ impl LocalState {
 
 #[cold]
 fn fault(state: &str, error: &HandlerError) -> Box<Fault> {
-    Box::new(Fault::State { table: state.to_owned(), why: error.to_string() })
+    Box::new(match error.cause::<Error>() {
+        // The application starts again, as it does when a topic has no space.
+        Some(full) if full.is_full() => Fault::Store(full.clone()),
+        _ => Fault::State { table: state.to_owned(), why: error.to_string() },
+    })
 }
 
 /// Writes a time with 7 bits a byte, since rows are small and each has one.

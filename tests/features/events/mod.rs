@@ -3,6 +3,7 @@
 mod awaited;
 mod commands;
 mod load;
+mod ordered;
 mod panics;
 mod reading;
 mod resume;

@@ -3,6 +3,7 @@
 mod apps;
 mod backlog;
 mod changes;
+mod database;
 mod nexmark;
 mod old;
 mod resume;

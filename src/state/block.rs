@@ -218,6 +218,22 @@ impl Block {
         true
     }
 
+    /// Calls `visit` with all rows from the last to the first, until it returns `false`. Returns whether it went to the
+    /// start.
+    pub(super) fn scan_backward(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> bool {
+        // A key can only be put together from those before it.
+        let (mut keys, mut rows) = (Vec::new(), Vec::new());
+        let (mut at, mut before) = (0, 0);
+        while at < self.bytes.len() {
+            let (row, start) = (self.row(at), keys.len());
+            keys.extend_from_within(before..before + row.shared);
+            keys.extend_from_slice(self.rest_of_key(row));
+            rows.push((start..keys.len(), row.value_at..row.end));
+            (at, before) = (row.end, start);
+        }
+        rows.into_iter().rev().all(|(key, value)| visit(&keys[key], &self.bytes[value]))
+    }
+
     /// Divides the block if it is too large, and returns its second half.
     pub(super) fn split(&mut self) -> Option<Block> {
         if self.bytes.len() <= BYTES_MAX {

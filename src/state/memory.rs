@@ -1,16 +1,16 @@
-//! The state store that applications use by default.
+//! The ordered store in memory, which is the default.
 
 use std::cell::RefCell;
 
-use super::StateStore;
 use super::block::{Block, Position, head};
-use crate::HandlerError;
+use super::{KeyRange, OrderedStore, Visit};
+use crate::Result;
 
 /// Holds the rows in memory.
 ///
 /// The rows are in small blocks that need little more memory than the rows themselves. The blocks are in
 /// groups, because moving the rest of one long list for each new block would take too long.
-pub(in crate::stream) struct MemoryStore {
+pub(crate) struct MemoryStore {
     /// No group and no block is empty, except the first ones.
     groups: Vec<Vec<Block>>,
     /// A buffer for rows.
@@ -43,24 +43,8 @@ impl MemoryStore {
         let block = self.groups[group].partition_point(|block| block.begins_by(start, key)).saturating_sub(1);
         (group, block)
     }
-}
 
-impl StateStore for MemoryStore {
-    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
-        let (group, at) = self.find(key);
-        let block = &self.groups[group][at];
-        let position = block.find(key);
-        if position.is_there {
-            value.extend_from_slice(block.value(&position));
-        }
-        let last = &mut *self.last.borrow_mut();
-        last.key.clear();
-        last.key.extend_from_slice(key);
-        last.found = Some((group, at, position));
-        Ok(position.is_there)
-    }
-
-    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), HandlerError> {
+    fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
         let (group, at, position) = match last.found.take() {
             Some(found) if last.key == key => found,
@@ -82,16 +66,15 @@ impl StateStore for MemoryStore {
                 self.groups.insert(group + 1, second);
             }
         }
-        Ok(())
     }
 
-    fn delete(&mut self, key: &[u8]) -> Result<(), HandlerError> {
+    fn delete(&mut self, key: &[u8]) {
         self.last.get_mut().found = None;
         let (group, at) = self.find(key);
         let block = &mut self.groups[group][at];
         let position = block.find(key);
         if !position.is_there {
-            return Ok(());
+            return;
         }
         block.remove(&position);
         if block.is_empty() {
@@ -101,18 +84,68 @@ impl StateStore for MemoryStore {
                 self.groups.remove(group);
             }
         }
-        Ok(())
     }
 
-    fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), HandlerError> {
+    fn scan_forward(&self, from: &[u8], visit: &mut Visit<'_>) {
         let (group, block) = self.find(from);
         let blocks = self.groups[group][block..].iter().chain(self.groups[group + 1..].iter().flatten());
         let mut key = Vec::new();
         for block in blocks {
             if !block.scan(&block.find(from), &mut key, visit) {
-                break;
+                return;
             }
         }
+    }
+
+    /// Calls `visit` with the rows before the key `to`, in descending order.
+    fn scan_backward(&self, to: Option<&[u8]>, visit: &mut Visit<'_>) {
+        let last = self.groups.len() - 1;
+        let (group, block) = to.map_or((last, self.groups[last].len() - 1), |to| self.find(to));
+        let blocks = self.groups[..group].iter().flatten().chain(&self.groups[group][..=block]);
+        let mut visit = |key: &[u8], value: &[u8]| to.is_some_and(|to| key >= to) || visit(key, value);
+        for block in blocks.rev() {
+            if !block.scan_backward(&mut visit) {
+                return;
+            }
+        }
+    }
+}
+
+impl OrderedStore for MemoryStore {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool> {
+        let (group, at) = self.find(key);
+        let block = &self.groups[group][at];
+        let position = block.find(key);
+        if position.is_there {
+            value.extend_from_slice(block.value(&position));
+        }
+        let last = &mut *self.last.borrow_mut();
+        last.key.clear();
+        last.key.extend_from_slice(key);
+        last.found = Some((group, at, position));
+        Ok(position.is_there)
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        match value {
+            Some(value) => self.put(key, value),
+            None => self.delete(key),
+        }
+        Ok(())
+    }
+
+    fn scan(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        let KeyRange { from, to, is_backward } = range;
+        match (is_backward, to) {
+            (true, _) => self.scan_backward(to, &mut |key, value| key >= from && visit(key, value)),
+            (false, Some(to)) => self.scan_forward(from, &mut |key, value| key < to && visit(key, value)),
+            (false, None) => self.scan_forward(from, visit),
+        }
+        Ok(())
+    }
+
+    fn clear(&mut self) -> Result<()> {
+        *self = MemoryStore::default();
         Ok(())
     }
 }
@@ -144,10 +177,10 @@ mod tests {
             // At first the store grows, and then it shrinks.
             if random() % 100 < if step < 30_000 { 80 } else { 30 } {
                 let value = vec![step as u8; random() as usize % 20];
-                store.put(&key, &value).unwrap();
+                store.put(&key, &value);
                 model.insert(key.clone(), value);
             } else {
-                store.delete(&key).unwrap();
+                store.delete(&key);
                 model.remove(&key);
             }
             let mut value = Vec::new();
@@ -155,12 +188,16 @@ mod tests {
             assert_eq!(&value, model.get(&key).unwrap_or(&Vec::new()));
             if step % 5_000 == 0 {
                 let mut rows = model.range(key.clone()..);
-                store
-                    .scan(&key, &mut |key, value| {
-                        assert_eq!(rows.next(), Some((&key.to_vec(), &value.to_vec())));
-                        true
-                    })
-                    .unwrap();
+                store.scan_forward(&key, &mut |key, value| {
+                    assert_eq!(rows.next(), Some((&key.to_vec(), &value.to_vec())));
+                    true
+                });
+                assert_eq!(rows.next(), None);
+                let mut rows = model.range(..key.clone());
+                store.scan_backward(Some(&key), &mut |key, value| {
+                    assert_eq!(rows.next_back(), Some((&key.to_vec(), &value.to_vec())));
+                    true
+                });
                 assert_eq!(rows.next(), None);
             }
         }
@@ -170,14 +207,14 @@ mod tests {
     fn rows_can_be_larger_than_a_block() {
         let mut store = MemoryStore::default();
         for key in ["b", "a", "c"] {
-            store.put(key.as_bytes(), &[7; 5_000]).unwrap();
+            store.put(key.as_bytes(), &[7; 5_000]);
         }
         let mut keys = Vec::new();
         let mut visit = |key: &[u8], value: &[u8]| {
             keys.push((key.to_vec(), value.len()));
             keys.len() < 2
         };
-        store.scan(b"", &mut visit).unwrap();
+        store.scan_forward(b"", &mut visit);
         assert_eq!(keys, [(b"a".to_vec(), 5_000), (b"b".to_vec(), 5_000)]);
     }
 }

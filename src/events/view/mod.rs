@@ -10,21 +10,42 @@
 //!   in it.
 //! - A view never has events that the event store does not have. See [`Position::is_known`].
 //! - Changes for which there is no space stay in memory, and readers get them from there.
+//!
+//! Single keys are found by the index of the topic. Ranges are read from a sorted copy of it (`replica`).
 
-use std::collections::{BTreeMap, HashMap};
+mod codecs;
+mod page;
+mod position;
+mod range;
+mod replica;
+mod rows;
+mod typed;
+
+use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::fmt;
+use std::ops::RangeBounds;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use super::{Events, Query, RecordedEvent};
+use crate::codec::{Ordered, Plain};
+use crate::state::{KeyRange, Overlay, StateStorage};
 use crate::sync::{Arc, Condvar, Mutex, callback};
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
+    header,
 };
+use codecs::Codecs;
+use page::Page;
+use position::{POSITION, Position, VERSION};
+use replica::Replica;
+use rows::value_of;
 
-/// The key of the position. Keys of values are UTF-8, so none of them is equal.
-const POSITION: &[u8] = b"\xffposition";
+pub use codecs::AsKey;
+pub use range::{PageCursor, RowIter, RowRange};
+pub use rows::Rows;
+pub use typed::{TypedRows, TypedView, ViewConfig};
 
 /// How many bytes of changed values are written at once, about. One event can change more.
 const CHANGED_BYTES: usize = 256 * 1024;
@@ -32,14 +53,9 @@ const CHANGED_BYTES: usize = 256 * 1024;
 /// How often changed values are written while many events are applied.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many bytes of values are kept in memory for the next events.
-const KNOWN_BYTES: usize = 4 * 1024 * 1024;
-
 /// After so many events that change nothing, the position is written nevertheless.
 const POSITIONS: Offset = 10_000;
 
-/// Values by key. `None` if the value was deleted.
-type Changes = HashMap<String, Option<Vec<u8>>>;
 type Failure = Box<dyn StdError + Send + Sync>;
 type Apply = dyn FnMut(&RecordedEvent, &mut Rows) -> Result<(), Failure> + Send;
 
@@ -59,6 +75,18 @@ struct ViewInner {
     partition: Partition,
     state: Mutex<ViewState>,
     moved: Condvar,
+    settings: Settings,
+    /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
+    /// waits for it holds no other one.
+    replica: parking_lot::Mutex<Option<Replica>>,
+}
+
+#[derive(Default)]
+struct Settings {
+    version: u32,
+    storage: StateStorage,
+    /// Whether `update` also loads the rows in the order of their keys.
+    is_ordered: bool,
 }
 
 struct ViewState {
@@ -72,7 +100,7 @@ struct ViewState {
 
 /// Changes that are only in memory.
 struct Unstored {
-    changes: Changes,
+    changes: Overlay,
     /// The end of the view's topic, which they continue.
     end: Offset,
 }
@@ -128,8 +156,8 @@ impl Events {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///
-    /// When the query or the function changes, choose another name, and the view is built from the first event. The
-    /// values are in the topic `<event store>.view.<name>`. Delete it with
+    /// When the query or the function changes, choose another name, or a new version with [`Events::view_with`], and the
+    /// view is built from the first event. The values are in the topic `<event store>.view.<name>`. Delete it with
     /// [`Store::delete_topic`](crate::Store::delete_topic) when no program uses the view any more.
     ///
     /// A power cut can take the last events of an event store with [`Durability::PageCache`], and a checkpoint can have
@@ -139,31 +167,45 @@ impl Events {
     /// `apply` is not called.
     ///
     /// # Errors
-    /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic) and [`Events::read`].
+    /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic) and [`Events::read`]. A read-only store
+    /// returns [`ErrorKind::InvalidTopic`] if the writer has stored another version of the view.
     pub fn view<F>(&self, name: &str, query: Query, apply: F) -> Result<View>
     where
         F: FnMut(&RecordedEvent, &mut Rows) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + 'static,
     {
+        self.open_view(name, query, Settings::default(), Box::new(apply))
+    }
+
+    fn open_view(&self, name: &str, query: Query, settings: Settings, apply: Box<Apply>) -> Result<View> {
         let store = &self.inner.store;
         let is_read_only = self.inner.topic.inner.env.is_read_only();
         let mut topic = self.view_topic(name)?;
-        if !is_read_only && !Position::read(&topic.partition(0)?)?.is_known(self)? {
-            store.delete_topic(topic.name())?;
-            topic = self.view_topic(name)?;
+        if is_read_only {
+            stored_position(&topic.partition(0)?, settings.version)?;
+        } else {
+            let position = Position::read(&topic.partition(0)?)?;
+            if !position.has_version(settings.version) || !position.is_known(self)? {
+                store.delete_topic(topic.name())?;
+                topic = self.view_topic(name)?;
+            }
         }
         let partition = topic.partition(0)?;
         let rows = Rows::new(&partition);
-        let projector =
-            Some(Box::new(Projector { apply: Box::new(apply), cursor: None, rows, no_space: None }));
+        let projector = Some(Box::new(Projector { apply, cursor: None, rows, no_space: None }));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
-        let inner = ViewInner { events, query, topic, partition, state, moved: Condvar::new() };
+        let (moved, replica) = (Condvar::new(), parking_lot::Mutex::new(None));
+        let inner = ViewInner { events, query, topic, partition, state, moved, settings, replica };
         Ok(View { inner: Arc::new(inner) })
     }
 
+    fn view_topic_name(&self, name: &str) -> String {
+        format!("{}.view.{name}", self.name())
+    }
+
     fn view_topic(&self, name: &str) -> Result<Topic> {
-        let (store, name) = (&self.inner.store, format!("{}.view.{name}", self.name()));
+        let (store, name) = (&self.inner.store, self.view_topic_name(name));
         match store.topic(&name) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 // What a power cut takes is calculated again, so nothing waits for a sync.
@@ -189,7 +231,11 @@ impl View {
     /// # Errors
     /// Returns the errors of [`View::update`] except for a full disk or store, and those of [`Partition::last_of`].
     pub fn get(&self, key: &str) -> Result<Option<Vec<u8>>> {
-        match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.get(key)) {
+        self.value(key.as_bytes())
+    }
+
+    fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.0.get(key)) {
             Some(value) => Ok(value.clone()),
             None => value_of(&self.inner.partition, key),
         }
@@ -197,47 +243,63 @@ impl View {
 
     /// Returns all keys and values, after all events that were committed before this call. They must fit into memory.
     ///
+    /// From the first call of this or of [`View::rows`] on, the view keeps its rows in memory in the order of their keys.
+    ///
     /// # Errors
-    /// Returns the errors of [`View::update`] except for a full disk or store, and those of [`Partition::read`].
+    /// Returns the errors of [`View::update`] and [`Partition::read`]. A full disk or store is an error only if the
+    /// rows are in a database that has to be written.
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
-        loop {
-            let unstored = self.prepare_read()?;
-            let exchanges = self.inner.partition.log()?.compaction.exchanges();
-            let mut all = self.all_stored()?;
-            if self.inner.partition.log()?.compaction.exchanges() != exchanges {
-                // Compaction may have removed the tombstone of a value that was read.
-                continue;
-            }
-            let Some(unstored) = unstored else { return Ok(all) };
-            if self.inner.partition.log()?.log_end() != unstored.end {
-                // There is space again, and the topic may have newer values than these.
-                self.catch_up(true)?;
-                continue;
-            }
-            for (key, value) in &unstored.changes {
-                match value {
-                    Some(value) => drop(all.insert(key.clone(), value.clone())),
-                    None => drop(all.remove(key)),
-                }
-            }
-            return Ok(all);
-        }
+        let page = self.page(KeyRange::default(), usize::MAX)?;
+        let with_text =
+            |(key, value): (&[u8], &[u8])| Some((str::from_utf8(key).ok()?.to_owned(), value.to_owned()));
+        Ok(page.iter().filter_map(with_text).collect())
     }
 
-    fn all_stored(&self) -> Result<BTreeMap<String, Vec<u8>>> {
-        let partition = &self.inner.partition;
-        let (mut all, mut next) = (BTreeMap::new(), partition.try_log_start_offset()?);
-        // This reads up to the end, even if that moves. An older value may be removed as soon as there is a newer one.
+    /// Selects all rows, to read them in the order of their keys.
+    pub fn rows(&self) -> RowRange<String, Vec<u8>> {
+        let (topic, keys, values) = (self.inner.topic.name().to_owned(), Arc::new(Ordered), Arc::new(Plain));
+        RowRange::all(self, &Arc::new(Codecs { topic, keys, values, has_prefixes: true }))
+    }
+
+    /// Selects the rows whose keys begin with this text.
+    pub fn prefix(&self, prefix: impl AsRef<str>) -> RowRange<String, Vec<u8>> {
+        self.rows().with_prefix(&prefix)
+    }
+
+    /// Selects the rows whose keys are in a range. A range that ends before its start has no rows.
+    pub fn range<Q: AsKey<String>>(&self, keys: impl RangeBounds<Q>) -> RowRange<String, Vec<u8>> {
+        self.rows().within(&keys)
+    }
+
+    /// Returns the first `count` rows of a range.
+    fn page(&self, range: KeyRange<'_>, count: usize) -> Result<Page> {
         loop {
-            let records = partition.read(next, CHANGED_BYTES)?;
-            let Some(after) = records.next_offset() else { return Ok(all) };
-            next = after;
-            for record in &records {
-                let Ok(key) = std::str::from_utf8(record.key().unwrap_or(POSITION)) else { continue };
-                match record.value() {
-                    Some(value) => drop(all.insert(key.to_owned(), value.to_vec())),
-                    None => drop(all.remove(key)),
+            let unstored = self.prepare_read()?;
+            let page = self.inner.with_replica(|replica| {
+                let end = replica.follow()?;
+                let (mut page, nothing) = (Page::default(), Overlay::default());
+                // If there is space again, the topic may have newer values than those in memory.
+                let mut is_outdated = unstored.as_ref().is_some_and(|unstored| unstored.end != end);
+                if count > 0 && !is_outdated {
+                    let changes = unstored.as_ref().map_or(&nothing, |unstored| &unstored.changes);
+                    changes.scan(
+                        range,
+                        |visit| replica.scan(range, &mut is_outdated, visit),
+                        &mut |key, value| {
+                            page.push(key, value);
+                            page.len() < count
+                        },
+                    )?;
                 }
+                match is_outdated && unstored.is_none() && replica.follow()? == end {
+                    // Nothing newer has replaced the value that is missing, so the copy does not match the topic.
+                    true => replica.restart().map(|()| None),
+                    false => Ok((!is_outdated).then_some(page)),
+                }
+            })?;
+            match page {
+                Some(page) => return Ok(page),
+                None => drop(self.catch_up(true)?),
             }
         }
     }
@@ -251,7 +313,11 @@ impl View {
     /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory
     /// until this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
-        self.catch_up(true)?.map_or(Ok(()), Err)
+        let no_space = self.catch_up(true)?;
+        if self.inner.settings.is_ordered {
+            self.inner.with_replica(Replica::follow)?;
+        }
+        no_space.map_or(Ok(()), Err)
     }
 
     /// Applies all committed events. Returns the changes that are not in the topic.
@@ -300,7 +366,38 @@ impl fmt::Debug for View {
     }
 }
 
+impl Drop for ViewInner {
+    fn drop(&mut self) {
+        self.replica.get_mut().take().into_iter().for_each(Replica::close);
+    }
+}
+
 impl ViewInner {
+    /// Calls `work` with the sorted copy of the rows. After an error the next call opens the copy again.
+    fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
+        let mut slot = self.replica.lock();
+        let mut replica = match slot.take() {
+            Some(replica) if replica.is_current(&self.events)? => replica,
+            outdated => {
+                drop(outdated);
+                Replica::open(&self.events, &self.partition, &self.settings.storage)?
+            }
+        };
+        let done = work(&mut replica)?;
+        *slot = Some(replica);
+        Ok(done)
+    }
+
+    /// Passes new records to the sorted copy before compaction can remove some, which would make it start again. A
+    /// thread that has the copy does that itself, and an error is left to the next reader.
+    fn feed_replica(&self) {
+        let Some(mut slot) = self.replica.try_lock() else { return };
+        let Some(mut replica) = slot.take() else { return };
+        if matches!(replica.is_current(&self.events), Ok(true)) && replica.follow().is_ok() {
+            *slot = Some(replica);
+        }
+    }
+
     /// Everything before this position has taken effect: in the topic, or in `unstored`.
     fn reach(&self, seen: Offset, unstored: Option<Arc<Unstored>>) {
         let mut state = self.state.lock();
@@ -340,7 +437,7 @@ impl Projector {
 
     /// Returns `false` if another handle of the view has stored something in the meantime.
     fn apply_events(&mut self, view: &ViewInner, end: Offset) -> Result<bool> {
-        let cursor = self.cursor.map_or_else(|| Cursor::read(&view.partition), Ok)?;
+        let cursor = self.cursor.map_or_else(|| Cursor::read(view), Ok)?;
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
             view.reach(cursor.seen, None);
@@ -367,7 +464,12 @@ impl Projector {
                 return Ok(false);
             }
             cursor.seen = end;
-            let unstored = || Arc::new(Unstored { changes: self.rows.changed.clone(), end: cursor.end });
+            let unstored = || {
+                Arc::new(Unstored {
+                    changes: Overlay(self.rows.changed.clone().into_iter().collect()),
+                    end: cursor.end,
+                })
+            };
             view.reach(end, (!self.rows.changed.is_empty()).then(unstored));
         }
         Ok(true)
@@ -393,12 +495,16 @@ impl Projector {
             return Ok(true);
         };
         if !self.rows.changed.is_empty() || seen - cursor.stored >= POSITIONS {
-            let position = Position { seen, last: view.events.sum_before(seen)? }.to_string();
+            let version = view.settings.version;
+            let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
+            let version = (version > 0).then(|| version.to_string());
+            let version = version.as_ref().map(|version| header(VERSION, version));
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
                 value.iter().fold(record, |record, value| record.value(value))
             });
-            let records = rows.chain([Record::to(&view.topic).key(POSITION).value(&position)]);
+            let records = rows
+                .chain([Record::to(&view.topic).key(POSITION).value(&position).headers(version.as_slice())]);
             match view.events.append_derived(&view.partition, records, Some(cursor.end), Acks::All) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
                 Err(full) if full.is_full() => {
@@ -409,6 +515,7 @@ impl Projector {
             }
             cursor.stored = seen;
             self.rows.keep();
+            view.feed_replica();
         }
         cursor.seen = seen;
         view.reach(seen, None);
@@ -417,130 +524,20 @@ impl Projector {
 }
 
 impl Cursor {
-    fn read(partition: &Partition) -> Result<Cursor> {
-        let end = partition.log()?.log_end();
-        partition.wait_committed(end, None)?;
-        let seen = Position::read(partition)?.seen;
+    fn read(view: &ViewInner) -> Result<Cursor> {
+        let end = view.partition.log()?.log_end();
+        view.partition.wait_committed(end, None)?;
+        let seen = stored_position(&view.partition, view.settings.version)?;
         Ok(Cursor { seen, stored: seen, end })
     }
 }
 
-/// The position that a view stores.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Position {
-    /// Everything before it has taken effect.
-    seen: Offset,
-    /// A checksum of the last record before it. `None` if that record was erased.
-    last: Option<u32>,
-}
-
-impl Position {
-    fn read(view: &Partition) -> Result<Position> {
-        let Some(found) = view.last_of(POSITION)? else { return Ok(Position::default()) };
-        let position =
-            std::str::from_utf8(found.record().value().unwrap_or_default()).ok().and_then(|text| {
-                let (seen, last) = text.split_once(' ')?;
-                let last = if last.is_empty() { None } else { Some(last.parse().ok()?) };
-                Some(Position { seen: seen.parse().ok().filter(|seen| *seen > 0)?, last })
-            });
-        let (topic, why) = (view.topic().name().to_owned(), "it is not the view of an event store");
-        position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
+/// Returns the position that a view has stored, or an error if another version has stored it.
+fn stored_position(view: &Partition, version: u32) -> Result<Offset> {
+    let position = Position::read(view)?;
+    if position.has_version(version) {
+        return Ok(position.seen);
     }
-
-    /// Returns whether the event store still has the events before this position. A power cut can have taken the last
-    /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
-    fn is_known(&self, events: &Events) -> Result<bool> {
-        if self.seen == 0 || self.seen > events.inner.partition.log()?.high_watermark() {
-            return Ok(self.seen == 0);
-        }
-        let found = events.sum_before(self.seen)?;
-        Ok(found.is_none() || self.last.is_none() || found == self.last)
-    }
-}
-
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} ", self.seen)?;
-        self.last.map_or(Ok(()), |last| write!(f, "{last}"))
-    }
-}
-
-/// The values of a [`View`], for the function that applies an event. They include the changes of earlier events.
-pub struct Rows {
-    partition: Partition,
-    /// The changes that are not stored yet.
-    changed: Changes,
-    changed_bytes: usize,
-    /// Values that were read or stored.
-    known: Changes,
-    known_bytes: usize,
-}
-
-impl Rows {
-    fn new(partition: &Partition) -> Rows {
-        let (changed, known) = (HashMap::new(), HashMap::new());
-        Rows { partition: partition.clone(), changed, changed_bytes: 0, known, known_bytes: 0 }
-    }
-
-    /// Returns the value of a key, or `None` if there is none.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Partition::last_of`].
-    pub fn get(&mut self, key: &str) -> Result<Option<&[u8]>> {
-        if !self.changed.contains_key(key) && !self.known.contains_key(key) {
-            let value = value_of(&self.partition, key)?;
-            self.known_bytes += size(key, value.as_deref());
-            self.known.insert(key.to_owned(), value);
-        }
-        let value = self.changed.get(key).or_else(|| self.known.get(key));
-        Ok(value.and_then(Option::as_deref))
-    }
-
-    /// Sets the value of a key.
-    pub fn put(&mut self, key: impl Into<String>, value: impl Into<Vec<u8>>) {
-        self.change(key.into(), Some(value.into()));
-    }
-
-    /// Deletes the value of a key. Does nothing if there is none.
-    pub fn delete(&mut self, key: impl Into<String>) {
-        self.change(key.into(), None);
-    }
-
-    fn change(&mut self, key: String, value: Option<Vec<u8>>) {
-        self.changed_bytes += size(&key, value.as_deref());
-        self.changed.insert(key, value);
-    }
-
-    /// The changes are stored.
-    fn keep(&mut self) {
-        self.known_bytes += self.changed_bytes;
-        self.known.extend(self.changed.drain());
-        self.changed_bytes = 0;
-        if self.known_bytes > KNOWN_BYTES {
-            self.forget();
-        }
-    }
-
-    /// Drops the changes, and everything that was read.
-    fn forget(&mut self) {
-        self.changed.clear();
-        self.known.clear();
-        (self.changed_bytes, self.known_bytes) = (0, 0);
-    }
-}
-
-impl fmt::Debug for Rows {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rows").field("changed", &self.changed).finish_non_exhaustive()
-    }
-}
-
-/// The memory of a value, about.
-fn size(key: &str, value: Option<&[u8]>) -> usize {
-    const ENTRY: usize = 64;
-    key.len() + value.map_or(0, <[u8]>::len) + ENTRY
-}
-
-fn value_of(view: &Partition, key: &str) -> Result<Option<Vec<u8>>> {
-    Ok(view.last_of(key)?.and_then(|last| last.record().value().map(<[u8]>::to_vec)))
+    let why = "it has the rows of another version of the view; use one version at a time";
+    Err(ErrorKind::InvalidTopic { topic: view.topic().name().to_owned(), why }.into())
 }

@@ -1,0 +1,83 @@
+//! How the keys and values of a view become bytes and back.
+
+use crate::codec::{Codec, CodecError, Prefix};
+use crate::sync::Arc;
+use crate::{Error, ErrorKind, Result};
+
+/// A key of the type `K`, given by value or by reference. For a `String` it can also be a `&str`.
+pub trait AsKey<K> {
+    /// Calls `work` with the key.
+    fn with_key<R>(&self, work: impl FnOnce(&K) -> R) -> R;
+}
+
+impl<K> AsKey<K> for K {
+    fn with_key<R>(&self, work: impl FnOnce(&K) -> R) -> R {
+        work(self)
+    }
+}
+
+impl<K> AsKey<K> for &K {
+    fn with_key<R>(&self, work: impl FnOnce(&K) -> R) -> R {
+        work(self)
+    }
+}
+
+impl AsKey<String> for &str {
+    fn with_key<R>(&self, work: impl FnOnce(&String) -> R) -> R {
+        work(&(*self).to_owned())
+    }
+}
+
+pub(super) struct Codecs<K, V> {
+    /// The name of the view's topic.
+    pub(super) topic: String,
+    pub(super) keys: Arc<dyn Codec<K>>,
+    pub(super) values: Arc<dyn Codec<V>>,
+    /// Whether the codec of the keys is [`Ordered`](crate::codec::Ordered).
+    pub(super) has_prefixes: bool,
+}
+
+/// The key of the position begins with one byte 0xff. Other keys that begin so get a second one, which keeps their
+/// order. Text never begins with it.
+fn escaped(mut key: Vec<u8>) -> Vec<u8> {
+    if key.first() == Some(&0xff) {
+        key.insert(0, 0xff);
+    }
+    key
+}
+
+impl<K: 'static, V: 'static> Codecs<K, V> {
+    pub(super) fn encode_key(&self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
+        key.with_key(|key| self.keys.to_vec(key)).map(escaped).map_err(|why| self.unencodable(&why))
+    }
+
+    pub(super) fn encode_prefix(&self, prefix: &impl Prefix<K>) -> Result<Vec<u8>> {
+        if !self.has_prefixes {
+            return Err(self.unencodable(&"only keys of the codec Ordered have prefixes".into()));
+        }
+        let mut bytes = Vec::new();
+        prefix.write_prefix(&mut bytes);
+        Ok(escaped(bytes))
+    }
+
+    pub(super) fn encode_value(&self, value: &V) -> Result<Vec<u8>> {
+        self.values.to_vec(value).map_err(|why| self.unencodable(&why))
+    }
+
+    pub(super) fn decode_key(&self, key: &[u8]) -> Result<K> {
+        self.keys.decode(key.strip_prefix(b"\xff").unwrap_or(key)).map_err(|why| self.undecodable(key, &why))
+    }
+
+    pub(super) fn decode_value(&self, key: &[u8], value: &[u8]) -> Result<V> {
+        self.values.decode(value).map_err(|why| self.undecodable(key, &why))
+    }
+
+    fn unencodable(&self, why: &CodecError) -> Error {
+        ErrorKind::Unencodable { topic: self.topic.clone(), why: why.to_string() }.into()
+    }
+
+    fn undecodable(&self, key: &[u8], why: &CodecError) -> Error {
+        let (view, key) = (self.topic.clone(), key.escape_ascii().to_string());
+        ErrorKind::UndecodableRow { view, key, why: why.to_string() }.into()
+    }
+}

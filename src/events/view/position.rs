@@ -1,0 +1,61 @@
+//! The record in the topic of a view that says how far it has applied the events, and with which version.
+//!
+//! Its value is the position and a checksum, as text. A version other than 0 is in a header.
+
+use std::fmt;
+
+use crate::events::Events;
+use crate::{ErrorKind, Offset, Partition, Result};
+
+/// The key of the position. No row has it: see `codecs::escaped`.
+pub(super) const POSITION: &[u8] = b"\xffposition";
+
+pub(super) const VERSION: &str = "version";
+
+/// The position that a view stores.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Position {
+    /// Everything before it has taken effect.
+    pub(super) seen: Offset,
+    /// A checksum of the last record before it. `None` if that record was erased.
+    pub(super) last: Option<u32>,
+    pub(super) version: u32,
+}
+
+impl Position {
+    pub(super) fn read(view: &Partition) -> Result<Position> {
+        let Some(found) = view.last_of(POSITION)? else { return Ok(Position::default()) };
+        let position =
+            std::str::from_utf8(found.record().value().unwrap_or_default()).ok().and_then(|text| {
+                let (seen, last) = text.split_once(' ')?;
+                let last = if last.is_empty() { None } else { Some(last.parse().ok()?) };
+                let version = found.record().headers().get(VERSION).unwrap_or(b"0");
+                let version = std::str::from_utf8(version).ok()?.parse().ok()?;
+                Some(Position { seen: seen.parse().ok().filter(|seen| *seen > 0)?, last, version })
+            });
+        let (topic, why) = (view.topic().name().to_owned(), "it is not the view of an event store");
+        position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
+    }
+
+    /// Returns whether the rows can be used by a view of this version. A view without rows has every version.
+    pub(super) fn has_version(&self, version: u32) -> bool {
+        self.seen == 0 || self.version == version
+    }
+
+    /// Returns whether the event store still has the events before this position. A power cut can have taken the last
+    /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
+    pub(super) fn is_known(&self, events: &Events) -> Result<bool> {
+        if self.seen == 0 || self.seen > events.inner.partition.log()?.high_watermark() {
+            return Ok(self.seen == 0);
+        }
+        let found = events.sum_before(self.seen)?;
+        Ok(found.is_none() || self.last.is_none() || found == self.last)
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ", self.seen)?;
+        self.last.map_or(Ok(()), |last| write!(f, "{last}"))
+    }
+}

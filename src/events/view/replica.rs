@@ -1,0 +1,144 @@
+//! The rows of a view in the order of their keys: a copy that follows the view's topic.
+//!
+//! Invariants:
+//! - The copy has the topic up to `next`. Only compaction leaves gaps in that topic, and it can remove the deletion of
+//!   a row that the copy has. So the copy starts again at a gap that is newer than its own start.
+//! - For an encrypted topic it has the offsets of the values, not the values. So a row is gone as soon as its key is
+//!   forgotten, and a database has no secret.
+
+use std::time::Duration;
+
+use super::position::POSITION;
+use crate::events::Events;
+use crate::log::Log;
+use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
+use crate::sync::{Arc, Weak};
+use crate::{Offset, Partition, Result};
+
+const READ_BYTES: usize = 256 * 1024;
+
+/// After so many bytes of the topic, a database commits.
+const COMMIT_BYTES: usize = 256 * 1024;
+
+pub(super) struct Replica {
+    rows: Box<dyn OrderedStore>,
+    partition: Partition,
+    /// A log that was opened again can have lost records.
+    log: Weak<Log>,
+    has_offsets: bool,
+    next: Offset,
+    /// The number of compactions when the copy started. `None` if it continues a database.
+    exchanges: Option<u64>,
+    /// The number of erasures in the event store, if the rows are in a database.
+    erasures: Option<u64>,
+    uncommitted_bytes: usize,
+}
+
+/// Only erasing and encrypting again replace the segments of an event store.
+fn erasures(events: &Events) -> Result<u64> {
+    Ok(events.inner.partition.log()?.compaction.exchanges())
+}
+
+impl Replica {
+    pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
+        let has_file = storage.is_database() && !partition.topic().inner.env.is_read_only();
+        let erasures = has_file.then(|| erasures(events)).transpose()?;
+        let generation = erasures.unwrap_or(0);
+        let log = partition.log()?;
+        let usage = Usage { shares: 1, generation, is_temporary: false, patience: Duration::ZERO };
+        let rows = storage.open(partition, usage)?;
+        let position = rows.position();
+        if position.is_none() && generation > 0 {
+            // Otherwise the values of deleted rows would pass through the new file, and stay in its free pages.
+            events.inner.store.compact_now(partition.topic().name())?;
+        }
+        Ok(Replica {
+            rows,
+            partition: partition.clone(),
+            has_offsets: partition.topic().config().get_encrypted(),
+            next: position.unwrap_or(0),
+            exchanges: position.is_none().then(|| log.compaction.exchanges()),
+            log: Arc::downgrade(&log),
+            erasures,
+            uncommitted_bytes: 0,
+        })
+    }
+
+    /// Returns `false` if the copy has to be opened again.
+    pub(super) fn is_current(&self, events: &Events) -> Result<bool> {
+        let is_erased = self.erasures.is_some() && self.erasures != Some(erasures(events)?);
+        Ok(!is_erased && std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(&self.partition.log()?)))
+    }
+
+    /// Reads the topic up to its end, and returns that end.
+    pub(super) fn follow(&mut self) -> Result<Offset> {
+        let log = self.partition.log()?;
+        let mut is_new = self.next == 0;
+        loop {
+            let records = self.partition.read(self.next.max(log.log_start()), READ_BYTES)?;
+            let Some(after) = records.next_offset() else { break };
+            let has_gap = usize::try_from(after - self.next) != Ok(records.len());
+            if has_gap && self.exchanges != Some(log.compaction.exchanges()) {
+                self.restart()?;
+                is_new = true;
+                continue;
+            }
+            for record in &records {
+                let key = record.key().unwrap_or(POSITION);
+                self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
+                if key != POSITION {
+                    let offset = record.offset().to_be_bytes();
+                    self.rows.set(
+                        key,
+                        record.value().map(|value| if self.has_offsets { &offset } else { value }),
+                    )?;
+                }
+            }
+            self.next = after;
+        }
+        if is_new || self.uncommitted_bytes >= COMMIT_BYTES {
+            self.commit()?;
+        }
+        Ok(self.next)
+    }
+
+    /// Drops all rows, so that the topic is read from its start.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        (self.next, self.exchanges) = (0, Some(self.partition.log()?.compaction.exchanges()));
+        self.rows.clear()
+    }
+
+    fn commit(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
+    }
+
+    /// Stores the position of a database, for the next start.
+    pub(super) fn close(mut self) {
+        // After an error the database continues from its last commit.
+        let _ = self.commit();
+    }
+
+    /// Calls `visit` with the rows of a range. Sets `is_outdated` and stops if the topic no longer has a value.
+    pub(super) fn scan(
+        &self,
+        range: KeyRange<'_>,
+        is_outdated: &mut bool,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        if !self.has_offsets {
+            return self.rows.scan(range, visit);
+        }
+        let mut failure = Ok(());
+        self.rows.scan(range, &mut |key, offset| {
+            let found =
+                offset.try_into().map_or(Ok(None), |at| self.partition.get(Offset::from_be_bytes(at)));
+            match found {
+                Ok(Some(found)) => return found.record().value().is_none_or(|value| visit(key, value)),
+                Ok(None) => *is_outdated = true,
+                Err(error) => failure = Err(error),
+            }
+            false
+        })?;
+        failure
+    }
+}

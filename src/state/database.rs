@@ -1,0 +1,216 @@
+//! The ordered store in a file, on redb.
+//!
+//! Changes collect in memory. If they become too many before the commit, they are written without a sync, and that
+//! transaction removes the position. So after a crash the file has the last commit, or no position.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use redb::{Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
+
+use super::file::Claim;
+use super::overlay::Overlay;
+use super::{KeyRange, OrderedStore, Usage, Visit, stamp};
+use crate::storage::Open;
+use crate::{Error, ErrorKind, Offset, Partition, Result};
+
+const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+const STAMP: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
+
+/// The memory of a change besides its key and value, about.
+const CHANGE_BYTES: usize = 112;
+
+/// The least memory of one database among many.
+const MEMORY_MIN: usize = 256 * 1024;
+
+pub(super) struct Database {
+    /// The rows in the file. `None` while they are written, and after that has failed.
+    rows: Option<ReadOnlyTable<&'static [u8], &'static [u8]>>,
+    database: Option<redb::Database>,
+    changes: Overlay,
+    changed_bytes: usize,
+    /// The limit of the cache, and also that of the changes.
+    half_bytes: usize,
+    /// The position in the file.
+    position: Option<Offset>,
+    is_damaged: Cell<bool>,
+    usage: Usage,
+    claim: Claim,
+}
+
+impl Database {
+    pub(super) fn open(partition: &Partition, memory_bytes: usize, usage: Usage) -> Result<Database> {
+        let mut new = Database {
+            rows: None,
+            database: None,
+            changes: Overlay::default(),
+            changed_bytes: 0,
+            half_bytes: (memory_bytes / usage.shares.max(1)).max(MEMORY_MIN) / 2,
+            position: None,
+            is_damaged: Cell::new(false),
+            usage,
+            claim: Claim::take(partition, usage.patience)?,
+        };
+        match new.open_file(Open::Write).and_then(|()| new.read_stamp()) {
+            Ok(Some(stamp)) => new.position = stamp::check(partition, usage.generation, &stamp)?,
+            // A new file would need more space.
+            Err(error) if error.is_full() => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+        if new.position.is_none() {
+            new.clear()?;
+        }
+        Ok(new)
+    }
+
+    fn open_file(&mut self, how: Open) -> Result<()> {
+        let backend = self.claim.open(how)?;
+        let mut builder = redb::Builder::new();
+        builder.set_cache_size(self.half_bytes).set_check_integrity_on_open(true);
+        self.database = Some(self.guarded(|| Ok(builder.create_with_backend(backend)?))?);
+        Ok(())
+    }
+
+    fn read_stamp(&mut self) -> Result<Option<String>> {
+        self.open_rows()?;
+        self.guarded(|| {
+            let stamps = self.database()?.begin_read()?.open_table(STAMP)?;
+            Ok(stamps.get(())?.map(|stamp| stamp.value().to_owned()))
+        })
+    }
+
+    fn open_rows(&mut self) -> Result<()> {
+        self.rows = Some(self.guarded(|| Ok(self.database()?.begin_read()?.open_table(ROWS)?))?);
+        Ok(())
+    }
+
+    fn database(&self) -> Result<&redb::Database, redb::Error> {
+        self.database.as_ref().ok_or(redb::Error::DatabaseClosed)
+    }
+
+    fn rows(&self) -> Result<&ReadOnlyTable<&'static [u8], &'static [u8]>, redb::Error> {
+        self.rows.as_ref().ok_or(redb::Error::DatabaseClosed)
+    }
+
+    /// Calls the database. It can panic if its file was damaged after it was opened.
+    fn guarded<T>(&self, call: impl FnOnce() -> Result<T, redb::Error>) -> Result<T> {
+        let why = match catch_unwind(AssertUnwindSafe(call)) {
+            Ok(Ok(done)) => return Ok(done),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it cannot be read".to_owned(),
+        };
+        let why = format!("{why}; this database is built again when it is opened");
+        let damaged = || Error::from(ErrorKind::BadFile { file: self.claim.path.clone(), why });
+        let error = self.claim.failure().unwrap_or_else(damaged);
+        self.is_damaged.set(!error.is_full());
+        Err(error)
+    }
+
+    /// Writes the changes, and replaces the stamp.
+    fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
+        // An open snapshot would keep the old pages from being used again.
+        (self.rows, self.position) = (None, None);
+        self.guarded(|| {
+            let mut transaction = self.database()?.begin_write()?;
+            transaction.set_durability(durability)?;
+            let (mut rows, mut stamps) = (transaction.open_table(ROWS)?, transaction.open_table(STAMP)?);
+            for (key, value) in &self.changes.0 {
+                match value {
+                    Some(value) => rows.insert(&key[..], &value[..])?,
+                    None => rows.remove(&key[..])?,
+                };
+            }
+            match stamp {
+                Some(stamp) => stamps.insert((), stamp)?,
+                None => stamps.remove(())?,
+            };
+            drop((rows, stamps));
+            Ok(transaction.commit()?)
+        })?;
+        (self.changes, self.changed_bytes) = (Overlay::default(), 0);
+        self.open_rows()
+    }
+
+    fn close(&mut self) {
+        let open = (self.rows.take(), self.database.take());
+        // Closing writes to the file. If that fails, the next open repairs it or builds it again.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
+    }
+
+    fn scan_file(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        let mut rows = self.guarded(|| Ok(self.rows()?.range(range.bounds())?))?;
+        let (mut key, mut value) = (Vec::new(), Vec::new());
+        loop {
+            // The row is copied, so that a panic of `visit` does not count as damage.
+            let is_found = self.guarded(|| {
+                let row = if range.is_backward { rows.next_back() } else { rows.next() };
+                let Some(row) = row.transpose()? else { return Ok(false) };
+                row.0.value().clone_into(&mut key);
+                row.1.value().clone_into(&mut value);
+                Ok(true)
+            })?;
+            if !is_found || !visit(&key, &value) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl OrderedStore for Database {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool> {
+        match self.changes.0.get(key) {
+            Some(changed) => Ok(changed.as_ref().map(|changed| value.extend_from_slice(changed)).is_some()),
+            None => self.guarded(|| {
+                Ok(self.rows()?.get(key)?.map(|found| value.extend_from_slice(found.value())).is_some())
+            }),
+        }
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
+        let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
+        self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
+        if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
+    }
+
+    fn scan(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        self.changes.scan(range, |visit| self.scan_file(range, visit), visit)
+    }
+
+    /// Begins a new file, so that no free page has an old value.
+    fn clear(&mut self) -> Result<()> {
+        self.close();
+        self.claim.remove()?;
+        self.is_damaged.set(false);
+        self.changes = Overlay::default();
+        self.open_file(Open::New)?;
+        self.write(None, Durability::None)
+    }
+
+    fn position(&self) -> Option<Offset> {
+        self.position
+    }
+
+    fn commit(&mut self, position: Offset) -> Result<()> {
+        if self.position == Some(position) && self.changes.0.is_empty() {
+            return Ok(());
+        }
+        let stamp = match self.usage.is_temporary {
+            true => None,
+            false => stamp::write(&self.claim.partition, self.usage.generation, position)?,
+        };
+        self.write(stamp.as_deref(), Durability::Immediate)?;
+        self.position = stamp.map(|_| position);
+        Ok(())
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.close();
+        if self.is_damaged.get() || self.usage.is_temporary {
+            // If this fails, the next open checks the file.
+            let _ = self.claim.remove();
+        }
+    }
+}

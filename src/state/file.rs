@@ -1,0 +1,126 @@
+//! The file of a database. It is reached through `storage`, like every other file, and has one user at a time.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use redb::{BackendError, StorageBackend};
+
+use crate::log::Log;
+use crate::storage::{File, Open};
+use crate::sync::{Arc, Weak};
+use crate::{Error, ErrorKind, Partition, Result};
+
+/// The name of the file in the directory of a partition. A broker ignores it.
+const FILE_NAME: &str = "logstead-state";
+
+/// The address of the topic, and the partition, of each file that is in use.
+static CLAIMED: Mutex<Vec<(usize, i32)>> = Mutex::new(Vec::new());
+static RELEASED: Condvar = Condvar::new();
+
+/// The right to use the file of a partition. The lock of the store keeps other processes out.
+pub(super) struct Claim {
+    pub(super) partition: Partition,
+    pub(super) path: PathBuf,
+    log: Weak<Log>,
+    /// The first error of the disk. The database reports later ones without their reason.
+    failure: Arc<Mutex<Option<Error>>>,
+}
+
+fn id(partition: &Partition) -> (usize, i32) {
+    (Arc::as_ptr(&partition.topic().inner).addr(), partition.number())
+}
+
+/// Nothing is changed after the log was closed, because the directory can have another owner by then.
+fn check_writable(log: &Weak<Log>) -> Result<()> {
+    log.upgrade().ok_or(ErrorKind::Closed)?.check_writable()
+}
+
+impl Claim {
+    pub(super) fn take(partition: &Partition, patience: Duration) -> Result<Claim> {
+        let (topic, log) = (partition.topic(), Arc::downgrade(&partition.log()?));
+        let path =
+            topic.inner.env.root.join(format!("{}-{}", topic.name(), partition.number())).join(FILE_NAME);
+        let mut claimed = CLAIMED.lock();
+        RELEASED.wait_while_for(&mut claimed, |claimed| claimed.contains(&id(partition)), patience);
+        if claimed.contains(&id(partition)) {
+            let why = "its database is in use by another handle; clone that handle, or drop it first";
+            return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
+        }
+        claimed.push(id(partition));
+        Ok(Claim { partition: partition.clone(), path, log, failure: Arc::default() })
+    }
+
+    pub(super) fn open(&self, how: Open) -> Result<Backend> {
+        check_writable(&self.log)?;
+        let file = self.partition.topic().inner.env.storage.open(&self.path, how)?;
+        *self.failure.lock() = None;
+        Ok(Backend { file, log: self.log.clone(), failure: Arc::clone(&self.failure) })
+    }
+
+    pub(super) fn remove(&self) -> Result<()> {
+        check_writable(&self.log)?;
+        match self.partition.topic().inner.env.storage.remove_file(&self.path) {
+            Err(error) if error.is_not_found() => Ok(()),
+            removed => removed,
+        }
+    }
+
+    pub(super) fn failure(&self) -> Option<Error> {
+        self.failure.lock().clone()
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        CLAIMED.lock().retain(|claimed| *claimed != id(&self.partition));
+        RELEASED.notify_all();
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Backend {
+    file: Arc<dyn File>,
+    log: Weak<Log>,
+    failure: Arc<Mutex<Option<Error>>>,
+}
+
+impl Backend {
+    fn report<T>(&self, result: Result<T>) -> Result<T, BackendError> {
+        result.map_err(|error| {
+            self.failure.lock().get_or_insert_with(|| error.clone());
+            BackendError::Other(Box::new(error))
+        })
+    }
+
+    fn change(&self, change: impl FnOnce() -> Result<()>) -> Result<(), BackendError> {
+        self.report(check_writable(&self.log).and_then(|()| change()))
+    }
+}
+
+impl StorageBackend for Backend {
+    fn len(&self) -> Result<u64, BackendError> {
+        self.report(self.file.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        match self.report(self.file.read_at(out, offset))? == out.len() {
+            true => Ok(()),
+            false => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
+        }
+    }
+
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.change(|| self.file.set_len(len))
+    }
+
+    fn sync_data(&self) -> Result<(), BackendError> {
+        self.change(|| self.file.sync_data())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        // A lost write fails the checksums of the next open, so the descriptor need not stay open until the sync.
+        self.change(|| self.file.write_hint(data, offset))
+    }
+}

@@ -1,0 +1,139 @@
+//! Where views and stream applications keep their rows: in memory, or in a database.
+//!
+//! The rows are always in a topic too, and that topic is the truth. See [`guide::views`](crate::guide::views).
+
+// Invariants:
+// - A database stores its position in the same transaction as its rows.
+// - A database is used only if it passes its checksums, and the topic still has the record before its position.
+
+mod block;
+#[cfg(feature = "database")]
+mod database;
+#[cfg(feature = "database")]
+mod file;
+mod memory;
+#[cfg(any(feature = "events", feature = "database"))]
+mod overlay;
+#[cfg(feature = "database")]
+mod stamp;
+
+use std::time::Duration;
+
+use crate::{Offset, Partition, Result};
+
+pub(crate) use memory::MemoryStore;
+#[cfg(feature = "events")]
+pub(crate) use overlay::Overlay;
+
+/// Chooses where a view or a stream application keeps its rows in the order of their keys. The default is memory.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StateStorage {
+    /// The memory of the database. `None` if there is no database.
+    database_bytes: Option<usize>,
+    allows_plain_values: bool,
+}
+
+impl StateStorage {
+    /// Keeps all rows in memory. They are read from their topic at each start.
+    pub fn memory() -> Self {
+        StateStorage::default()
+    }
+
+    /// Keeps the rows in a database, so they can be larger than memory. It uses about `memory_bytes` for its cache and
+    /// for rows that are not written yet, and at least 1 MiB. The tables of an application share this memory.
+    ///
+    /// The database is the file `logstead-state` in each partition of the rows' topic. It is built again from that
+    /// topic if it is missing, is damaged, or does not match. It needs the feature `database`.
+    #[cfg(feature = "database")]
+    pub fn database(memory_bytes: usize) -> Self {
+        StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }
+    }
+
+    /// Allows a stream application that reads an encrypted topic to write its tables to the database, where they are
+    /// **not encrypted**. Without this it does not start. Such a database is deleted when the application stops, and
+    /// built at each start, so it never brings back what was forgotten.
+    ///
+    /// Views do not need this, because they write no encrypted value to their database.
+    #[cfg(feature = "database")]
+    #[must_use]
+    pub fn allow_plain_values(mut self) -> Self {
+        self.allows_plain_values = true;
+        self
+    }
+
+    pub(crate) fn is_database(&self) -> bool {
+        self.database_bytes.is_some()
+    }
+
+    /// Returns an error if the values of an encrypted topic must not be kept here.
+    #[cfg(feature = "stream")]
+    pub(crate) fn check_plain_values(&self) -> Result<()> {
+        if !self.is_database() || self.allows_plain_values {
+            return Ok(());
+        }
+        let why = "the input is encrypted, and the database is not; keep the tables in memory, or call \
+                   StateStorage::allow_plain_values";
+        Err(crate::ErrorKind::InvalidConfig { name: "storage", value: "database".to_owned(), why }.into())
+    }
+
+    /// Opens the store for the rows of a partition. A read-only store cannot have a database.
+    #[cfg_attr(not(feature = "database"), allow(unused_variables, clippy::unnecessary_wraps))]
+    pub(crate) fn open(&self, partition: &Partition, usage: Usage) -> Result<Box<dyn OrderedStore>> {
+        #[cfg(feature = "database")]
+        if let Some(bytes) = self.database_bytes.filter(|_| !partition.topic().inner.env.is_read_only()) {
+            return Ok(Box::new(database::Database::open(partition, bytes, usage)?));
+        }
+        Ok(Box::new(MemoryStore::default()))
+    }
+}
+
+/// How its owner uses a database.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "database"), allow(dead_code))]
+pub(crate) struct Usage {
+    /// How many databases share the memory.
+    pub(crate) shares: usize,
+    /// A database of another generation is built again.
+    pub(crate) generation: u64,
+    /// Whether the file is deleted when the database is closed.
+    pub(crate) is_temporary: bool,
+    /// How long to wait for an earlier user of the file.
+    pub(crate) patience: Duration,
+}
+
+/// The keys from `from` up to `to`, which is not included, in one direction.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct KeyRange<'a> {
+    pub(crate) from: &'a [u8],
+    pub(crate) to: Option<&'a [u8]>,
+    pub(crate) is_backward: bool,
+}
+
+/// Gets the key and the value of a row. Returns `false` to end the scan.
+pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> bool + 'a;
+
+/// Rows in the order of their keys. After an error, a store must be opened again.
+pub(crate) trait OrderedStore: Send {
+    /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
+    #[cfg_attr(not(feature = "stream"), allow(dead_code))]
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool>;
+
+    /// Writes a row, or removes it.
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()>;
+
+    /// Calls `visit` with the rows of a range.
+    fn scan(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()>;
+
+    /// Removes all rows, and the position.
+    fn clear(&mut self) -> Result<()>;
+
+    /// Returns the position of the last commit, if the store keeps its rows when it is closed.
+    fn position(&self) -> Option<Offset> {
+        None
+    }
+
+    /// Stores the rows together with the offset up to which they follow their topic.
+    fn commit(&mut self, _position: Offset) -> Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,48 @@
+//! Changes in memory that hide the rows of a store.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+
+use super::{KeyRange, Visit};
+use crate::Result;
+
+/// The newest value of each changed row, or `None` if it was removed.
+#[derive(Default)]
+pub(crate) struct Overlay(pub(crate) BTreeMap<Vec<u8>, Option<Vec<u8>>>);
+
+impl<'a> KeyRange<'a> {
+    /// The end is never before the start, because the maps refuse that.
+    pub(super) fn bounds(&self) -> (Bound<&'a [u8]>, Bound<&'a [u8]>) {
+        let end = self.to.map_or(Bound::Unbounded, |to| Bound::Excluded(to.max(self.from)));
+        (Bound::Included(self.from), end)
+    }
+}
+
+impl Overlay {
+    /// Calls `visit` with the rows of a range: those that `scan_below` finds in it, with these changes.
+    pub(crate) fn scan(
+        &self,
+        range: KeyRange<'_>,
+        scan_below: impl FnOnce(&mut Visit<'_>) -> Result<()>,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        let mut changes = self.0.range::<[u8], _>(range.bounds());
+        let next = || if range.is_backward { changes.next_back() } else { changes.next() };
+        let mut changes = std::iter::from_fn(next).peekable();
+        let mut wants_more = true;
+        scan_below(&mut |key, value| {
+            let is_due = |changed: &[u8]| if range.is_backward { changed >= key } else { changed <= key };
+            let mut is_hidden = false;
+            while wants_more && let Some((changed, new)) = changes.next_if(|(changed, _)| is_due(changed)) {
+                is_hidden = changed == key;
+                wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
+            }
+            wants_more = wants_more && (is_hidden || visit(key, value));
+            wants_more
+        })?;
+        while wants_more && let Some((changed, new)) = changes.next() {
+            wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,44 @@
+//! The ordered stores of this crate as the state of an application.
+
+use super::StateStore;
+use crate::state::{self, KeyRange, OrderedStore};
+use crate::{HandlerError, Offset};
+
+pub(in crate::stream) struct Builtin(pub(in crate::stream) Box<dyn OrderedStore>);
+
+impl Builtin {
+    pub(in crate::stream) fn in_memory() -> Box<dyn StateStore> {
+        Box::new(Builtin(Box::new(state::MemoryStore::default())))
+    }
+}
+
+impl StateStore for Builtin {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
+        Ok(self.0.get(key, value)?)
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), HandlerError> {
+        Ok(self.0.set(key, Some(value))?)
+    }
+
+    fn delete(&mut self, key: &[u8]) -> Result<(), HandlerError> {
+        Ok(self.0.set(key, None)?)
+    }
+
+    fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), HandlerError> {
+        Ok(self.0.scan(KeyRange { from, ..KeyRange::default() }, visit)?)
+    }
+
+    fn clear(&mut self) -> Result<(), HandlerError> {
+        Ok(self.0.clear()?)
+    }
+
+    fn position(&self) -> Result<Option<Offset>, HandlerError> {
+        Ok(self.0.position())
+    }
+
+    fn commit(&mut self, position: Offset) -> Result<(), HandlerError> {
+        // With 0 the rows are given up. These stores never keep uncommitted rows together with a position.
+        if position == 0 { Ok(()) } else { Ok(self.0.commit(position)?) }
+    }
+}

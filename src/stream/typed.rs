@@ -1,0 +1,50 @@
+//! Reading and writing typed topics, whose codecs work for types that implement no trait of this crate.
+
+use std::sync::Arc;
+
+use super::builder::Builder;
+use super::edge::{Edge, Records};
+use super::fault::Fault;
+use super::graph::StepKind;
+use super::steps::Stream;
+use crate::HandlerError;
+use crate::codec::CodecError;
+use crate::typed::TypedTopic;
+
+fn fault(what: &'static str) -> impl Fn(CodecError) -> Box<Fault> {
+    move |why| Fault::record(what, &HandlerError::from(why))
+}
+
+impl Builder {
+    /// Reads a typed topic as a stream, with the codecs of that topic.
+    ///
+    /// A record without a value cannot be decoded, unless the values are
+    /// [optional](TypedTopic::optional_values).
+    pub fn stream_of<K: 'static, V: 'static>(&self, topic: &TypedTopic<K, V>) -> Stream<'_, K, V> {
+        let (id, topic) = (self.graph().topic(topic.name()), topic.clone());
+        let out: Arc<Records<K, V>> = Edge::new();
+        let next = Arc::clone(&out);
+        let step = self.read_raw(id, move |task, key, value, time| {
+            let key = topic.keys.read(key).map_err(fault("the key cannot be decoded"))?;
+            let value = topic.values.read(value).map_err(fault("the value cannot be decoded"))?;
+            next.send(task, &key, &value, time)
+        });
+        Stream::new(self, step, out, false)
+    }
+}
+
+impl<K: 'static, V: 'static> Stream<'_, K, V> {
+    /// Writes the records to a typed topic, with the codecs of that topic. They keep their timestamps.
+    pub fn to_topic(&self, topic: &TypedTopic<K, V>) {
+        let mut graph = self.app.graph();
+        let (id, topic) = (graph.topic(topic.name()), topic.clone());
+        graph.step("KSTREAM-SINK", &[self.step], StepKind::Sink(id));
+        self.out.add(Box::new(move |task, key, value, time| {
+            // Both are encoded first, so that nothing is sent if one of them fails.
+            let encoded = topic.encode(key, value).map_err(|error| Box::new(Fault::Refused(error)))?;
+            let record = encoded.record();
+            let key = |out: &mut Vec<u8>| record.key.map(|key| out.extend_from_slice(key));
+            task.send(id, key, |out| record.value.map(|value| out.extend_from_slice(value)), time)
+        }));
+    }
+}

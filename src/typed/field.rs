@@ -1,0 +1,56 @@
+//! The key or the value of a record: a codec, and what a missing one means.
+
+use std::sync::Arc;
+
+use crate::codec::{Codec, CodecError};
+
+pub(crate) trait Field<T>: Send + Sync {
+    /// Appends the bytes. Returns `false` if the record gets no such field.
+    fn write(&self, value: &T, out: &mut Vec<u8>) -> Result<bool, CodecError>;
+
+    fn read(&self, bytes: Option<&[u8]>) -> Result<T, CodecError>;
+
+    fn is_optional(&self) -> bool {
+        true
+    }
+}
+
+pub(super) struct Required<C>(pub(super) C);
+
+impl<T, C: Codec<T>> Field<T> for Required<C> {
+    fn write(&self, value: &T, out: &mut Vec<u8>) -> Result<bool, CodecError> {
+        self.0.encode(value, out).map(|()| true)
+    }
+
+    fn read(&self, bytes: Option<&[u8]>) -> Result<T, CodecError> {
+        self.0.decode(bytes.ok_or("it is missing, and the typed topic does not make it optional")?)
+    }
+
+    fn is_optional(&self) -> bool {
+        false
+    }
+}
+
+pub(super) struct Optional<T>(pub(super) Arc<dyn Field<T>>);
+
+impl<T> Field<Option<T>> for Optional<T> {
+    fn write(&self, value: &Option<T>, out: &mut Vec<u8>) -> Result<bool, CodecError> {
+        value.as_ref().map_or(Ok(false), |value| self.0.write(value, out))
+    }
+
+    fn read(&self, bytes: Option<&[u8]>) -> Result<Option<T>, CodecError> {
+        bytes.map(|bytes| self.0.read(Some(bytes))).transpose()
+    }
+}
+
+pub(super) struct Absent;
+
+impl Field<()> for Absent {
+    fn write(&self, (): &(), _: &mut Vec<u8>) -> Result<bool, CodecError> {
+        Ok(false)
+    }
+
+    fn read(&self, _: Option<&[u8]>) -> Result<(), CodecError> {
+        Ok(())
+    }
+}

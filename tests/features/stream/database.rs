@@ -1,0 +1,152 @@
+//! Tables in the database have the rows of tables in memory, whatever has happened to the file.
+
+use logstead::encryption::Key;
+use logstead::state::StateStorage;
+use logstead::stream::{self, AppConfig, Builder, Running, Tumbling, Windowed};
+use logstead::{ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
+
+use super::{DIR, PATIENCE, count, counter, once, run, send, with_topics};
+use crate::common::{cases, manual, sample, seed, telling, used};
+
+const CHANGELOG: &str = "app-counts-changelog";
+const FILE: &str = "/data/app-counts-changelog-0/logstead-state";
+
+fn database() -> AppConfig {
+    once().storage(StateStorage::database(1 << 20))
+}
+
+fn open(disk: &SimDisk, dir: &str) -> Store {
+    let options = manual(&ManualClock::new(1_700_000_000_000)).keyring(Key::from_bytes([1; 32]));
+    options.disk(disk).open(dir).unwrap()
+}
+
+fn send_keys(store: &Store, keys: impl IntoIterator<Item = String>) {
+    let keys: Vec<String> = keys.into_iter().collect();
+    send(store, "in", &keys.iter().map(|key| (key.as_str(), "", 0)).collect::<Vec<_>>());
+}
+
+fn counts(running: &Running) -> Vec<(String, u64)> {
+    let rows = running.table::<String, u64>("counts").unwrap().rows().unwrap();
+    rows.into_iter().map(|row| (row.key, row.value)).collect()
+}
+
+fn check(store: &Store, config: AppConfig) {
+    let mut expected = std::collections::BTreeMap::new();
+    expected.extend(super::values(store, "in").into_iter().map(|(key, values)| (key, values.len() as u64)));
+    let running = run(counter(), store, config);
+    assert_eq!(counts(&running), Vec::from_iter(expected));
+    running.stop().unwrap();
+}
+
+#[test]
+fn a_table_larger_than_its_memory_continues_without_reading_its_changelog() {
+    let disk = SimDisk::new(1);
+    let store = with_topics(open(&disk, DIR), &[("in", 1)]);
+    send_keys(&store, (0..1_500).map(|n| format!("{:1000}", n % 1_200)));
+    check(&store, database());
+    let read_by_start = || {
+        let read = || store.stats().topic(CHANGELOG).unwrap().total().read.records;
+        let before = read();
+        check(&store, database());
+        read() - before
+    };
+    assert!(read_by_start() < 10);
+    disk.write_file(FILE, b"damaged").unwrap();
+    assert!(read_by_start() >= 1_200);
+}
+
+#[test]
+fn a_database_follows_runs_in_memory_resets_and_restores() {
+    let disk = SimDisk::new(1);
+    let store = with_topics(open(&disk, DIR), &[("in", 1)]);
+    let step = |store: &Store, key: &str, config: AppConfig| {
+        send_keys(store, [key.to_owned(), "all".to_owned()]);
+        check(store, config);
+    };
+    step(&store, "a", database());
+    store.checkpoint("/copy").unwrap();
+    step(&store, "b", database());
+    let newer = disk.read_file(FILE).unwrap();
+    step(&store, "c", once());
+    step(&store, "d", database());
+    stream::reset(&store, "app").unwrap();
+    step(&store, "e", database());
+
+    // The copy grows beyond the position of the source's database, with other records.
+    let copy = open(&disk, "/copy");
+    step(&copy, "x", once());
+    step(&copy, "y", once());
+    disk.write_file(FILE.replace(DIR, "/copy"), newer).unwrap();
+    step(&copy, "z", database());
+}
+
+#[test]
+fn windows_in_several_partitions_have_the_rows_that_they_have_in_memory() {
+    let rows = [once(), database()].map(|config| {
+        let (store, mut rows) = (super::store(&[("in", 2)]), Vec::new());
+        for start in [0, 100_000, 200_000] {
+            let times = (start..start + 100_000).step_by(5_000);
+            send(
+                &store,
+                "in",
+                &times.map(|time| (["a", "b", "d"][time as usize % 3], "", time)).collect::<Vec<_>>(),
+            );
+            let app = Builder::new("app");
+            let grouped = app.stream::<String, String>("in").group_by_key();
+            let _ = grouped.windowed_by(Tumbling::of_minutes(1)).count().named("counts");
+            let running = run(app, &store, config.clone());
+            rows.push(running.table::<Windowed<String>, u64>("counts").unwrap().rows().unwrap());
+            running.stop().unwrap();
+        }
+        rows
+    });
+    assert!(!rows[0][2].is_empty());
+    assert_eq!(rows[0], rows[1]);
+}
+
+#[test]
+fn after_a_kill_or_a_power_cut_at_any_operation_each_record_counts_once() {
+    let disk = SimDisk::new(seed());
+    let store = with_topics(open(&disk, DIR), &[("in", 1)]);
+    disk.record_states(true);
+    for key in ["a", "b"] {
+        send_keys(&store, [key.to_owned(), "all".to_owned()]);
+        check(&store, database());
+    }
+    let points = disk.crash_points();
+    for point in sample(&points, 16) {
+        for disk in point.states(cases(1, 5), seed()).chain([point.killed(1)]) {
+            telling(|| format!("operation {}", point.op()), || check(&open(&disk, DIR), database()));
+        }
+    }
+}
+
+#[test]
+fn without_space_for_its_database_an_application_ends_and_loses_nothing() {
+    let disk = SimDisk::new(1);
+    let store = with_topics(open(&disk, DIR), &[("in", 1)]);
+    send_keys(&store, ["a".to_owned()]);
+    check(&store, once());
+    disk.set_capacity(Some(used(&disk) + 10_000));
+    let error = counter().start_with(&store, database()).unwrap().wait_caught_up(PATIENCE).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Full { .. }), "{error}");
+    disk.set_capacity(None);
+    check(&store, database());
+}
+
+#[test]
+fn the_tables_of_an_encrypted_input_reach_a_database_only_if_allowed_and_only_while_it_runs() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk, DIR);
+    store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
+    send_keys(&store, ["a".to_owned()]);
+    let refused = counter().start_with(&store, database()).err().unwrap();
+    assert!(refused.to_string().contains("allow_plain_values"), "{refused}");
+    for _ in 0..2 {
+        assert!(disk.read_file(FILE).is_err());
+        let running = run(counter(), &store, once().storage(StateStorage::database(0).allow_plain_values()));
+        assert_eq!(count(&running, "counts", "a"), Some(1));
+        assert!(disk.read_file(FILE).is_ok());
+        running.stop().unwrap();
+    }
+}

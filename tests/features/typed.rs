@@ -1,0 +1,174 @@
+//! Codecs, and typed topics with producers, consumers, worker pools and stream applications.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use logstead::codec::{Codec, Json, Key, Ordered, Plain};
+use logstead::encryption::{self, SubjectKeys};
+use logstead::stream::{Builder, TestDriver};
+use logstead::typed::TypedTopic;
+use logstead::{ErrorKind, OnError, PoolConfig, Record, Records, SimDisk, Store, TopicConfig, header};
+use proptest::prelude::*;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn sorts_like_its_values<K: Key + Ord + Debug>(a: &K, b: &K) {
+    let (of_a, of_b) = (Ordered.to_vec(a).unwrap(), Ordered.to_vec(b).unwrap());
+    assert_eq!(of_a.cmp(&of_b), a.cmp(b));
+    assert_eq!(&Codec::<K>::decode(&Ordered, &of_a).unwrap(), a);
+}
+
+#[test]
+fn keys_are_sorted_like_their_values() {
+    let texts = ["", "\0", "\0\0", "\0\x01", "\x01", "a", "a\0", "ab", "ä"].map(str::to_owned);
+    let numbers = [i64::MIN, -256, -1, 0, 9, 10, 256, i64::MAX];
+    let tuples = texts.iter().flat_map(|text| numbers.map(|number| (text.clone(), number, number % 2 == 0)));
+    let tuples: Vec<_> = tuples.collect();
+    for (a, b) in tuples.iter().flat_map(|a| tuples.iter().map(move |b| (a, b))) {
+        sorts_like_its_values(a, b);
+        sorts_like_its_values(&a.0, &b.0);
+        sorts_like_its_values(&(a.2, a.1 as u64), &(b.2, b.1 as u64));
+    }
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_an_error_or_the_only_encoding_of_a_key(bytes in prop::collection::vec(0..3_u8, 0..8)) {
+        if let Ok(key) = Codec::<(String, bool, i8)>::decode(&Ordered, &bytes) {
+            prop_assert_eq!(Ordered.to_vec(&key).unwrap(), bytes);
+        }
+    }
+}
+
+fn store(topics: &[&str]) -> Store {
+    let store = Store::in_memory().unwrap();
+    topics.iter().for_each(|topic| drop(store.create_topic(topic, TopicConfig::keep_all()).unwrap()));
+    store
+}
+
+fn stored(store: &Store, topic: &str) -> Records {
+    store.topic(topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap()
+}
+
+fn logins() -> TypedTopic<Ipv4Addr, (String, bool)> {
+    TypedTopic::new("logins".to_owned(), Json, Json)
+}
+
+/// Sends two logins with a record between them that is none.
+fn send_logins(store: &Store) {
+    let producer = store.producer().unwrap();
+    logins().send(&producer, &Ipv4Addr::LOCALHOST, &("ada".to_owned(), true)).unwrap();
+    producer.send(Record::to("logins").key("\"10.0.0.1\"").value("{")).unwrap();
+    let last = logins().encode(&Ipv4Addr::LOCALHOST, &("bob".to_owned(), false)).unwrap();
+    producer.send(last.record().headers(&[header("via", "ssh")])).unwrap().wait().unwrap();
+}
+
+#[test]
+fn a_consumer_gets_values_and_an_error_that_names_the_record_that_is_none() {
+    let store = store(&["logins", "other"]);
+    send_logins(&store);
+    store.producer().unwrap().send(Record::to("other").value("x")).unwrap().wait().unwrap();
+    let mut consumer = store.consumer().unwrap();
+    consumer.assign_all(["logins", "other"]).unwrap();
+    consumer.seek_to_beginning().unwrap();
+    let (logins, polled) = (logins(), consumer.poll(PATIENCE).unwrap());
+    assert_eq!(polled.len(), 4);
+    let [Ok(first), Err(error), Ok(last)] = &logins.read(&polled).collect::<Vec<_>>()[..] else { panic!() };
+    assert_eq!((first.key, first.record.value()), (Ipv4Addr::LOCALHOST, Some(&br#"["ada",true]"#[..])));
+    assert!(
+        matches!(error.kind(), ErrorKind::Undecodable { topic, partition: 0, offset: 1, .. } if topic == "logins")
+    );
+    assert_eq!((last.value.0.as_str(), last.record.headers().get("via")), ("bob", Some(&b"ssh"[..])));
+}
+
+#[test]
+fn keys_and_values_can_be_missing_only_where_the_topic_says_so() {
+    let store = store(&["t"]);
+    let required = TypedTopic::<String, String>::new("t", Plain, Plain);
+    let optional = required.clone().optional_keys().optional_values();
+    let sent = [(None, Some(String::new())), (Some(String::new()), None), (None, None)];
+    let producer = store.producer().unwrap();
+    for (key, value) in &sent {
+        optional.send(&producer, key, value).unwrap().wait().unwrap();
+    }
+    let records = stored(&store, "t");
+    let read: Vec<_> =
+        optional.read(&records).map(Result::unwrap).map(|read| (read.key, read.value)).collect();
+    assert_eq!(read, sent);
+    assert_eq!(required.read(&records).filter(Result::is_err).count(), 3);
+    let keyless = TypedTopic::<(), String>::without_keys("t", Plain);
+    assert_eq!(keyless.read(&records).map(|read| read.is_ok()).collect::<Vec<_>>(), [true, false, false]);
+}
+
+#[test]
+fn a_value_that_cannot_be_encoded_is_not_sent() {
+    let store = store(&["t"]);
+    let (topic, producer) = (TypedTopic::without_keys("t", Json), store.producer().unwrap());
+    let error = topic.send(&producer, &(), &BTreeMap::from([((1, 2), 3)])).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Unencodable { topic, .. } if topic == "t"), "{error}");
+    assert_eq!(topic.send(&producer, &(), &BTreeMap::new()).unwrap().wait().unwrap().offset, 0);
+    assert_eq!(stored(&store, "t").iter().next().unwrap().value(), Some(&b"{}"[..]));
+}
+
+#[test]
+fn in_a_pool_a_record_that_cannot_be_decoded_becomes_a_dead_letter_at_once() {
+    for is_transactional in [false, true] {
+        let store = store(&["logins", "dead"]);
+        send_logins(&store);
+        let group = store.group("g").from_beginning();
+        let mut consumer = group.consumer().unwrap();
+        consumer.subscribe(["logins"]).unwrap();
+        let config = PoolConfig::default().on_error(OnError::dead_letter("dead"));
+        let pool = match is_transactional {
+            true => {
+                group.run_transactional_with(consumer, config, logins().transactional_handler(|_, _| Ok(())))
+            }
+            false => group.run_with(consumer, config, logins().handler(|_| Ok(()))),
+        };
+        let pool = pool.unwrap();
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        let progress = pool.progress();
+        assert_eq!((progress.handled, progress.dead_lettered, progress.failures), (2, 1, 1));
+        pool.stop().unwrap();
+        let dead = stored(&store, "dead");
+        let why = dead.iter().next().unwrap().headers().get("__connect.errors.exception.message").unwrap();
+        assert!(why.starts_with(b"the record at offset 1 of logins-0 cannot be decoded: its value"));
+    }
+}
+
+#[test]
+fn forgotten_records_are_left_out_unless_values_are_optional() {
+    let options = || Store::options().disk(&SimDisk::in_memory());
+    let vault = options().keyring(encryption::Key::from_bytes([1; 32])).open("/vault").unwrap();
+    let keys = SubjectKeys::open(&vault).unwrap();
+    let store = options().keyring(keys.clone()).open("/data").unwrap();
+    store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
+    let topic = TypedTopic::<String, bool>::new("t", Plain, Plain);
+    topic.send(&store.producer().unwrap(), &"ada".to_owned(), &true).unwrap().wait().unwrap();
+    keys.forget("ada").unwrap();
+    let records = stored(&store, "t");
+    assert_eq!(topic.read(&records).count(), 0);
+    topic.handler(|_| Err("it is not called".into()))(records.iter().next().unwrap()).unwrap();
+    assert_eq!(topic.optional_values().read(&records).next().unwrap().unwrap().value, None);
+}
+
+#[test]
+fn a_stream_reads_and_writes_typed_topics_and_groups_by_tuples() {
+    let app = Builder::new("app");
+    let grouped =
+        app.stream_of(&logins()).select_key(|address, (_, is_ok)| (*address, *is_ok)).group_by_key();
+    let counts = grouped.count().to_stream().flatten();
+    counts
+        .map(|(address, _), count| (*address, *count > 1))
+        .to_topic(&TypedTopic::new("repeated", Json, Plain));
+    let mut driver = TestDriver::new(app).unwrap();
+    for _ in 0..2 {
+        driver.push("logins", "\"127.0.0.1\"".to_owned(), ("ada".to_owned(), false), 0).unwrap();
+    }
+    let results = driver.read::<String, bool>("repeated").unwrap();
+    let results: Vec<_> = results.iter().map(|result| (result.key.as_str(), result.value)).collect();
+    assert_eq!(results, [("\"127.0.0.1\"", false), ("\"127.0.0.1\"", true)]);
+    assert!(driver.push("logins", "x".to_owned(), true, 0).is_err());
+}
