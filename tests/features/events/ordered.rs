@@ -455,7 +455,8 @@ fn writer() {
     loop {
         change(&events, &mut random, 5);
         places(&events, database()).update().unwrap();
-        std::io::stdout().write_all(b".").unwrap();
+        // The line break flushes the output.
+        std::io::stdout().write_all(b"\n").unwrap();
     }
 }
 
