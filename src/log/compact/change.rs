@@ -19,7 +19,7 @@ use super::{CompactOptions, CompactionPass, Compactor, Stopped};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
-use crate::sync::{Arc, callback};
+use crate::sync::callback;
 use crate::types::Offset;
 
 impl Compactor<'_> {
@@ -125,7 +125,7 @@ impl CompactionPass<'_> {
     /// Returns `true` if a record in these segments would get another key today.
     fn has_old_keys(&mut self, group: Range<usize>, cipher: &LogCipher) -> Result<bool, Stopped> {
         for index in group {
-            let Some(segment) = self.closed.segments.get(index).map(Arc::clone) else { break };
+            let Some(segment) = self.closed.segments.get(index).cloned() else { break };
             let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
                 if cipher.renew(&batch.header, &batch.section)?.is_some() {
