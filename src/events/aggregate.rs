@@ -309,7 +309,7 @@ impl<A: Aggregate> Aggregates<A> {
         mut known: CachedAggregate<A>,
         is_wanted: impl Fn(&RecordedEvent) -> bool,
     ) -> Result<Option<CachedAggregate<A>>> {
-        let is_new = known.state.version == 0;
+        let is_new = known.next == 0;
         let from = if is_new { 0 } else { known.next - 1 };
         let mut events = self.events.read(&Query::stream(stream), from..)?;
         if !is_new {
@@ -330,7 +330,7 @@ impl<A: Aggregate> Aggregates<A> {
 
     fn snapshot(&self, stream: &str) -> Option<CachedAggregate<A>> {
         let Snapshot { version, next, state } =
-            self.snapshots.as_ref()?.load(stream).filter(|last| last.version > 0)?;
+            self.snapshots.as_ref()?.load(stream).filter(|last| last.next > 0)?;
         let state = self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state))?;
         let state = Loaded { state: Arc::new(state), version };
         Some(CachedAggregate { state, next, saved: version })

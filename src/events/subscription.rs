@@ -92,8 +92,8 @@ impl Events {
     }
 
     /// Follows the events after a position, for a program that stores the position itself. If it stores it together
-    /// with the results, each event takes effect exactly once. `None` begins with the first event. A position does not show
-    /// whether the store was restored from a backup since; [`Events::follow_from`] notices that.
+    /// with the results, each event takes effect exactly once. `None` begins with the first event. A position does not
+    /// show whether the store was restored from a backup since; [`Events::follow_from`] notices that.
     ///
     /// ```
     /// use std::time::Duration;

@@ -14,8 +14,8 @@ use crate::codec::{Codec, CodecError, Json};
 /// A type whose values are events. It needs the feature `serde`.
 ///
 /// For an enum, the kind of an event is the name of its variant, which `#[serde(rename)]` can change. The data is the
-/// content of the variant as JSON. Other types, including enums with `#[serde(tag)]`, are stored whole, with the name of
-/// the type as their kind.
+/// content of the variant as JSON. Other types, including enums with `#[serde(tag)]`, are stored whole, with the name
+/// of the type as their kind.
 ///
 /// ```
 /// use logstead::events::{Event, EventType, Events};

@@ -169,6 +169,8 @@ fn a_command_over_a_query_is_decided_again_only_after_an_event_that_the_query_me
     let stored = events.get(outcome.unwrap().positions().start).unwrap().unwrap();
     assert_eq!((stored.position(), stored.stream(), stored.version()), (2, "", 0));
     assert!(events.streams("").unwrap().map(Result::unwrap).eq([("room".to_owned(), 2)]));
+    // The state of the empty name includes each event without a stream once, also when it is remembered.
+    assert_eq!([(); 2].map(|()| rooms.load("").unwrap().applied), [2, 2]);
 }
 
 #[test]
