@@ -1,0 +1,157 @@
+//! A web service for room bookings: commands, a paged list, a live feed, and an orderly stop.
+//!
+//! ```text
+//! cargo run -p bookings -- data 127.0.0.1:3000
+//! curl -X PUT    'localhost:3000/rooms/7/days/31?guest=ada&request=a1'    # books; the same request id books once
+//! curl -X DELETE 'localhost:3000/rooms/7/days/31?guest=ada&request=a2'
+//! curl           'localhost:3000/rooms/7/days?after=30&limit=50'
+//! curl           'localhost:3000/feed'                                    # server-sent events
+//! ```
+//!
+//! After SIGTERM or Ctrl-C it answers the open requests, ends the feeds, and closes the store.
+
+mod room;
+
+use std::error::Error;
+
+use axum::extract::{Path, Query as Params, State};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::sse::{self, Sse};
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, put};
+use axum::{Json, Router};
+use futures_util::StreamExt;
+use logstead::events::{Aggregates, Bookmark, Command, Events, Outcome, Query, TypedView, ViewConfig};
+use logstead::{ErrorKind, Store, codec};
+use room::{Change, Failure, Room};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+
+const PAGE_MAX: usize = 100;
+
+#[derive(Clone)]
+struct Service {
+    events: Events,
+    rooms: Aggregates<Room>,
+    /// The guests by room and day.
+    guests: TypedView<(u32, u32), String>,
+    /// Closed when the service stops.
+    running: watch::Receiver<()>,
+}
+
+#[derive(Deserialize)]
+struct Request {
+    guest: String,
+    /// An id that the client chooses. It sends the same one when it repeats the request.
+    request: String,
+}
+
+#[derive(Deserialize)]
+struct Page {
+    after: Option<u32>,
+    limit: Option<usize>,
+}
+
+impl Service {
+    fn open(store: &Store, running: watch::Receiver<()>) -> logstead::Result<Service> {
+        let events = Events::open(store, "bookings")?;
+        let rooms = events.aggregates().snapshots_with("rooms", 100, codec::Json)?;
+        let guests =
+            events.view_with("guests", Query::all(), ViewConfig::new(codec::Json), |event, rows| {
+                match event.decode()? {
+                    Change::Booked { room, day, guest } => rows.put((room, day), &guest)?,
+                    Change::Cancelled { room, day } => rows.delete((room, day))?,
+                }
+                Ok(())
+            })?;
+        guests.update()?;
+        Ok(Service { events, rooms, guests, running })
+    }
+
+    fn command(&self, room: u32, request: &Request) -> Command<'_, Room> {
+        self.rooms.command(format!("room-{room}")).header("user", &*request.guest).once(&request.request)
+    }
+}
+
+async fn book(
+    State(service): State<Service>,
+    Path((room, day)): Path<(u32, u32)>,
+    Params(request): Params<Request>,
+) -> Result<Json<Value>, Failure> {
+    service.command(room, &request).run(|state| state.book(room, day, &request.guest)).await.map(answer)
+}
+
+async fn cancel(
+    State(service): State<Service>,
+    Path((room, day)): Path<(u32, u32)>,
+    Params(request): Params<Request>,
+) -> Result<Json<Value>, Failure> {
+    service.command(room, &request).run(|state| state.cancel(room, day, &request.guest)).await.map(answer)
+}
+
+fn answer(outcome: Outcome<Room>) -> Json<Value> {
+    Json(json!({ "version": outcome.version(), "repeated": outcome.is_repeated() }))
+}
+
+async fn list(
+    State(service): State<Service>,
+    Path(room): Path<u32>,
+    Params(page): Params<Page>,
+) -> Result<Json<Value>, Failure> {
+    let rows = service.guests.prefix((room,)).after(page.after.map(|day| (room, day)));
+    let rows = rows.take(page.limit.unwrap_or(PAGE_MAX).min(PAGE_MAX))?;
+    Ok(Json(rows.into_iter().map(|((_, day), guest)| json!({ "day": day, "guest": guest })).collect()))
+}
+
+/// Sends all events, and then the new ones. A browser that reconnects sends the id of the last one that it has got.
+async fn feed(State(service): State<Service>, headers: HeaderMap) -> Result<impl IntoResponse, Failure> {
+    let last = headers.get("last-event-id").map(|id| id.to_str().unwrap_or_default().parse::<Bookmark>());
+    let events = service.events.follow_from(Query::all(), last.transpose()?)?.into_async();
+    let messages = events.map(|event| -> Result<_, axum::BoxError> {
+        let event = event?;
+        Ok(sse::Event::default().id(event.bookmark().to_string()).json_data(event.decode::<Change>()?)?)
+    });
+    let mut running = service.running;
+    Ok(Sse::new(messages.take_until(async move { running.changed().await })))
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        let error = match self {
+            Failure::Refused(why) => return (StatusCode::CONFLICT, why).into_response(),
+            Failure::Store(error) => error,
+        };
+        let status = match error.kind() {
+            ErrorKind::InvalidRecord { .. } | ErrorKind::InvalidConfig { .. } => StatusCode::BAD_REQUEST,
+            ErrorKind::UnknownBookmark { .. } => StatusCode::GONE,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        (status, error.to_string()).into_response()
+    }
+}
+
+#[tokio::main]
+async fn main() -> Result<(), Box<dyn Error>> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [directory, address] = arguments.as_slice() else {
+        return Err("usage: bookings DIRECTORY ADDRESS, for example: bookings data 127.0.0.1:3000".into());
+    };
+    let store = Store::open(directory)?;
+    let (end_feeds, running) = watch::channel(());
+    let router = Router::new()
+        .route("/rooms/{room}/days/{day}", put(book).delete(cancel))
+        .route("/rooms/{room}/days", get(list))
+        .route("/feed", get(feed))
+        .with_state(Service::open(&store, running)?);
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let stop = async move {
+        tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
+        drop(end_feeds);
+    };
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    println!("listening on {}", listener.local_addr()?);
+    axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+    Ok(store.close()?)
+}

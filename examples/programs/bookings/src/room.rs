@@ -1,0 +1,67 @@
+//! The rules of the service: a room has at most one guest on each day.
+
+use std::collections::BTreeMap;
+
+use logstead::events::{EventType, TypedAggregate};
+use serde::{Deserialize, Serialize};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Change {
+    Booked { room: u32, day: u32, guest: String },
+    Cancelled { room: u32, day: u32 },
+}
+
+impl EventType for Change {
+    /// The first version of the service called the guest `name`.
+    fn upgrade(_kind: &mut String, data: &mut serde_json::Value) {
+        if let Some(name) = data.as_object_mut().and_then(|fields| fields.remove("name")) {
+            data["guest"] = name;
+        }
+    }
+}
+
+/// Why a request has failed.
+#[derive(Debug)]
+pub(crate) enum Failure {
+    Refused(&'static str),
+    Store(logstead::Error),
+}
+
+impl From<logstead::Error> for Failure {
+    fn from(error: logstead::Error) -> Failure {
+        Failure::Store(error)
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Room {
+    /// By day.
+    guests: BTreeMap<u32, String>,
+}
+
+impl TypedAggregate for Room {
+    type Event = Change;
+
+    fn apply(&mut self, change: &Change) {
+        match change {
+            Change::Booked { day, guest, .. } => self.guests.insert(*day, guest.clone()),
+            Change::Cancelled { day, .. } => self.guests.remove(day),
+        };
+    }
+}
+
+impl Room {
+    pub(crate) fn book(&self, room: u32, day: u32, guest: &str) -> Result<[Change; 1], Failure> {
+        match self.guests.get(&day) {
+            None => Ok([Change::Booked { room, day, guest: guest.to_owned() }]),
+            Some(_) => Err(Failure::Refused("the room is taken on this day")),
+        }
+    }
+
+    pub(crate) fn cancel(&self, room: u32, day: u32, guest: &str) -> Result<[Change; 1], Failure> {
+        match self.guests.get(&day).is_some_and(|booked| booked == guest) {
+            true => Ok([Change::Cancelled { room, day }]),
+            false => Err(Failure::Refused("this guest has no booking on this day")),
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! Starts the service as a process, and talks to it over HTTP on the loopback interface.
+
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
+use std::time::Duration;
+
+use logstead::Store;
+use logstead::events::{Event, Events};
+use serde_json::{Value, json};
+
+struct Service {
+    process: Child,
+    address: String,
+}
+
+impl Service {
+    fn start(directory: &Path) -> Service {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_bookings"));
+        let mut process = command.arg(directory).arg("127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        Service { process, address: line.trim().strip_prefix("listening on ").unwrap().to_owned() }
+    }
+
+    fn call(&self, request: &str) -> (u16, Value) {
+        call(&self.address, request, "").unwrap()
+    }
+
+    /// Returns the id and the data of each message, until the feed ends.
+    fn feed(&self, headers: &str) -> impl Iterator<Item = (String, Value)> + use<> {
+        let mut lines =
+            BufReader::new(send(&self.address, "GET /feed", headers).unwrap()).lines().map(Result::unwrap);
+        assert!(lines.next().unwrap().contains(" 200 "));
+        std::iter::from_fn(move || {
+            let mut field = |name: &str| lines.find_map(|line| Some(line.strip_prefix(name)?.to_owned()));
+            Some((field("id: ")?, field("data: ")?.parse().unwrap()))
+        })
+    }
+}
+
+impl Drop for Service {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// With HTTP/1.0 the answer is not chunked, and ends with the connection.
+fn send(address: &str, request: &str, headers: &str) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect(address).ok()?;
+    stream.set_read_timeout(Some(Duration::from_secs(120))).unwrap();
+    stream.write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes()).ok()?;
+    Some(stream)
+}
+
+/// Returns the status and the body, or `None` if there was no answer.
+fn call(address: &str, request: &str, headers: &str) -> Option<(u16, Value)> {
+    let mut answer = String::new();
+    send(address, request, headers)?.read_to_string(&mut answer).ok()?;
+    let (head, body) = answer.split_once("\r\n\r\n")?;
+    Some((head.split(' ').nth(1)?.parse().ok()?, body.parse().unwrap_or_else(|_| body.into())))
+}
+
+fn book(room: u32, day: u32, guest: &str) -> String {
+    format!("PUT /rooms/{room}/days/{day}?guest={guest}&request={guest}-{day}")
+}
+
+#[test]
+fn one_guest_gets_a_room_and_the_list_shows_it_at_once_in_pages() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Service::start(directory.path());
+    let statuses: Vec<u16> = std::thread::scope(|scope| {
+        let service = &service;
+        let guests: Vec<_> =
+            (0..8).map(|n| scope.spawn(move || service.call(&book(1, 5, &format!("g{n}"))).0)).collect();
+        guests.into_iter().map(|guest| guest.join().unwrap()).collect()
+    });
+    assert_eq!([200, 409].map(|status| statuses.iter().filter(|other| **other == status).count()), [1, 7]);
+
+    for (day, version) in [10, 9, 300, 2].into_iter().zip(1..) {
+        assert_eq!(
+            service.call(&book(7, day, "ada")),
+            (200, json!({ "version": version, "repeated": false }))
+        );
+    }
+    assert_eq!(service.call(&book(7, 9, "ada")), (200, json!({ "version": 2, "repeated": true })));
+    assert_eq!(service.call("DELETE /rooms/7/days/10?guest=bob&request=x").0, 409);
+    assert_eq!(service.call("DELETE /rooms/7/days/10?guest=ada&request=").0, 400);
+    assert_eq!(service.call("DELETE /rooms/7/days/10?guest=ada&request=y").0, 200);
+    let row = |day: u32| json!({ "day": day, "guest": "ada" });
+    assert_eq!(service.call("GET /rooms/7/days?limit=2").1, json!([row(2), row(9)]));
+    assert_eq!(service.call("GET /rooms/7/days?limit=2&after=9").1, json!([row(300)]));
+    assert_eq!(service.call("GET /rooms/8/days").1, json!([]));
+}
+
+#[test]
+fn a_feed_has_old_and_new_events_ends_with_an_orderly_stop_and_continues_after_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let old = Event::new("Booked", r#"{"room":7,"day":1,"name":"ada"}"#);
+    Events::open(&store, "bookings").unwrap().append("room-7", 0, [old]).unwrap();
+    store.close().unwrap();
+    let booked = |day: u32, guest: &str| json!({ "Booked": { "room": 7, "day": day, "guest": guest } });
+
+    let mut service = Service::start(directory.path());
+    let mut feed = service.feed("");
+    assert_eq!(feed.next().unwrap().1, booked(1, "ada"));
+    assert_eq!([1, 2].map(|day| service.call(&book(7, day, "bob")).0), [409, 200]);
+    let (last, event) = feed.next().unwrap();
+    assert_eq!(event, booked(2, "bob"));
+    assert!(
+        Command::new("sh")
+            .args(["-c", &format!("kill {}", service.process.id())])
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert_eq!(feed.next(), None);
+    assert!(service.process.wait().unwrap().success());
+
+    let service = Service::start(directory.path());
+    service.call(&book(7, 3, "eve"));
+    let header = format!("Last-Event-ID: {last}\r\n");
+    assert_eq!(service.feed(&header).next().unwrap().1, booked(3, "eve"));
+    // Another store has other events at these positions.
+    let other = tempfile::tempdir().unwrap();
+    let other = Service::start(other.path());
+    (1..4).for_each(|day| drop(other.call(&book(7, day, "eve"))));
+    assert_eq!(call(&other.address, "GET /feed", &header).unwrap().0, 410);
+}
+
+#[test]
+fn clients_that_repeat_their_requests_after_kills_book_each_day_once() {
+    const ROOMS: u32 = 4;
+    const DAYS: u32 = 30;
+    let directory = tempfile::tempdir().unwrap();
+    let mut acknowledged = std::collections::HashSet::new();
+    // Each time the clients begin with their first request. The last service is not killed.
+    for kill_after in [20, 55, 90, usize::MAX] {
+        let mut service = Service::start(directory.path());
+        let (sender, answers) = mpsc::channel();
+        for room in 0..ROOMS {
+            let (address, sender) = (service.address.clone(), sender.clone());
+            std::thread::spawn(move || {
+                let answers = (1..=DAYS)
+                    .map_while(|day| Some((room, day, call(&address, &book(room, day, "ada"), "")?)));
+                answers.for_each(|answer| sender.send(answer).unwrap());
+            });
+        }
+        drop(sender);
+        for (count, (room, day, (status, body))) in answers.into_iter().enumerate() {
+            assert_eq!((status, &body["version"]), (200, &json!(day)));
+            assert!(acknowledged.insert((room, day)) || body["repeated"] == true, "a booking was lost");
+            if count == kill_after {
+                service.process.kill().unwrap();
+            }
+        }
+    }
+    let service = Service::start(directory.path());
+    let all: Value = (1..=DAYS).map(|day| json!({ "day": day, "guest": "ada" })).collect();
+    (0..ROOMS).for_each(|room| assert_eq!(service.call(&format!("GET /rooms/{room}/days")).1, all));
+}
