@@ -68,7 +68,7 @@ fn appends(events: &Events) {
         }
     };
     let sides = vec![
-        Side::new("200 tasks on two threads", || rate(WRITERS * each, in_tasks(&awaited))),
+        Side::new("200 tasks on two threads", || rate(WRITERS * each, in_tasks(awaited))),
         Side::new("200 threads", || rate(WRITERS * each, in_threads(WRITERS, blocking))),
     ];
     support::print_ratios("events/tasks", "appends/s", 1.0, sides);

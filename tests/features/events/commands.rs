@@ -93,7 +93,7 @@ fn of_racing_duplicates_one_is_decided_and_all_have_its_outcome() {
         let race = |thread: usize| {
             let request = |day: u32| {
                 start.wait();
-                let command = command(&handles[thread % 2], day % 2 == 0).once(day.to_string());
+                let command = command(&handles[thread % 2], day.is_multiple_of(2)).once(day.to_string());
                 if thread < 2 { command.execute(book(day)) } else { block_on(command.run(book(day))) }
             };
             (0..40).map(request).collect()

@@ -93,7 +93,7 @@ impl Programs {
             Ok(())
         })?;
         let mut subscription = events.subscribe("subscriber", Query::all())?;
-        let mut next: Box<dyn FnMut() -> Result<Option<RecordedEvent>> + Send> = if seed % 2 == 0 {
+        let mut next: Box<dyn FnMut() -> Result<Option<RecordedEvent>> + Send> = if seed.is_multiple_of(2) {
             Box::new(move || subscription.next_within(Duration::ZERO))
         } else {
             let mut awaited = subscription.into_async();
