@@ -74,8 +74,8 @@ pub trait Key: Sized {
     }
 }
 
-/// The beginning of keys of the type `K`, as [`Ordered`] encodes them: text for strings, bytes for byte vectors, and for
-/// a tuple a shorter tuple with its first parts, such as `(7,)` for `(7, 31)`.
+/// The beginning of keys of the type `K`, as [`Ordered`] encodes them: text for strings, bytes for byte vectors, and
+/// for a tuple a shorter tuple with its first parts, such as `(7,)` for `(7, 31)`.
 pub trait Prefix<K> {
     /// Appends the bytes with which these keys begin.
     fn write_prefix(&self, out: &mut Vec<u8>);

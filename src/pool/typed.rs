@@ -5,12 +5,12 @@ use crate::workers::HandlerError;
 use crate::{RecordRef, Transaction};
 
 impl<K: 'static, V: 'static> TypedTopic<K, V> {
-    /// Makes a handler for [`Group::run`](crate::Group::run) or [`Group::run_with`](crate::Group::run_with) from one that
-    /// takes decoded records.
+    /// Makes a handler for [`Group::run`](crate::Group::run) or [`Group::run_with`](crate::Group::run_with) from one
+    /// that takes decoded records.
     ///
     /// A record that cannot be decoded fails with [`ErrorKind::Undecodable`](crate::ErrorKind::Undecodable) and is not
-    /// retried. [`OnError`](super::OnError) decides whether the pool stops, skips it, or makes it a dead letter. Records
-    /// whose encryption key was forgotten count as done, unless the values are optional.
+    /// retried. [`OnError`](super::OnError) decides whether the pool stops, skips it, or makes it a dead letter.
+    /// Records whose encryption key was forgotten count as done, unless the values are optional.
     ///
     /// ```
     /// use std::time::Duration;

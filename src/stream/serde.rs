@@ -9,9 +9,9 @@ use crate::codec::{self, Codec, Plain};
 
 /// A key or value that can be written to a topic and read back.
 ///
-/// This gives a type one fixed encoding. Numbers, `bool`, strings and byte vectors have that of the codec [`Plain`], and
-/// tuples that of [`codec::Json`]. For a type with `serde`, implement [`Json`], which takes one line. For the types of
-/// other crates, and for any other [`Codec`], use [`Builder::stream_of`](super::Builder::stream_of).
+/// This gives a type one fixed encoding. Numbers, `bool`, strings and byte vectors have that of the codec [`Plain`],
+/// and tuples that of [`codec::Json`]. For a type with `serde`, implement [`Json`], which takes one line. For the types
+/// of other crates, and for any other [`Codec`], use [`Builder::stream_of`](super::Builder::stream_of).
 ///
 /// ```
 /// use logstead::HandlerError;

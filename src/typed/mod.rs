@@ -122,7 +122,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         sent
     }
 
-    /// Encodes a record, for a [`Transaction`](crate::Transaction), a [`Partition`](crate::Partition), or to add headers.
+    /// Encodes a record, for a [`Transaction`](crate::Transaction), a [`Partition`](crate::Partition), or to add
+    /// headers.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Unencodable`] if a codec fails.

@@ -156,8 +156,8 @@ impl Events {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///
-    /// When the query or the function changes, choose another name, or a new version with [`Events::view_with`], and the
-    /// view is built from the first event. The values are in the topic `<event store>.view.<name>`. Delete it with
+    /// When the query or the function changes, choose another name, or a new version with [`Events::view_with`], and
+    /// the view is built from the first event. The values are in the topic `<event store>.view.<name>`. Delete it with
     /// [`Store::delete_topic`](crate::Store::delete_topic) when no program uses the view any more.
     ///
     /// A power cut can take the last events of an event store with [`Durability::PageCache`], and a checkpoint can have
@@ -243,7 +243,8 @@ impl View {
 
     /// Returns all keys and values, after all events that were committed before this call. They must fit into memory.
     ///
-    /// From the first call of this or of [`View::rows`] on, the view keeps its rows in memory in the order of their keys.
+    /// From the first call of this or of [`View::rows`] on, the view keeps its rows in memory in the order of their
+    /// keys.
     ///
     /// # Errors
     /// Returns the errors of [`View::update`] and [`Partition::read`]. A full disk or store is an error only if the

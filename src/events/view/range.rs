@@ -43,7 +43,8 @@ impl PageCursor<String> for &str {
     }
 }
 
-/// Some rows of a view, in the order of their keys. [`RowRange::take`] reads a page of them, and a `for` loop reads all.
+/// Some rows of a view, in the order of their keys. [`RowRange::take`] reads a page of them, and a `for` loop reads
+/// all.
 #[must_use = "nothing is read until take is called, or the rows are iterated"]
 pub struct RowRange<K, V> {
     view: View,
@@ -133,8 +134,8 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
         self
     }
 
-    /// Returns the first `count` rows, or all if there are fewer. They are the rows of one moment, after all events that
-    /// were committed before this call.
+    /// Returns the first `count` rows, or all if there are fewer. They are the rows of one moment, after all events
+    /// that were committed before this call.
     ///
     /// # Errors
     /// Returns the errors of [`View::all`], [`ErrorKind::UndecodableRow`](crate::ErrorKind::UndecodableRow), and

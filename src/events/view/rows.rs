@@ -11,7 +11,8 @@ const KNOWN_BYTES: usize = 4 * 1024 * 1024;
 /// Values by key. `None` if the value was deleted.
 type Changes = HashMap<Vec<u8>, Option<Vec<u8>>>;
 
-/// The values of a [`View`](super::View), for the function that applies an event. They include the changes of earlier events.
+/// The values of a [`View`](super::View), for the function that applies an event. They include the changes of earlier
+/// events.
 pub struct Rows {
     partition: Partition,
     /// The changes that are not stored yet.

@@ -30,8 +30,8 @@ impl<K: 'static, V: 'static> ViewConfig<K, V> {
         config
     }
 
-    /// Like [`ViewConfig::new`], for keys that are no [`Key`], such as the types of other crates. The rows are sorted by
-    /// the bytes of their keys, and [`TypedView::prefix`] cannot be used. Equal keys must have equal bytes.
+    /// Like [`ViewConfig::new`], for keys that are no [`Key`], such as the types of other crates. The rows are sorted
+    /// by the bytes of their keys, and [`TypedView::prefix`] cannot be used. Equal keys must have equal bytes.
     pub fn with_keys(keys: impl Codec<K>, values: impl Codec<V>) -> Self {
         let (keys, values) = (Arc::new(keys), Arc::new(values));
         let codecs = Codecs { topic: String::new(), keys, values, has_prefixes: false };

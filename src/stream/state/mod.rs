@@ -29,8 +29,8 @@ pub(super) use windows::WindowRows;
 
 /// Holds the rows of a state, sorted by key.
 ///
-/// Applications keep their state in memory by default, and [`AppConfig::storage`](super::AppConfig::storage) chooses the
-/// database of this crate. Implement this trait for another database.
+/// Applications keep their state in memory by default, and [`AppConfig::storage`](super::AppConfig::storage) chooses
+/// the database of this crate. Implement this trait for another database.
 pub trait StateStore: Send {
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     ///
