@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use logstead::{Error, ErrorKind};
 
-use crate::output;
+use crate::output::text;
 use crate::rows::Refused;
 
 /// How a command ends.
@@ -57,8 +57,8 @@ impl fmt::Display for Failure {
 }
 
 /// Prints a line to standard error. It can quote the input, so control characters are escaped.
-pub(crate) fn warn(text: impl fmt::Display) {
-    let _ = writeln!(io::stderr(), "logstead: {}", output::text(text.to_string().as_bytes()));
+pub(crate) fn warn(line: impl fmt::Display) {
+    let _ = writeln!(io::stderr(), "logstead: {}", text(line.to_string().as_bytes()));
 }
 
 /// Errors after which a command continues. Each is printed at once, and the exit code tells that there were some.

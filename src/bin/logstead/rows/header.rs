@@ -5,7 +5,7 @@
 
 use super::fields::Fields;
 use super::lines::Lines;
-use super::{Notes, Reading, Refused, refused};
+use super::{Layout, Notes, Reading, Refused, refused};
 use crate::output::short;
 
 /// This many lines are examined, or fewer if they have this many bytes.
@@ -25,32 +25,6 @@ pub(crate) struct Dialect {
     pub(crate) likely_separator: Option<u8>,
     pub(crate) has_header: Option<bool>,
     pub(crate) no_quotes: bool,
-}
-
-/// How the rows of a table are read.
-#[derive(Clone, Debug)]
-pub(crate) struct Layout {
-    pub(crate) separator: u8,
-    /// The number of columns, without those at the end that have no name.
-    pub(crate) width: usize,
-    pub(crate) key: Option<usize>,
-    pub(crate) time: Option<usize>,
-    /// The line of the header, or that of the first row if there is none.
-    pub(crate) line: u64,
-    pub(crate) names: Option<Vec<String>>,
-}
-
-impl Layout {
-    /// Returns the error for a row with another number of fields.
-    pub(super) fn other_width(&self, fields: usize) -> String {
-        let Layout { width, line, separator, .. } = self;
-        let first = if self.names.is_some() { "the header" } else { "the first row" };
-        format!(
-            "it has {fields} fields, but {first} has {width} (line {line}, separator {:?}); text that contains the \
-             separator must be in quotes, and --skip-lines leaves out lines above the table",
-            char::from(*separator)
-        )
-    }
 }
 
 /// A row of the first lines that is not empty.

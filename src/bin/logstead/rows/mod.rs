@@ -8,6 +8,7 @@ mod export;
 mod fields;
 mod header;
 mod json;
+mod layout;
 mod lines;
 mod notes;
 mod table;
@@ -17,8 +18,9 @@ use std::fmt;
 use std::io::{self, Cursor, Read};
 
 pub(crate) use fields::write_row;
-pub(crate) use header::{Dialect, Layout};
+pub(crate) use header::Dialect;
 pub(crate) use json::compact;
+pub(crate) use layout::Layout;
 pub(crate) use lines::ROW_BYTES_MAX;
 pub(crate) use notes::Notes;
 

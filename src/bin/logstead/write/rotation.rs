@@ -267,7 +267,7 @@ impl Log {
         Ok(rotated.into_iter().map(|(_, entry)| entry).collect())
     }
 
-    /// Checks the counter of the rotated file with this inode, before which a file was read that was changed at `after`.
+    /// Checks the counter of the rotated file with this inode, which follows a file that was changed at `after`.
     /// Returns the reason if the file with the next lower counter may be passed although it was not read.
     pub(super) fn check_counters(&self, inode: u64, after: i64) -> io::Result<Option<String>> {
         let check = || -> io::Result<Option<String>> {

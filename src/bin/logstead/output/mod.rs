@@ -1,8 +1,9 @@
 //! Prints tables and JSON to standard output. Control characters in the user's text are escaped, so that the
 //! terminal does not interpret them.
 
+mod escape;
+
 use std::borrow::Cow;
-use std::fmt::Write as _;
 use std::io::{self, BufWriter, StdoutLock, Write as _};
 
 use comfy_table::{CellAlignment, Table, presets};
@@ -10,6 +11,8 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
 
 use crate::failure::Done;
+
+pub(crate) use escape::{is_plain, json_text, text};
 
 pub(crate) fn out() -> BufWriter<StdoutLock<'static>> {
     BufWriter::with_capacity(1 << 16, io::stdout().lock())
@@ -32,17 +35,6 @@ pub(crate) fn json(value: &Value) -> Done {
 /// Prints one of several JSON values, on one line.
 pub(crate) fn json_line(value: &Value) -> Done {
     bytes(json_text(&format!("{value}\n")).as_bytes())
-}
-
-/// Escapes the control characters that JSON allows in its strings. The values stay the same.
-pub(crate) fn json_text(json: &str) -> Cow<'_, str> {
-    let is_control = |c: char| ('\u{7f}'..='\u{9f}').contains(&c);
-    // Their UTF-8 begins with one of these bytes.
-    if !json.as_bytes().contains(&0x7f) && !json.as_bytes().contains(&0xc2) {
-        return json.into();
-    }
-    let escaped = |c: char| if is_control(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
-    json.chars().map(escaped).collect::<String>().into()
 }
 
 /// Prints what a command has done, for people or for programs.
@@ -79,34 +71,6 @@ pub(crate) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<It
         writeln!(out, "{}", line.trim_end())?;
     }
     Ok(out.flush()?)
-}
-
-/// Returns true if all bytes are printable ASCII. Most text is, and needs no escapes then.
-pub(crate) fn is_plain(bytes: &[u8]) -> bool {
-    // There is no branch for each byte, so the compiler can compare the bytes of a chunk at once.
-    let are = |bytes: &[u8]| bytes.iter().fold(true, |plain, byte| plain & (byte.wrapping_sub(b' ') < 95));
-    match bytes.last_chunk::<16>() {
-        // The last chunk begins inside the one before.
-        Some(last) => bytes.as_chunks::<16>().0.iter().all(|chunk| are(chunk)) && are(last),
-        None => are(bytes),
-    }
-}
-
-/// Returns bytes as one line of text. Control characters and bytes that are not UTF-8 become escapes.
-pub(crate) fn text(bytes: &[u8]) -> Cow<'_, str> {
-    if is_plain(bytes) {
-        return String::from_utf8_lossy(bytes);
-    }
-    let mut shown = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            if c.is_control() { shown.extend(c.escape_default()) } else { shown.push(c) }
-        }
-        for byte in chunk.invalid() {
-            let _ = write!(shown, "\\x{byte:02x}");
-        }
-    }
-    shown.into()
 }
 
 /// Returns the beginning of a text that is too long for a message.
