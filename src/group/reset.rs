@@ -117,7 +117,8 @@ impl Group {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnknownTopic`] if the topic does not exist, or an error of reading a partition.
+    /// Returns [`ErrorKind::UnknownTopic`](crate::ErrorKind::UnknownTopic) if the topic does not exist, or an error of
+    /// reading a partition.
     pub fn plan_reset(&self, topic: &str, to: ResetTo) -> Result<ResetPlan> {
         plan(self, &*self.cell()?, topic, to)
     }

@@ -58,11 +58,12 @@ impl Store {
     /// # Errors
     /// Nothing is changed if this returns an error:
     ///
-    /// - [`ErrorKind::TransferRefused`] if the directory does not belong to a broker, the broker was not
-    ///   stopped cleanly, the topic or some of its partitions are missing, or a batch is damaged
-    /// - [`ErrorKind::Locked`] if the broker is running
-    /// - [`ErrorKind::TopicExists`], [`ErrorKind::InvalidTopic`], [`ErrorKind::InvalidConfig`],
-    ///   [`ErrorKind::ReadOnly`] or [`ErrorKind::Full`]
+    /// - [`TransferRefused`](crate::ErrorKind::TransferRefused) if the directory does not belong to a broker, the
+    ///   broker was not stopped cleanly, the topic or some of its partitions are missing, or a batch is damaged
+    /// - [`Locked`](crate::ErrorKind::Locked) if the broker is running
+    /// - [`TopicExists`](crate::ErrorKind::TopicExists), [`InvalidTopic`](crate::ErrorKind::InvalidTopic),
+    ///   [`InvalidConfig`](crate::ErrorKind::InvalidConfig), [`ReadOnly`](crate::ErrorKind::ReadOnly) or
+    ///   [`Full`](crate::ErrorKind::Full)
     pub fn take_from_broker(
         &self,
         log_dir: impl AsRef<Path>,
