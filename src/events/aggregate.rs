@@ -199,11 +199,16 @@ impl<A: Aggregate> CachedAggregate<A> {
         self.apply(event).map(|()| self.state.version = event.version())
     }
 
-    /// Applies events that were just appended to the stream, and end before `next`.
-    pub(super) fn apply_new(&mut self, events: &[A::Event], next: Offset) {
-        let state = Arc::make_mut(&mut self.state.state);
-        events.iter().for_each(|event| state.apply(event));
-        (self.state.version, self.next) = (self.state.version + events.len() as u64, next);
+    /// Applies events that were just appended, and end before `next`.
+    pub(super) fn apply_new<'e>(&mut self, events: impl Iterator<Item = &'e A::Event>, next: Offset)
+    where
+        A::Event: 'e,
+    {
+        for event in events {
+            Arc::make_mut(&mut self.state.state).apply(event);
+            self.state.version += 1;
+        }
+        self.next = next;
     }
 }
 

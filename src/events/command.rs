@@ -53,8 +53,8 @@ impl<A: Aggregate> Aggregates<A> {
     /// ```
     ///
     /// # Errors
-    /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and [`Events::append`] except for
-    /// [`ErrorKind::VersionConflict`].
+    /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and
+    /// [`Events::append`](super::Events::append) except for [`ErrorKind::VersionConflict`].
     pub fn execute<D, E>(&self, stream: &str, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Loaded<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
@@ -118,8 +118,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// Sets the id of the request. If a command with this id has appended events before, this one is not decided, and
     /// returns the outcome of that one. This holds after a restart too, and if both run at the same time.
     ///
-    /// An id counts for one stream, or for all commands over queries together. It is stored with the events, as the tag
-    /// `once:<id>` or `once-over:<id>`. So a request that was refused or had no events is decided again.
+    /// An id counts for one stream or for one query, so a repeated request must use the same one. It is stored with the
+    /// events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was refused or had no
+    /// events is decided again.
     pub fn once(mut self, id: impl Into<String>) -> Self {
         self.request = Some(id.into());
         self
@@ -175,10 +176,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
             let events = Vec::from_iter(decide(&known.state).inspect_err(|_| self.remember(known.clone()))?);
             if events.is_empty() {
                 let positions = known.next..known.next;
-                return Ok(self.outcome(known, events, positions)?);
+                return Ok(self.outcome(known, events, positions));
             }
             match store.commit_with(self.append(&known, &events), wait).await {
-                Ok(positions) => return Ok(self.outcome(known, events, positions)?),
+                Ok(positions) => return Ok(self.outcome(known, events, positions)),
                 Err(error) if self.is_outdated(&error, known.next)? => self.remember(known),
                 Err(error) => return Err(error.into()),
             }
@@ -208,8 +209,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
     }
 
     fn request_tag(&self) -> Option<String> {
-        let name = if self.stream.is_some() { "once" } else { "once-over" };
-        self.request.as_ref().map(|id| format!("{name}:{id}"))
+        self.request.as_ref().map(|id| match self.stream {
+            Some(_) => format!("once:{id}"),
+            None => format!("once-over:{:016x}:{id}", self.query.stable_hash()),
+        })
     }
 
     /// Returns the committed events of an earlier command with the same id.
@@ -234,19 +237,21 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Ok(Some(Outcome { state, events, positions, is_repeated: true }))
     }
 
+    fn encode(&self, event: &A::Event) -> Event {
+        let mut event = A::encode(event);
+        event.headers.extend_from_slice(&self.headers);
+        event.tags.extend(self.tags.iter().cloned().chain(self.request_tag()));
+        event
+    }
+
     fn append(&self, known: &CachedAggregate<A>, events: &[A::Event]) -> Append {
-        let request = self.request_tag();
-        let events = events.iter().map(|event| {
-            let mut event: Event = A::encode(event);
-            event.headers.extend_from_slice(&self.headers);
-            event.tags.extend(self.tags.iter().chain(&request).cloned());
-            event
-        });
+        let events = events.iter().map(|event| self.encode(event));
         let append = self.conditions.clone();
         if let Some(stream) = &self.stream {
             return append.to(stream, known.state.version(), events);
         }
-        let read = request.iter().fold(self.query.clone(), |read, tag| read.or(Query::tags([tag])));
+        let read =
+            self.request_tag().iter().fold(self.query.clone(), |read, tag| read.or(Query::tags([tag])));
         append.without_stream(events).unless(read, known.next - 1)
     }
 
@@ -263,21 +268,25 @@ impl<'a, A: Aggregate> Command<'a, A> {
         })
     }
 
+    /// Reads nothing, so that a command whose events are committed cannot fail any more.
     fn outcome(
         &self,
         mut known: CachedAggregate<A>,
         events: Vec<A::Event>,
         positions: Range<Offset>,
-    ) -> Result<Outcome<A>> {
+    ) -> Outcome<A> {
         match &self.stream {
             _ if events.is_empty() => {}
-            Some(_) => known.apply_new(&events, positions.end),
+            Some(_) => known.apply_new(events.iter(), positions.end),
             // The query need not mean all new events.
-            None => known = self.follow(known, positions.end)?,
+            None => {
+                let is_meant = |event: &&A::Event| self.query.matches(&self.encode(event));
+                known.apply_new(events.iter().filter(is_meant), positions.end);
+            }
         }
         let state = known.state.clone();
         self.remember(known);
-        Ok(Outcome { state, events, positions, is_repeated: false })
+        Outcome { state, events, positions, is_repeated: false }
     }
 }
 

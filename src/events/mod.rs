@@ -37,6 +37,8 @@ mod event;
 mod heads;
 mod query;
 mod read;
+#[cfg(feature = "serde")]
+mod serde_form;
 mod snapshot;
 mod streams;
 mod subscription;

@@ -1,5 +1,9 @@
 //! Which events are meant: for reading, for subscriptions, and for the conditions of appends.
 
+use std::collections::BTreeSet;
+
+use siphasher::sip::SipHasher13;
+
 /// A choice of events, used to read them, to follow them, and to make an append depend on them.
 ///
 /// ```
@@ -107,6 +111,23 @@ impl Query {
     pub(super) fn matches(&self, event: &impl EventFields) -> bool {
         self.items.iter().any(|item| item.matches(event))
     }
+
+    /// Returns a hash that does not depend on the order of items, kinds and tags. It is stored, so it must not change.
+    pub(super) fn stable_hash(&self) -> u64 {
+        let describe = |item: &Item| -> BTreeSet<String> {
+            let parts = [
+                ('s', item.stream.as_slice()),
+                ('p', std::slice::from_ref(&item.prefix)),
+                ('k', &item.kinds),
+                ('t', &item.tags),
+            ];
+            let part = |name: char, text: &String| format!("{name}{}:{text}", text.len());
+            parts.iter().flat_map(|(name, texts)| texts.iter().map(|text| part(*name, text))).collect()
+        };
+        let items: BTreeSet<String> =
+            self.items.iter().map(|item| String::from_iter(describe(item)) + ";").collect();
+        SipHasher13::new().hash(String::from_iter(items).as_bytes())
+    }
 }
 
 fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
@@ -123,6 +144,21 @@ impl Item {
             && (self.prefix.is_empty() || event.stream().starts_with(&self.prefix))
             && (self.kinds.is_empty() || self.has_kind(event.kind()))
             && self.tags.iter().all(|tag| event.has_tag(tag))
+    }
+}
+
+/// An event that is appended without a stream.
+impl EventFields for super::Event {
+    fn stream(&self) -> &'static str {
+        ""
+    }
+
+    fn kind(&self) -> &str {
+        &self.kind
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
     }
 }
 

@@ -3,10 +3,11 @@
 use std::any::type_name;
 use std::error::Error as StdError;
 
-use serde::de::{self, DeserializeOwned, Visitor};
-use serde::{Deserializer, Serialize};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use super::serde_form::Form;
 use super::{Aggregate, Event, RecordedEvent};
 use crate::Result;
 use crate::codec::{Codec, CodecError, Json};
@@ -14,8 +15,8 @@ use crate::codec::{Codec, CodecError, Json};
 /// A type whose values are events. It needs the feature `serde`.
 ///
 /// For an enum, the kind of an event is the name of its variant, which `#[serde(rename)]` can change. The data is the
-/// content of the variant as JSON. Other types, including enums with `#[serde(tag)]`, are stored whole, with the name
-/// of the type as their kind.
+/// content of the variant as JSON, or the whole value if the enum has `#[serde(tag)]`. Other types, including enums
+/// with `#[serde(untagged)]`, are stored whole, with the name of the type as their kind.
 ///
 /// ```
 /// use logstead::events::{Event, EventType, Events};
@@ -109,14 +110,15 @@ fn encode<T: EventType>(value: &T) -> Result<Event, CodecError> {
     let json = serde_json::to_value(value)?;
     // An event that cannot be decoded would make its stream unreadable for ever.
     T::deserialize(&json).map_err(|why| format!("its JSON could not be read again ({why})"))?;
-    if !is_enum::<T>() {
-        let path = type_name::<T>().split('<').next().unwrap_or_default();
-        return Ok(Event::new(path.rsplit("::").next().unwrap_or(path), Json.to_vec(&json)?));
-    }
-    let variant = match json {
-        Value::String(kind) => return Ok(Event::new(kind, "")),
-        Value::Object(variant) => variant.into_iter().next(),
-        _ => None,
+    let variant = match (Form::of::<T>(), json) {
+        (Form::Enum(_), Value::String(kind)) => return Ok(Event::new(kind, "")),
+        (Form::Enum(_), Value::Object(variant)) => variant.into_iter().next(),
+        (Form::Enum(_), _) => None,
+        (Form::Tagged(tag), json) => json[tag].as_str().map(str::to_owned).map(|kind| (kind, json)),
+        (Form::Other, json) => {
+            let path = type_name::<T>().split('<').next().unwrap_or_default();
+            Some((path.rsplit("::").next().unwrap_or(path).to_owned(), json))
+        }
     };
     let (kind, data) = variant.ok_or("its JSON does not name a variant")?;
     Ok(Event::new(kind, Json.to_vec(&data)?))
@@ -126,38 +128,6 @@ fn decode<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
     let mut kind = event.kind().to_owned();
     let mut data: Value = if event.data().is_empty() { Value::Null } else { Json.decode(event.data())? };
     T::upgrade(&mut kind, &mut data);
-    Ok(T::deserialize(if is_enum::<T>() { Value::Object(Map::from_iter([(kind, data)])) } else { data })?)
-}
-
-/// Returns whether the type is an enum in serde's default representation.
-fn is_enum<T: DeserializeOwned>() -> bool {
-    let mut is_enum = false;
-    let _ = T::deserialize(EnumProbe(&mut is_enum));
-    is_enum
-}
-
-/// A deserializer that notes whether it is asked for an enum, and always fails.
-struct EnumProbe<'p>(&'p mut bool);
-
-impl<'de> Deserializer<'de> for EnumProbe<'_> {
-    type Error = de::value::Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(de::Error::custom(""))
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        _: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Self::Error> {
-        *self.0 = true;
-        self.deserialize_any(visitor)
-    }
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
-        newtype_struct seq tuple tuple_struct map struct identifier ignored_any
-    }
+    let is_enum = matches!(Form::of::<T>(), Form::Enum(_));
+    Ok(T::deserialize(if is_enum { Value::Object(Map::from_iter([(kind, data)])) } else { data })?)
 }

@@ -67,6 +67,34 @@ fn a_repeated_request_returns_the_first_outcome_after_later_events_and_a_power_c
 }
 
 #[test]
+fn the_id_of_a_request_counts_for_one_query_in_any_order_of_its_parts() {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let rooms = events.aggregates::<Room>();
+    let is_repeated =
+        |query, day| rooms.command_over(query).once("1").execute(book(day)).unwrap().is_repeated();
+    let (a, b) = (|| Query::tags(["a"]), || Query::tags(["b"]));
+    let others =
+        [a(), b(), a().or(b()), Query::tags(["a", "b"]), Query::kinds(["a"]), Query::stream_prefix("a")];
+    assert!(others.into_iter().zip(0..).all(|(query, day)| !is_repeated(query, day)));
+    assert!(is_repeated(b().or(a()), 9) && is_repeated(Query::tags(["b", "a"]), 9));
+    // Later versions must find the ids that are stored.
+    assert_eq!(events.get(0).unwrap().unwrap().tags().last(), Some("once-over:d1911b4a1282d873:1"));
+}
+
+#[test]
+fn a_command_whose_events_are_committed_succeeds_although_the_store_was_closed() {
+    for over_query in [false, true] {
+        let (store, events) = open_manual(&SimDisk::new(1));
+        let rooms = events.aggregates::<Room>();
+        let mut running = pin!(command(&rooms, over_query).run(book(1)));
+        assert!(poll(running.as_mut()).is_none());
+        store.close().unwrap();
+        let outcome = poll(running).unwrap().unwrap();
+        assert_eq!((&outcome.days[..], outcome.version()), (&[1][..], 1));
+    }
+}
+
+#[test]
 fn a_duplicate_that_overtakes_a_request_on_another_handle_gives_it_its_outcome() {
     for (over_query, has_condition) in [(false, false), (false, true), (true, false), (true, true)] {
         let (store, events) = open_manual(&SimDisk::new(1));

@@ -31,6 +31,35 @@ struct Single {
     only: u8,
 }
 
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(tag = "t", content = "c")]
+enum Adjacent {
+    Moved(u8),
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Untagged {
+    Moved { to: String },
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct WithEnum {
+    first: Shapes,
+    second: u8,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Flat {
+    name: String,
+    #[serde(flatten)]
+    rest: Single,
+}
+
+impl EventType for Adjacent {}
+impl EventType for Untagged {}
+impl EventType for WithEnum {}
+impl EventType for Flat {}
 impl EventType for Shapes {}
 impl EventType for Tagged {}
 impl EventType for Single {}
@@ -48,7 +77,12 @@ fn each_shape_of_type_is_stored_as_a_kind_and_json_and_is_read_again() {
     check(Shapes::One(None), "one.v2", "null");
     check(Shapes::Pair(1, "a".into()), "Pair", r#"[1,"a"]"#);
     check(Change::Booked { day: 3 }, "Booked", r#"{"day":3}"#);
-    check(Tagged::Moved { to: 2 }, "Tagged", r#"{"to":2,"type":"Moved"}"#);
+    check(Shapes::Measured(8.0 * 1.19 / 7.0), "Measured", "1.3599999999999999");
+    check(Tagged::Moved { to: 2 }, "Moved", r#"{"to":2,"type":"Moved"}"#);
+    check(Adjacent::Moved(2), "Moved", r#"{"c":2,"t":"Moved"}"#);
+    check(Untagged::Moved { to: "a".into() }, "Untagged", r#"{"to":"a"}"#);
+    check(WithEnum { first: Shapes::Unit, second: 1 }, "WithEnum", r#"{"first":"Unit","second":1}"#);
+    check(Flat { name: "a".into(), rest: Single { only: 1 } }, "Flat", r#"{"name":"a","only":1}"#);
     check(Single { only: 1 }, "Single", r#"{"only":1}"#);
 }
 
