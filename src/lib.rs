@@ -59,7 +59,8 @@
 //!
 //! # Guides
 //!
-//! - [`guide::stores`]: topics, files, readers in other processes, and backups
+//! - [`guide::stores`]: topics, files, and readers in other processes
+//! - [`guide::backup`]: checkpoints, archives, restoring to a time, and repair
 //! - [`guide::running`]: limits, stopping and restarting, and what to do when something is wrong
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
@@ -67,6 +68,7 @@
 //! - [`typed`]: topics whose keys and values have types, with a [`codec`] such as JSON
 //! - [`guide::groups`]: consumers that share topics and remember their positions
 //! - [`guide::worker_pool`]: threads that handle the records of a group, with retries
+//! - [`guide::timers`]: records that are sent at a later time
 //! - [`guide::events`]: streams of events with expected versions, views, and aggregates (with the feature `events`)
 //! - [`guide::views`]: rows in key order that follow the events, in memory or in a database
 //! - [`guide::streams`]: tables, windows and joins that follow the topics (with the feature `stream`)
@@ -75,6 +77,7 @@
 //! - [`guide::keys`]: how to find records by their keys and headers
 //! - [`guide::encryption`]: encrypted topics, and how to forget a customer (with the feature `encryption`)
 //! - [`guide::kafka`]: how to exchange data with Kafka's tools and brokers
+//! - [`guide::platforms`]: Windows, macOS, phones and 32-bit systems
 //! - [`guide::metrics`]: metrics and `tracing` spans
 //!
 //! # Features
@@ -93,6 +96,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+pub mod archive;
 mod cipher;
 pub mod codec;
 mod config;
@@ -124,7 +128,9 @@ mod store;
 #[cfg(feature = "stream")]
 pub mod stream;
 mod sync;
+mod sys;
 mod time;
+pub mod timers;
 mod topic;
 mod txn;
 pub mod typed;
@@ -252,6 +258,9 @@ pub mod guide {
     #[doc = include_str!("../docs/acks.md")]
     pub mod acks {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/backup.md")]
+    pub mod backup {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/compaction.md")]
     pub mod compaction {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -282,6 +291,9 @@ pub mod guide {
     #[doc = include_str!("../docs/metrics.md")]
     pub mod metrics {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/platforms.md")]
+    pub mod platforms {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -293,6 +305,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), feature = "stream"), doc = include_str!("../docs/streams.md"))]
     pub mod streams {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/timers.md"))]
+    pub mod timers {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/transactions.md")]
     pub mod transactions {}

@@ -23,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 /// The layer of each module. Add new modules here.
 const LAYERS: &[(u8, &[&str])] = &[
-    (0, &["error", "limits", "types", "config", "time", "sync", "metrics"]),
+    (0, &["error", "limits", "types", "config", "time", "sync", "metrics", "sys"]),
     (1, &["record", "storage", "codec"]),
     (2, &["segment", "key_index", "cipher"]),
     (3, &["log"]),
@@ -32,7 +32,7 @@ const LAYERS: &[(u8, &[&str])] = &[
     (6, &["producer", "consumer"]),
     (7, &["store"]),
     (8, &["workers", "state", "typed"]),
-    (9, &["pool", "events", "encryption", "stream", "inspect", "fuzzing"]),
+    (9, &["pool", "timers", "archive", "events", "encryption", "stream", "inspect", "fuzzing"]),
     (10, &["bin"]),
 ];
 const COLUMNS_MAX: usize = 120;

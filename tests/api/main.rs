@@ -11,6 +11,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod archive;
 mod awaited;
 mod backup;
 mod bad_input;
@@ -24,6 +25,7 @@ mod consumer;
 mod follow;
 mod foreign;
 mod groups;
+mod jobs;
 mod keys;
 mod last_handle;
 mod names;

@@ -11,6 +11,7 @@
 mod common;
 
 mod admin;
+mod archive;
 mod damage;
 mod dead_letters;
 mod encryption;
@@ -20,5 +21,6 @@ mod follow;
 mod read;
 mod shell;
 mod tables;
+mod timers;
 mod usage;
 mod write;

@@ -18,6 +18,7 @@ mod common;
 #[path = "../../examples/dump.rs"]
 mod dump;
 
+mod archive;
 mod assignors;
 #[cfg(feature = "cli")]
 mod brokers;

@@ -10,9 +10,11 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod archive;
 mod backup_beside;
 mod follow_kill;
 mod fork;
+mod jobs;
 mod kill;
 mod memory;
 mod open_files;

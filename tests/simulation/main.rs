@@ -12,6 +12,7 @@ mod common;
 #[path = "../common/tasks.rs"]
 mod tasks;
 
+mod archive;
 mod commands_crash;
 mod crash_states;
 mod damage;

@@ -13,6 +13,7 @@
 )]
 
 mod admin;
+mod archive;
 mod copies;
 mod dead_letters;
 mod decode;
@@ -28,6 +29,7 @@ mod records;
 mod report;
 mod rows;
 mod settings;
+mod timers;
 mod topics;
 mod transactions;
 mod when;
@@ -139,6 +141,8 @@ enum Command {
     Lag(groups::Lag),
     Reset(groups::Reset),
     DeadLetters(dead_letters::DeadLetters),
+    #[command(flatten)]
+    Timers(timers::TimersCommand),
     Transactions(transactions::Transactions),
     Create(admin::Create),
     Alter(admin::Alter),
@@ -148,6 +152,8 @@ enum Command {
     Verify(copies::Verify),
     DumpLog(dump_log::DumpLog),
     Backup(copies::Backup),
+    #[command(flatten)]
+    Archive(archive::ArchiveCommand),
     ToKafka(copies::ToKafka),
     FromKafka(copies::FromKafka),
     Report(report::Report),
@@ -188,6 +194,7 @@ fn main() -> ExitCode {
         Command::Reset(command) => command.run(&common),
         Command::Events(command) => command.run(&common),
         Command::DeadLetters(command) => command.run(&common),
+        Command::Timers(command) => command.run(&common),
         Command::Transactions(command) => command.run(&common),
         Command::Create(command) => command.run(&common),
         Command::Alter(command) => command.run(&common),
@@ -197,6 +204,7 @@ fn main() -> ExitCode {
         Command::Verify(command) => command.run(&common),
         Command::DumpLog(command) => command.run(&common),
         Command::Backup(command) => command.run(&common),
+        Command::Archive(command) => command.run(&common),
         Command::ToKafka(command) => command.run(&common),
         Command::FromKafka(command) => command.run(&common),
         Command::Report(command) => command.run(&common),

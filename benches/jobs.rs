@@ -1,0 +1,3 @@
+//! Benchmarks of jobs.
+
+fn main() {}

@@ -1,0 +1,3 @@
+//! Stores readings and uploads them.
+
+fn main() {}

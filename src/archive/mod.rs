@@ -1,0 +1,1 @@
+//! A continuous copy of a store in another place.

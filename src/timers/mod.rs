@@ -1,0 +1,1 @@
+//! Records that are sent at a later time.
