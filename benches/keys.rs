@@ -175,7 +175,7 @@ fn measure(name: &str, batched: bool, stream_limit: f64) {
     print(&format!("{name}/open and search"), micros(start.elapsed()) / 1e3, "ms", 50.0);
 }
 
-/// The first search after 5 million records that no search has asked for. The thread `logstead-clean` has indexed most of
+/// The first search after 5 million records that no search has asked for. A background thread has indexed most of
 /// them meanwhile. If the index was switched on only then, all of them are left to the search.
 fn first_search() {
     if !wants("keys/first search") {

@@ -21,8 +21,8 @@ use crate::types::ReadVisibility;
 /// files, and retention.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Maintenance {
-    /// Threads of the store: `logstead-timer`, `logstead-clean`, and up to `flush_threads` threads named
-    /// `logstead-flush`.
+    /// Background threads, which all stores of a process share: `logstead-timer`, and as many `logstead-worker` threads
+    /// as there is work for. They end when the last store is closed.
     #[default]
     Threads,
     /// The program, by calling [`Store::maintain`].
@@ -111,7 +111,7 @@ impl StoreOptions {
         self
     }
 
-    /// How many partitions can be synced at the same time. This applies to the store's own threads, and to
+    /// How many partitions can be synced at the same time. This applies to the background threads, and to
     /// calls that flush, open or close several partitions and start threads for that time. At least 1 (0
     /// counts as 1). Default 16, because a device can handle many syncs at once, and the threads mostly wait
     /// for it. Threads are started only when there is work for them.

@@ -20,7 +20,7 @@ use crate::time::ClockFreeze;
 thread_local! {
     static INSIDE: Cell<bool> = const { Cell::new(false) };
     static BUSY: Cell<usize> = const { Cell::new(0) };
-    /// Whether this thread belongs to a store, which waits for it when closing.
+    /// Whether this thread works for stores, which wait for its tasks when closing.
     static OWNED: Cell<bool> = const { Cell::new(false) };
     static DEFERRED: RefCell<Vec<DeferredWork>> = const { RefCell::new(Vec::new()) };
     static HELD: RefCell<Option<Vec<Arc<dyn Listener>>>> = const { RefCell::new(None) };
@@ -153,14 +153,14 @@ pub(crate) fn may_wait() -> bool {
     BUSY.try_with(Cell::get).unwrap_or(0) == 0
 }
 
-/// Marks a thread that belongs to a store. It is busy until it ends.
+/// Marks a thread that works for stores. It is busy until it ends.
 pub(crate) fn belong_to_store() {
     OWNED.with(|owned| owned.set(true));
     BUSY.with(|busy| busy.set(busy.get() + 1));
 }
 
 /// Runs work that waits for other threads: now, or when this thread is idle and holds no lock. A thread that
-/// belongs to a store starts another thread for it; if that fails, the work is not done.
+/// works for stores starts another thread for it; if that fails, the work is not done.
 pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) {
     if OWNED.try_with(Cell::get).unwrap_or(false) {
         let _ = std::thread::Builder::new().name("logstead-close".to_owned()).spawn(work);

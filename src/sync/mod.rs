@@ -4,6 +4,7 @@
 //! reports those that end in a deadlock: see `src/store/schedules.rs`. Debug builds check the order in which
 //! a thread takes locks: see [`Rank`].
 
+mod background;
 pub(crate) mod callback;
 mod locks;
 mod notify;
@@ -16,6 +17,7 @@ mod timer;
 mod under_shuttle;
 mod user_clock;
 
+pub(crate) use background::{Background, TaskQueue};
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
 pub(crate) use oneshot::Oneshot;

@@ -2,29 +2,26 @@
 //! that long because starting a thread takes about as long as a sync.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread::{Builder, JoinHandle};
+use std::thread::Builder;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::parallel::{ParallelFor, extra_threads};
-use super::{Arc, AtomicUsize, Mutex, Ordering, callback};
+use super::{Arc, AtomicUsize, Ordering};
 use crate::error::Result;
 
-const IDLE: Duration = Duration::from_secs(10);
+pub(super) const IDLE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct ThreadPool {
     name: &'static str,
-    /// `None` ends the thread that takes it.
-    sender: Sender<Option<Arc<dyn Task>>>,
-    receiver: Receiver<Option<Arc<dyn Task>>>,
+    sender: Sender<Arc<dyn Task>>,
+    receiver: Receiver<Arc<dyn Task>>,
     threads: Arc<AtomicUsize>,
     threads_max: usize,
     /// A thread ends after it had nothing to do for this long.
     idle: Duration,
-    /// The threads, if closing the store waits for them.
-    handles: Option<Mutex<Vec<JoinHandle<()>>>>,
 }
 
 /// Work for a thread of a pool.
@@ -42,12 +39,7 @@ impl ThreadPool {
     /// Creates a pool whose threads end by themselves when it is dropped.
     pub(crate) fn new(name: &'static str, threads_max: usize) -> ThreadPool {
         let (sender, receiver) = unbounded();
-        ThreadPool { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE, handles: None }
-    }
-
-    /// Creates a pool whose threads [belong to the store](callback::belong_to_store). It needs [`ThreadPool::join`].
-    pub(crate) fn joinable(name: &'static str, threads_max: usize) -> ThreadPool {
-        ThreadPool { handles: Some(Mutex::default()), ..ThreadPool::new(name, threads_max) }
+        ThreadPool { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE }
     }
 
     /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If
@@ -73,57 +65,35 @@ impl ThreadPool {
     /// Has another thread do `work` soon, while the caller goes on. Returns `false` if there is none. Then the caller
     /// has to do the work itself.
     pub(crate) fn start(&self, work: Arc<dyn Task>) -> bool {
-        extra_threads(self.threads_max, 2) > 0 && self.submit(work, 1)
-    }
-
-    /// Queues work, and starts a thread if there are fewer than `wanted`. Returns `false` and drops the work if there
-    /// is no thread and the system cannot start one.
-    pub(crate) fn submit(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
-        self.send(work, wanted.min(self.threads_max))
-            || self.threads.load(Ordering::SeqCst) > 0
-            || self.receiver.try_recv().is_err()
+        // If there is no thread and the system cannot start one, the work is taken back.
+        extra_threads(self.threads_max, 2) > 0
+            && (self.send(work, 1)
+                || self.threads.load(Ordering::SeqCst) > 0
+                || self.receiver.try_recv().is_err())
     }
 
     /// Returns `false` if a further thread was wanted and could not be started. The others do more then.
     fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         // This cannot fail, because `self` has a receiver. The work is sent before the threads are counted: a thread
         // that ends lowers the count first, and then checks the channel a last time.
-        let _ = self.sender.send(Some(work));
+        let _ = self.sender.send(work);
         let is_wanted = |threads| (threads < wanted).then_some(threads + 1);
         if self.threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
             return true;
         }
         let (receiver, counted) = (self.receiver.clone(), ThreadCount(Arc::clone(&self.threads)));
-        let (idle, is_joined) = (self.idle, self.handles.is_some());
+        let idle = self.idle;
         let body = move || {
-            if is_joined {
-                callback::belong_to_store();
-            }
             // After a panic the thread goes on, because more work may be queued.
             let run = |work: Arc<dyn Task>| drop(catch_unwind(AssertUnwindSafe(|| work.run())));
             // Also ends when the pool is dropped, because the sender is dropped then.
             while let Ok(work) = receiver.recv_timeout(idle) {
-                let Some(work) = work else { return };
                 run(work);
             }
             drop(counted);
-            receiver.try_iter().map_while(|work| work).for_each(run);
+            receiver.try_iter().for_each(run);
         };
-        let Ok(thread) = Builder::new().name(self.name.to_owned()).spawn(body) else { return false };
-        if let Some(handles) = &self.handles {
-            let mut handles = handles.lock();
-            handles.retain(|thread| !thread.is_finished());
-            handles.push(thread);
-        }
-        true
-    }
-
-    /// Waits until the queued work is done and the threads have ended. No work may be added from now on.
-    pub(crate) fn join(&self) {
-        let threads =
-            self.handles.as_ref().map(|handles| std::mem::take(&mut *handles.lock())).unwrap_or_default();
-        threads.iter().for_each(|_| drop(self.sender.send(None)));
-        threads.into_iter().for_each(|thread| drop(thread.join()));
+        Builder::new().name(self.name.to_owned()).spawn(body).is_ok()
     }
 }
 
@@ -140,6 +110,7 @@ impl Drop for ThreadCount {
 mod tests {
     use super::*;
     use crate::error::ErrorKind;
+    use crate::sync::Mutex;
     use std::sync::Barrier;
 
     fn numbers(threads: usize, count: usize) -> (Vec<usize>, Result<()>) {
@@ -228,22 +199,6 @@ mod tests {
             };
             assert!(catch_unwind(AssertUnwindSafe(|| pool.for_each(vec![0, 1], each))).is_err());
             assert_eq!(done.load(Ordering::SeqCst), 1);
-        }
-    }
-
-    #[test]
-    fn joining_waits_for_all_queued_work_even_if_some_of_it_panics() {
-        for idle in [Duration::ZERO, Duration::from_secs(3_600)] {
-            let pool = ThreadPool { idle, ..ThreadPool::joinable("test", 3) };
-            let (tell, told) = unbounded();
-            let is_taken = (0..100).map(|number| {
-                // Sending panics if there is no receiver.
-                let sender = if number == 50 { unbounded().0 } else { tell.clone() };
-                pool.submit(Arc::new(Signal(sender)), number + 1) && number != 50
-            });
-            let taken = is_taken.filter(|is_taken| *is_taken).count();
-            pool.join();
-            assert_eq!((told.len(), pool.threads.load(Ordering::SeqCst)), (taken, 0));
         }
     }
 }

@@ -16,6 +16,7 @@ mod follow_kill;
 mod fork;
 mod jobs;
 mod kill;
+mod many_stores;
 mod memory;
 mod open_files;
 mod power_cut;

@@ -22,7 +22,7 @@ use crate::types::Offset;
 /// By default the store asks its own groups. A program that keeps its positions in its own database can
 /// provide them with [`StoreOptions::group_positions`](crate::StoreOptions::group_positions).
 ///
-/// It is called with no lock held, by whoever looks for segments to delete: the thread `logstead-clean`,
+/// It is called with no lock held, by whoever looks for segments to delete: a background thread,
 /// [`Store::maintain`](crate::Store::maintain), or an append that found the store full. It must not wait for
 /// the store.
 pub trait GroupPositions: Send + Sync {

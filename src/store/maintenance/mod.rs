@@ -1,7 +1,7 @@
 //! The maintenance work of a store: batches after `linger.ms`, syncs after `flush.ms`, offset files, and
 //! expired members of groups.
 //!
-//! The store's [`threads`] do the work that is due. In a program without threads, `Store::maintain` does it.
+//! Background [`threads`] do the work that is due. In a program without threads, `Store::maintain` does it.
 
 pub(super) mod compaction;
 pub(super) mod explain;

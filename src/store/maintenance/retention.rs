@@ -1,7 +1,7 @@
 //! The work that frees disk space: retention, `delete_records`, and removing files after
 //! `file.delete.delay.ms`.
 //!
-//! It is done in slices: by the thread `logstead-clean` when it is due, by `maintain` in a store without
+//! It is done in slices: by a background thread when it is due, by `maintain` in a store without
 //! threads, and immediately by a thread that needs space.
 //!
 //! Invariants:

@@ -1,135 +1,145 @@
-//! The threads that do the maintenance of a store.
+//! The maintenance of a store, as tasks for the threads that all stores share.
 //!
-//! `logstead-timer` finds out what is due, and never accesses files. The `logstead-flush` threads do that work, at most
-//! one of them for each partition or producer. `logstead-clean` deletes, compacts and indexes on its own schedule, so
-//! that this slow work does not delay any syncs.
+//! One task finds out which jobs are due, and never accesses files. Up to `flush_threads` others do these jobs, at most
+//! one for each partition or producer. A further task deletes, compacts and indexes on its own schedule, so that this
+//! slow work does not delay any syncs.
 
-use std::collections::HashSet;
-use std::thread::{Builder, JoinHandle};
+use std::collections::{HashSet, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use super::Job;
-use crate::error::{Error, Result};
-use crate::store::StoreInner;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Task, ThreadPool, callback};
+use crossbeam_channel::{Receiver, Sender, bounded};
 
-/// How long the timer pauses while work is running or about to be due.
+use super::Job;
+use crate::error::Result;
+use crate::store::StoreInner;
+use crate::sync::{Arc, AtomicBool, Background, Mutex, Ordering, Task, TaskQueue};
+
+/// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
 
-/// How long the timer sleeps when nothing is due. It can be woken earlier.
+/// How long a task sleeps when nothing is due. It can be woken earlier.
 const IDLE: Duration = Duration::from_secs(3_600);
 
 pub(in crate::store) struct Threads {
-    timer: JoinHandle<()>,
-    cleaner: JoinHandle<()>,
-    flushers: Arc<ThreadPool>,
-    stop: Arc<AtomicBool>,
+    tasks: Arc<Tasks>,
+    /// Is disconnected when no task has the store any more.
+    ended: Receiver<()>,
+    background: Arc<Background>,
+}
+
+/// What the tasks of a store share.
+struct Tasks {
+    store: Arc<StoreInner>,
+    queue: Arc<TaskQueue>,
+    flush_threads: usize,
+    jobs: Mutex<Jobs>,
+    stop: AtomicBool,
+    /// This is the last field, so it is dropped after the store.
+    _running: Sender<()>,
+}
+
+#[derive(Default)]
+struct Jobs {
+    waiting: VecDeque<Job>,
+    /// The keys of the jobs that wait or run. No other job with such a key is added.
+    keys: HashSet<usize>,
+    /// The number of tasks that do jobs.
+    runners: usize,
 }
 
 impl Threads {
-    pub(in crate::store) fn start(shared: &Arc<StoreInner>, flush_threads: usize) -> Result<Threads> {
-        let flushers = Arc::new(ThreadPool::joinable("logstead-flush", flush_threads));
-        let stop = Arc::new(AtomicBool::new(false));
-        let timer = {
-            let (shared, flushers, stop) = (Arc::clone(shared), Arc::clone(&flushers), Arc::clone(&stop));
-            spawn("logstead-timer", move || run_timer(&shared, &flushers, &stop))?
-        };
-        let cleaner = {
-            let (shared, stop) = (Arc::clone(shared), Arc::clone(&stop));
-            spawn("logstead-clean", move || run_cleaner(&shared, &stop))
-        };
-        match cleaner {
-            Ok(cleaner) => Ok(Threads { timer, cleaner, flushers, stop }),
-            Err(error) => {
-                stop.store(true, Ordering::SeqCst);
-                shared.env.flush.timer.wake_always();
-                let _ = timer.join();
-                flushers.join();
-                Err(error)
-            }
-        }
+    pub(in crate::store) fn start(store: &Arc<StoreInner>, flush_threads: usize) -> Result<Threads> {
+        let background = Background::shared()?;
+        let (_running, ended) = bounded(0);
+        let tasks = Arc::new(Tasks {
+            store: Arc::clone(store),
+            queue: Arc::clone(&background.queue),
+            flush_threads,
+            jobs: Mutex::default(),
+            stop: AtomicBool::new(false),
+            _running,
+        });
+        let (for_jobs, for_cleaning) = (Arc::clone(&tasks), Arc::clone(&tasks));
+        store.env.flush.timer.start(&tasks.queue, move || for_jobs.start_due_jobs());
+        store.env.cleaner.wake.start(&tasks.queue, move || for_cleaning.clean());
+        Ok(Threads { tasks, ended, background })
     }
 
-    /// Stops the threads after they have finished their jobs.
-    pub(in crate::store) fn stop(self, shared: &StoreInner) {
-        self.stop.store(true, Ordering::SeqCst);
-        shared.env.flush.timer.wake_always();
-        // If a thread has panicked, there is nothing left to do for it.
-        let _ = self.timer.join();
-        shared.env.cleaner.wake.wake_always();
-        let _ = self.cleaner.join();
-        self.flushers.join();
+    /// Stops the tasks after they have finished their jobs.
+    pub(in crate::store) fn stop(self, store: &StoreInner) {
+        self.tasks.stop.store(true, Ordering::SeqCst);
+        store.env.flush.timer.wake_always();
+        store.env.cleaner.wake.wake_always();
+        drop(self.tasks);
+        let _ = self.ended.recv();
+        drop(self.background);
     }
 }
 
-/// Starts a thread that closing the store waits for.
-fn spawn(name: &str, body: impl FnOnce() + Send + 'static) -> Result<JoinHandle<()>> {
-    let body = || {
-        callback::belong_to_store();
-        body();
-    };
-    Builder::new()
-        .name(name.to_owned())
-        .spawn(body)
-        .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
-}
+impl Tasks {
+    fn is_stopping(&self) -> bool {
+        self.stop.load(Ordering::SeqCst)
+    }
 
-fn run_timer(shared: &Arc<StoreInner>, flushers: &ThreadPool, stop: &AtomicBool) {
-    let running: Arc<Mutex<HashSet<usize>>> = Arc::default();
-    while !stop.load(Ordering::SeqCst) {
-        shared.env.flush.timer.prepare_sleep();
-        let now = shared.env.clock.monotonic();
-        let (jobs, next) = shared.scheduler.due(shared);
-        let busy = !jobs.is_empty();
-        for job in jobs {
-            let count = {
-                let mut running = running.lock();
-                running.insert(job.key()).then(|| running.len())
-            };
-            if let Some(count) = count {
-                // If no thread can be started, the job stays due and is tried again.
-                flushers.submit(
-                    Arc::new(RunningJob { job, store: Arc::clone(shared), keys: Arc::clone(&running) }),
-                    count,
-                );
-            }
+    /// Returns when to call this again.
+    fn start_due_jobs(self: &Arc<Self>) -> Option<Duration> {
+        if self.is_stopping() {
+            return None;
         }
-        if !stop.load(Ordering::SeqCst) {
-            let pause = if busy { TICK } else { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) };
-            shared.env.flush.timer.sleep(now, pause);
+        let timer = &self.store.env.flush.timer;
+        timer.prepare_sleep();
+        let now = self.store.env.clock.monotonic();
+        let (due, next) = self.store.scheduler.due(&self.store);
+        let pause = if due.is_empty() { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) } else { TICK };
+        due.into_iter().for_each(|job| self.add(job));
+        Some(timer.sleep_time(now, pause))
+    }
+
+    fn add(self: &Arc<Self>, job: Job) {
+        let mut jobs = self.jobs.lock();
+        if !jobs.keys.insert(job.key()) {
+            return;
         }
+        jobs.waiting.push_back(job);
+        if jobs.runners < self.flush_threads {
+            jobs.runners += 1;
+            drop(jobs);
+            self.queue.submit(Arc::clone(self) as Arc<dyn Task>);
+        }
+    }
+
+    /// Returns `None` if the calling task has to end.
+    fn next_job(&self) -> Option<Job> {
+        let mut jobs = self.jobs.lock();
+        let job = jobs.waiting.pop_front();
+        jobs.runners -= usize::from(job.is_none());
+        job
+    }
+
+    /// Returns when to call this again.
+    fn clean(&self) -> Option<Duration> {
+        if self.is_stopping() {
+            return None;
+        }
+        let StoreInner { env, scheduler, .. } = &*self.store;
+        env.cleaner.wake.prepare_sleep();
+        let (due, now) = (scheduler.cleaning_due(), env.clock.monotonic());
+        if due > now {
+            return Some(env.cleaner.wake.sleep_time(now, (due - now).min(IDLE)));
+        }
+        // Errors are reported by `explain_retention`, and the work is tried again.
+        let _ = scheduler.clean(&|| self.is_stopping());
+        Some(Duration::ZERO)
     }
 }
 
-fn run_cleaner(shared: &StoreInner, stop: &AtomicBool) {
-    while !stop.load(Ordering::SeqCst) {
-        shared.env.cleaner.wake.prepare_sleep();
-        let (due, now) = (shared.scheduler.cleaning_due(), shared.env.clock.monotonic());
-        if due <= now {
-            // Errors are reported by `explain_retention`, and the work is tried again.
-            let _ = shared.scheduler.clean(&|| stop.load(Ordering::SeqCst));
-        } else if !stop.load(Ordering::SeqCst) {
-            shared.env.cleaner.wake.sleep(now, (due - now).min(IDLE));
-        }
-    }
-}
-
-/// A job that is queued or running. Until it is dropped, no other job with its key is started.
-struct RunningJob {
-    job: Job,
-    store: Arc<StoreInner>,
-    keys: Arc<Mutex<HashSet<usize>>>,
-}
-
-impl Task for RunningJob {
+impl Task for Tasks {
     fn run(self: Arc<Self>) {
-        // The partition keeps the error, and its next user gets it.
-        let _ = self.job.run(&self.store);
-    }
-}
-
-impl Drop for RunningJob {
-    fn drop(&mut self) {
-        self.keys.lock().remove(&self.job.key());
+        while let Some(job) = self.next_job() {
+            // The partition keeps the error, and its next user gets it. After a panic the job is still due.
+            let _ = catch_unwind(AssertUnwindSafe(|| job.run(&self.store)));
+            self.jobs.lock().keys.remove(&job.key());
+        }
     }
 }

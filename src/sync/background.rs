@@ -1,0 +1,292 @@
+//! The threads that do the maintenance of all stores of a process.
+//!
+//! `logstead-worker` threads run the tasks. `logstead-timer` runs none: it queues the tasks whose time has come, and
+//! starts a further worker when a task has waited for one. So a task that blocks delays the others only briefly, and
+//! many short tasks at once start no threads.
+//!
+//! Invariants:
+//! - The worker that became idle last gets the next task. So the others end when there is little work.
+//! - No task is run or dropped while the lock is held.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{Arc, Weak};
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use super::callback;
+use super::thread_pool::{IDLE, Task};
+use crate::error::{Error, Result};
+
+const TIMER: &str = "logstead-timer";
+const WORKER: &str = "logstead-worker";
+
+/// How long a task waits before a further worker is started, for each worker that exists.
+const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
+/// How long the timer waits after the system has refused a thread.
+const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
+
+/// The threads that are in use, with the id of their process. The child of a `fork()` does not have them.
+static SHARED: Mutex<(u32, Weak<Background>)> = Mutex::new((0, Weak::new()));
+
+/// Keeps the threads running. Dropping it waits for them, so none of them may do that.
+#[derive(Debug)]
+pub(crate) struct Background {
+    pub(crate) queue: Arc<TaskQueue>,
+}
+
+/// The time of a task, and a number that makes it unique.
+pub(super) type Deadline = (Instant, u64);
+
+pub(crate) struct TaskQueue {
+    state: Mutex<QueueState>,
+    timer: Condvar,
+    /// A worker ends after it had nothing to do for this long, unless it is the last one.
+    idle: Duration,
+}
+
+#[derive(Default)]
+struct QueueState {
+    /// The tasks that wait for a worker, each with the time since which it does.
+    ready: VecDeque<(Instant, Arc<dyn Task>)>,
+    later: BTreeMap<Deadline, Arc<dyn Task>>,
+    deadlines: u64,
+    workers: usize,
+    /// The workers that sleep. Whoever wakes one removes it from this list.
+    sleeping: Vec<Arc<Condvar>>,
+    /// How many workers were started or woken, and have not looked at the queue yet.
+    coming: usize,
+    /// No worker is started before this time.
+    next_start: Option<Instant>,
+    /// When the timer wakes up by itself.
+    timer_wakes: Option<Instant>,
+    threads: Vec<JoinHandle<()>>,
+    has_ended: bool,
+}
+
+impl Background {
+    /// Returns the threads of this process, and starts them if nobody uses them.
+    pub(crate) fn shared() -> Result<Arc<Background>> {
+        let (mut shared, process) = (SHARED.lock(), std::process::id());
+        if shared.0 == process
+            && let Some(running) = shared.1.upgrade()
+        {
+            return Ok(running);
+        }
+        let started = Arc::new(Background::start(IDLE)?);
+        *shared = (process, Arc::downgrade(&started));
+        Ok(started)
+    }
+
+    fn start(idle: Duration) -> Result<Background> {
+        let queue = Arc::new(TaskQueue { state: Mutex::default(), timer: Condvar::new(), idle });
+        let background = Background { queue };
+        background.queue.spawn(&mut background.queue.state.lock(), TIMER, TaskQueue::run_timer)?;
+        background.queue.start_worker(&mut background.queue.state.lock())?;
+        Ok(background)
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let threads = {
+            let mut state = self.queue.state.lock();
+            state.has_ended = true;
+            self.queue.timer.notify_one();
+            while state.wake_worker() {}
+            std::mem::take(&mut state.threads)
+        };
+        threads.into_iter().for_each(|thread| drop(thread.join()));
+    }
+}
+
+impl QueueState {
+    fn wake_worker(&mut self) -> bool {
+        let Some(worker) = self.sleeping.pop() else { return false };
+        self.coming += 1;
+        worker.notify_one();
+        true
+    }
+
+    /// Wakes workers for the tasks that are ready. Returns when to start a further one, if they are not enough.
+    fn distribute(&mut self) -> Option<Instant> {
+        while self.ready.len() > self.coming && self.wake_worker() {}
+        let (since, _) = self.ready.get(self.coming)?;
+        Some((*since + self.wait_for_worker()).max(self.next_start.unwrap_or(*since)))
+    }
+
+    fn wait_for_worker(&self) -> Duration {
+        WAIT_PER_WORKER.saturating_mul(u32::try_from(self.workers).unwrap_or(u32::MAX))
+    }
+}
+
+impl TaskQueue {
+    /// Has a worker run a task soon.
+    pub(crate) fn submit(&self, task: Arc<dyn Task>) {
+        self.add_ready(&mut self.state.lock(), task);
+    }
+
+    /// Has a worker run a task after this time.
+    pub(super) fn submit_after(&self, time: Duration, task: Arc<dyn Task>) -> Deadline {
+        let mut state = self.state.lock();
+        state.deadlines += 1;
+        let deadline = (Instant::now() + time, state.deadlines);
+        state.later.insert(deadline, task);
+        self.wake_timer_by(&mut state, deadline.0);
+        deadline
+    }
+
+    /// Ends the wait of a task, unless it has ended already.
+    pub(super) fn run_early(&self, deadline: Deadline) {
+        let mut state = self.state.lock();
+        if let Some(task) = state.later.remove(&deadline) {
+            self.add_ready(&mut state, task);
+        }
+    }
+
+    fn add_ready(&self, state: &mut QueueState, task: Arc<dyn Task>) {
+        state.ready.push_back((Instant::now(), task));
+        if let Some(start) = state.distribute() {
+            self.wake_timer_by(state, start);
+        }
+    }
+
+    fn wake_timer_by(&self, state: &mut QueueState, time: Instant) {
+        if state.timer_wakes.is_none_or(|wakes| time < wakes) {
+            state.timer_wakes = Some(time);
+            self.timer.notify_one();
+        }
+    }
+
+    fn spawn(self: &Arc<Self>, state: &mut QueueState, name: &str, run: fn(&Arc<Self>)) -> Result<()> {
+        let queue = Arc::clone(self);
+        let thread = Builder::new().name(name.to_owned()).spawn(move || run(&queue));
+        state.threads.retain(|thread| !thread.is_finished());
+        state.threads.push(thread.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
+        Ok(())
+    }
+
+    fn start_worker(self: &Arc<Self>, state: &mut QueueState) -> Result<()> {
+        self.spawn(state, WORKER, |queue| queue.run_worker())?;
+        state.workers += 1;
+        state.coming += 1;
+        Ok(())
+    }
+
+    fn run_timer(self: &Arc<Self>) {
+        let mut state = self.state.lock();
+        while !state.has_ended {
+            let now = Instant::now();
+            while let Some(due) = state.later.first_entry().filter(|first| first.key().0 <= now) {
+                let task = due.remove();
+                state.ready.push_back((now, task));
+            }
+            if state.distribute().is_some_and(|start| start <= now) {
+                // Without a further worker, the others do the tasks.
+                let is_started = self.start_worker(&mut state).is_ok();
+                state.next_start =
+                    Some(now + if is_started { state.wait_for_worker() } else { WAIT_AFTER_REFUSAL });
+            }
+            let first = state.later.first_key_value().map(|((time, _), _)| *time);
+            state.timer_wakes = state.distribute().into_iter().chain(first).min();
+            match state.timer_wakes {
+                Some(time) => drop(self.timer.wait_until(&mut state, time)),
+                None => self.timer.wait(&mut state),
+            }
+        }
+    }
+
+    fn run_worker(&self) {
+        callback::belong_to_store();
+        let own = Arc::new(Condvar::new());
+        let mut state = self.state.lock();
+        loop {
+            state.coming -= 1;
+            while let Some((_, task)) = state.ready.pop_front() {
+                // After a panic the thread goes on, because other tasks are waiting.
+                MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(|| task.run()))));
+            }
+            if state.has_ended {
+                return;
+            }
+            state.sleeping.push(Arc::clone(&own));
+            let place = |state: &QueueState| state.sleeping.iter().position(|other| Arc::ptr_eq(other, &own));
+            own.wait_while_for(&mut state, |state| place(state).is_some(), self.idle);
+            if let Some(place) = place(&state).filter(|_| state.workers > 1) {
+                state.sleeping.remove(place);
+                state.workers -= 1;
+                return;
+            }
+            own.wait_while(&mut state, |state| place(state).is_some());
+        }
+    }
+}
+
+impl std::fmt::Debug for TaskQueue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("TaskQueue").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use crossbeam_channel::unbounded;
+
+    use super::*;
+
+    const HANG: Duration = Duration::from_secs(60);
+
+    struct Call<F>(F);
+
+    impl<F: Fn() + Send + Sync> Task for Call<F> {
+        fn run(self: Arc<Self>) {
+            (self.0)();
+        }
+    }
+
+    #[test]
+    fn tasks_that_block_do_not_stop_the_others_and_their_workers_end_afterwards() {
+        let background = Background::start(Duration::ZERO).unwrap();
+        let (barrier, (tell, told)) = (Arc::new(Barrier::new(20)), unbounded());
+        for _ in 0..20 {
+            let (barrier, tell) = (Arc::clone(&barrier), tell.clone());
+            background.queue.submit(Arc::new(Call(move || tell.send(barrier.wait()).unwrap())));
+        }
+        (0..20).for_each(|_| drop(told.recv_timeout(HANG).unwrap()));
+        let start = Instant::now();
+        while background.queue.state.lock().workers > 1 {
+            assert!(start.elapsed() < HANG);
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn every_task_runs_once_even_if_workers_end_and_tasks_panic() {
+        for idle in [Duration::ZERO, IDLE] {
+            let background = Background::start(idle).unwrap();
+            let (tell, told) = unbounded();
+            for number in 0..2_000_u64 {
+                let tell = tell.clone();
+                let task = Arc::new(Call(move || {
+                    tell.send(number).unwrap();
+                    assert_ne!(number, 50, "this panic is part of the test");
+                }));
+                match number % 3 {
+                    0 => background.queue.submit(task),
+                    1 => drop(background.queue.submit_after(Duration::from_micros(number % 200), task)),
+                    _ => {
+                        let deadline = background.queue.submit_after(10 * HANG, task);
+                        (0..2).for_each(|_| background.queue.run_early(deadline));
+                    }
+                }
+                assert_eq!(told.recv_timeout(HANG), Ok(number));
+            }
+            drop((tell, background));
+            assert!(told.recv_timeout(HANG).unwrap_err().is_disconnected());
+        }
+    }
+}
