@@ -20,6 +20,8 @@ pub(crate) mod compression;
 pub(crate) mod control;
 pub(crate) mod fields;
 mod header;
+#[cfg(feature = "stream")]
+mod header_buffer;
 mod iter;
 mod layout;
 mod legacy;

@@ -140,7 +140,7 @@ const NOT_TEXT: &str = "\u{fffd}";
 #[derive(Clone, Copy)]
 pub struct Headers<'a> {
     /// Their number, and then the headers.
-    stored: &'a [u8],
+    pub(super) stored: &'a [u8],
 }
 
 impl Default for Headers<'_> {

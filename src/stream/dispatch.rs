@@ -10,10 +10,11 @@ use super::task::Task;
 impl Graph {
     /// Processes a record of a topic. A panic in a function of the user becomes an error.
     pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> StepResult {
-        let Message { topic, key, value, time, erased, .. } = *message;
+        let Message { topic, key, value, headers, time, erased, .. } = *message;
         if time < 0 {
             return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
         }
+        task.set_headers(headers);
         guard(task, |task| {
             for source in self.sources.iter().filter(|source| source.topic == topic) {
                 match (source.read)(task, key, value, time) {
@@ -64,7 +65,7 @@ impl Graph {
             }
             let passed = now.saturating_sub(due) % timer.every;
             clock.due = Some((now - passed).saturating_add(timer.every));
-            done = done.and(guard(task, |task| (timer.fire)(task, now)));
+            done = done.and(guard(task, |task| task.without_headers(|task| (timer.fire)(task, now))));
         }
         done
     }

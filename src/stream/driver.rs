@@ -16,7 +16,7 @@ use super::state::{Builtin, LocalState, SharedState};
 use super::task::Task;
 use super::view::View;
 use crate::config::to_ms;
-use crate::{ErrorKind, Result};
+use crate::{ErrorKind, Header, Headers, Result};
 
 /// Runs a topology without threads, files or a clock, record by record.
 ///
@@ -58,12 +58,15 @@ pub struct TestRecord<K, V> {
     pub value: V,
     /// The timestamp in milliseconds.
     pub timestamp_ms: i64,
+    /// The names and values of the headers: see [`Builder::pass_headers`].
+    pub headers: Vec<(String, Option<Vec<u8>>)>,
 }
 
 struct RawRecord {
     topic: TopicId,
     key: Option<Vec<u8>>,
     value: Option<Vec<u8>>,
+    headers: Vec<u8>,
     time: i64,
 }
 
@@ -93,12 +96,31 @@ impl TestDriver {
     /// - [`ErrorKind::UnknownTopic`] if the topology does not read the topic
     /// - [`ErrorKind::StreamFailed`] if the record cannot be decoded, or a function panics
     pub fn push<K: Data, V: Data>(&mut self, topic: &str, key: K, value: V, timestamp_ms: i64) -> Result<()> {
+        self.push_with_headers(topic, key, value, timestamp_ms, &[])
+    }
+
+    /// Like [`TestDriver::push`], for a record with headers.
+    ///
+    /// # Errors
+    /// Returns the errors of [`TestDriver::push`].
+    pub fn push_with_headers<K: Data, V: Data>(
+        &mut self,
+        topic: &str,
+        key: K,
+        value: V,
+        timestamp_ms: i64,
+        headers: &[Header<'_>],
+    ) -> Result<()> {
         let (mut key_bytes, mut value_bytes) = (Vec::new(), Vec::new());
         let key = publish(&key, &mut key_bytes).map(|()| &key_bytes[..]);
         let value = publish(&value, &mut value_bytes).map(|()| &value_bytes[..]);
         let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
         let topic = self.source(topic).ok_or_else(unknown)?;
-        let done = self.process(&Message::new(topic, key, value, timestamp_ms));
+        let (mut all, mut passed) = (Vec::new(), Vec::new());
+        let headers =
+            Headers::collect(&mut all, || headers.iter().map(|header| (header.key.as_bytes(), header.value)));
+        let headers = self.topology.passed_headers(headers, &mut passed);
+        let done = self.process(&Message { headers, ..Message::new(topic, key, value, timestamp_ms) });
         self.finish(done)
     }
 
@@ -136,16 +158,28 @@ impl TestDriver {
     /// Processes the records that the task has sent to topics that it reads itself.
     fn finish(&mut self, mut done: StepResult) -> Result<()> {
         loop {
-            self.sent.extend(self.task.sent.iter().map(|Message { topic, key, value, time, .. }| {
-                RawRecord { topic, key: key.map(<[u8]>::to_vec), value: value.map(<[u8]>::to_vec), time }
-            }));
+            self.sent.extend(self.task.sent.iter().map(
+                |Message { topic, key, value, headers: sent, time, .. }| {
+                    let mut headers = Vec::new();
+                    sent.append_to(&mut headers);
+
+                    RawRecord {
+                        topic,
+                        key: key.map(<[u8]>::to_vec),
+                        value: value.map(<[u8]>::to_vec),
+                        headers,
+                        time,
+                    }
+                },
+            ));
             self.task.sent.clear();
             done.map_err(|fault| self.error(*fault))?;
             let Some(record) = self.sent.pop_front() else { return Ok(()) };
             done = match self.topology.sources.iter().any(|source| source.topic == record.topic) {
                 true => {
                     let (key, value) = (record.key.as_deref(), record.value.as_deref());
-                    self.process(&Message::new(record.topic, key, value, record.time))
+                    let headers = Headers::from_appended(&record.headers);
+                    self.process(&Message { headers, ..Message::new(record.topic, key, value, record.time) })
                 }
                 false => Ok(()),
             };
@@ -187,7 +221,10 @@ impl TestDriver {
         let (key, value) = decode().map_err(|error| {
             self.error(*Fault::record(&format!("a record of {topic:?} has other types"), &error))
         })?;
-        Ok(TestRecord { topic, key, value, timestamp_ms: raw.time })
+        let headers = Headers::from_appended(&raw.headers).iter();
+        let headers =
+            headers.map(|header| (header.key.to_owned(), header.value.map(<[u8]>::to_vec))).collect();
+        Ok(TestRecord { topic, key, value, timestamp_ms: raw.time, headers })
     }
 
     /// Returns the rows of a table, by the name that [`Table::named`](super::Table::named) gave it.

@@ -7,6 +7,7 @@ use super::ids::{StateId, StepId, TopicId};
 use super::serde::Stored;
 use super::state::Layout;
 use super::task::Task;
+use crate::Headers;
 
 pub(super) struct Step {
     pub(super) name: String,
@@ -47,6 +48,8 @@ pub(super) struct StateSpec {
     pub(super) is_named: bool,
     /// The internal topic from which the state is filled. It gets the same name.
     pub(super) fed_by: Option<TopicId>,
+    /// A state with the rows from which this one is computed. It is named after this one.
+    pub(super) computed_from: Option<StateId>,
     /// [`Stored::record_key`] of the type of its keys.
     record_key: fn(&[u8]) -> Option<&[u8]>,
 }
@@ -90,6 +93,8 @@ pub(super) struct Graph {
     pub(super) joins: Vec<StepId>,
     /// The number of steps that remember something.
     pub(super) memories: usize,
+    /// Whether results get the headers of their input.
+    pub(super) passes_headers: bool,
     /// The first mistake that was found while the topology was built.
     pub(super) mistake: Option<String>,
 }
@@ -137,6 +142,7 @@ impl Graph {
             step,
             is_named: false,
             fed_by: None,
+            computed_from: None,
             record_key: K::record_key,
         });
         StateId(self.states.len() - 1)
@@ -149,10 +155,24 @@ impl Graph {
         if let Some(topic) = self.states[state.0].fed_by {
             self.topics[topic.0].name = format!("{name}-repartition");
         }
+        if let Some(rows) = self.states[state.0].computed_from {
+            self.rename_state(rows, &format!("{name}-rows"));
+        }
     }
 
     pub(super) fn mistake(&mut self, why: String) {
         self.mistake.get_or_insert(why);
+    }
+
+    /// Returns the headers of an input record that its results get. Those of this crate describe only their own record.
+    pub(super) fn passed_headers<'a>(&self, headers: Headers<'a>, buffer: &'a mut Vec<u8>) -> Headers<'a> {
+        let passes =
+            |(name, _): &(&[u8], _)| !name.starts_with(b"logstead.") && !name.starts_with(b"logstead-");
+        match self.passes_headers {
+            false => Headers::default(),
+            true if headers.iter_bytes().all(|header| passes(&header)) => headers,
+            true => Headers::collect(buffer, || headers.iter_bytes().filter(passes)),
+        }
     }
 
     /// The name of a topic in the store.

@@ -34,6 +34,14 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 }
 
+impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
+    /// Puts all records into one group with the key `()`, for a total or for windows without a key. One task processes
+    /// this group.
+    pub fn group_all(&self) -> GroupedStream<'b, (), V> {
+        self.select_key(|_, _| ()).group_by_key()
+    }
+}
+
 /// Adds a record to the result of its group, if there is one.
 type Add<K, V, R> = dyn Fn(&<K as Data>::Inner, &V, Option<R>) -> StepResult<Option<R>> + Send + Sync;
 /// Combines two values.

@@ -153,7 +153,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             None => joined_row(Arc::clone(&left), Arc::clone(&right), Arc::clone(&join)),
         };
         let table = Table::new(self.app, step, node, send_old, getter);
-        Table { closes_after: self.closes_after.max(other.closes_after), ..table }
+        Table { windows: self.windows.max(other.windows), ..table }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use super::ids::TopicId;
+use crate::Headers;
 
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
@@ -12,6 +13,7 @@ pub(super) struct Message<'a> {
     pub(super) order: &'a [u8],
     pub(super) key: Option<&'a [u8]>,
     pub(super) value: Option<&'a [u8]>,
+    pub(super) headers: Headers<'a>,
     pub(super) time: i64,
     /// Whether the key with which the value was encrypted has been deleted.
     pub(super) erased: bool,
@@ -21,7 +23,17 @@ pub(super) struct Message<'a> {
 
 impl<'a> Message<'a> {
     pub(super) fn new(topic: TopicId, key: Option<&'a [u8]>, value: Option<&'a [u8]>, time: i64) -> Self {
-        Message { topic, partition: 0, order: &[], key, value, time, erased: false, is_of_timer: false }
+        Message {
+            topic,
+            partition: 0,
+            order: &[],
+            key,
+            value,
+            headers: Headers::default(),
+            time,
+            erased: false,
+            is_of_timer: false,
+        }
     }
 }
 
@@ -38,6 +50,7 @@ struct Entry {
     order: Range<usize>,
     key: Option<Range<usize>>,
     value: Option<Range<usize>>,
+    headers: Range<usize>,
     time: i64,
     erased: bool,
     is_of_timer: bool,
@@ -45,13 +58,14 @@ struct Entry {
 
 impl Messages {
     pub(super) fn push(&mut self, message: &Message<'_>) {
-        let Message { topic, partition, order, key, value, time, erased, is_of_timer } = *message;
+        let Message { topic, partition, order, key, value, headers, time, erased, is_of_timer } = *message;
         let mut copy = |part: &[u8]| {
             self.bytes.extend_from_slice(part);
             self.bytes.len() - part.len()..self.bytes.len()
         };
         let (order, key, value) = (copy(order), key.map(&mut copy), value.map(&mut copy));
-        self.entries.push(Entry { topic, partition, order, key, value, time, erased, is_of_timer });
+        let headers = self.add_headers(headers);
+        self.entries.push(Entry { topic, partition, order, key, value, headers, time, erased, is_of_timer });
     }
 
     /// Adds a message whose key and value are written by these functions. They return `None` if there is no key or
@@ -61,30 +75,40 @@ impl Messages {
         topic: TopicId,
         key: impl FnOnce(&mut Vec<u8>) -> Option<()>,
         value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+        headers: Headers<'_>,
         time: i64,
     ) {
         let start = self.bytes.len();
         let key = key(&mut self.bytes).map(|()| start..self.bytes.len());
         let start = self.bytes.len();
         let value = value(&mut self.bytes).map(|()| start..self.bytes.len());
+        let headers = self.add_headers(headers);
         self.entries.push(Entry {
             topic,
             partition: 0,
             order: 0..0,
             key,
             value,
+            headers,
             time,
             erased: false,
             is_of_timer: false,
         });
     }
 
+    fn add_headers(&mut self, headers: Headers<'_>) -> Range<usize> {
+        let start = self.bytes.len();
+        headers.append_to(&mut self.bytes);
+        start..self.bytes.len()
+    }
+
     pub(super) fn get(&self, index: usize) -> Option<Message<'_>> {
-        let Entry { topic, partition, ref order, ref key, ref value, time, erased, is_of_timer } =
+        let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_of_timer } =
             *self.entries.get(index)?;
         let part = |range: &Range<usize>| &self.bytes[range.clone()];
         let (order, key, value) = (part(order), key.as_ref().map(part), value.as_ref().map(part));
-        Some(Message { topic, partition, order, key, value, time, erased, is_of_timer })
+        let headers = Headers::from_appended(part(headers));
+        Some(Message { topic, partition, order, key, value, headers, time, erased, is_of_timer })
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Message<'_>> {

@@ -59,6 +59,7 @@ mod table;
 mod table_group;
 mod task;
 mod time_windows;
+mod top;
 mod typed;
 mod view;
 mod window_results;
@@ -77,6 +78,7 @@ pub use steps::{Split, Stream};
 pub use table::Table;
 pub use table_group::GroupedTable;
 pub use time_windows::TimeWindowedStream;
+pub use top::Ranking;
 pub use view::{Row, View};
 pub use windows::{Hopping, JoinWithin, Session, Sliding, TimeWindows, Tumbling, Windowed};
 

@@ -19,13 +19,25 @@ pub(super) fn write<A: Stored, B: Stored>(
 ) {
     out.extend(mark.to_be_bytes());
     out.push(u8::from(first.is_some()) | u8::from(second.is_some()) << 1);
+    write_with_length(out, first);
+    second.into_iter().for_each(|second| second.store(out));
+}
+
+/// Appends the length of a value and its bytes. A missing value has no bytes.
+pub(super) fn write_with_length(out: &mut Vec<u8>, value: Option<&impl Stored>) {
     let length_at = out.len();
     out.extend([0; size_of::<u32>()]);
-    first.into_iter().for_each(|first| first.store(out));
+    value.into_iter().for_each(|value| value.store(out));
     // A record is smaller than 4 GiB.
     let length = (out.len() - length_at - size_of::<u32>()) as u32;
     out[length_at..][..size_of::<u32>()].copy_from_slice(&length.to_be_bytes());
-    second.into_iter().for_each(|second| second.store(out));
+}
+
+/// Takes the bytes of a value that [`write_with_length`] has written from the front of `bytes`.
+pub(super) fn take_with_length<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    bytes.split_off(..u32::from_be_bytes(*length) as usize)
 }
 
 impl<A: Stored, B: Stored> Stored for Pair<A, B> {
@@ -36,10 +48,8 @@ impl<A: Stored, B: Stored> Stored for Pair<A, B> {
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
         let read = || {
             let (mark, rest) = bytes.split_first_chunk()?;
-            let (present, rest) = rest.split_first()?;
-            let (length, rest) = rest.split_first_chunk()?;
-            let (first, second) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-            Some((i64::from_be_bytes(*mark), *present, first, second))
+            let (present, mut rest) = rest.split_first()?;
+            Some((i64::from_be_bytes(*mark), *present, take_with_length(&mut rest)?, rest))
         };
         let (mark, present, first, second) = read().ok_or("the row has not two values")?;
         let first = (present & 1 != 0).then(|| A::load(first)).transpose()?;

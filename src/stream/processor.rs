@@ -10,6 +10,7 @@ use super::serde::Stored;
 use super::state::{Layout, Rows};
 use super::steps::Stream;
 use super::task::{Memory, Task};
+use crate::Headers;
 
 /// A step that remembers something, can return any number of records, and can act at intervals.
 ///
@@ -116,6 +117,12 @@ impl<K, V> Output<'_, K, V> {
         if self.done.is_ok() {
             self.done = self.next.send(self.task, &key, &value, time_ms);
         }
+    }
+
+    /// Returns the headers of the current record. There are none without
+    /// [`Builder::pass_headers`](super::Builder::pass_headers).
+    pub fn headers(&self) -> Headers<'_> {
+        self.task.headers()
     }
 
     /// Returns a row that this processor keeps, or `None`.

@@ -44,6 +44,13 @@ pub trait Serde: Sized + 'static {
     fn nothing() -> Option<Self> {
         None
     }
+
+    /// See [`Stored::is_sorted_from`].
+    #[doc(hidden)]
+    fn sorts_by_bytes_from(start: Option<&Self>) -> bool {
+        let _ = start;
+        false
+    }
 }
 
 /// Marks a type that is stored as JSON.
@@ -103,7 +110,7 @@ impl Serde for () {
 }
 
 macro_rules! plain {
-    ($($plain:ty),*) => {$(
+    ($is_sorted:expr; $($plain:ty),*) => {$(
         impl Serde for $plain {
             fn encode(&self, out: &mut Vec<u8>) {
                 encode_with(&Plain, self, out);
@@ -112,11 +119,19 @@ macro_rules! plain {
             fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
                 Ok(Plain.decode(bytes)?)
             }
+
+            fn sorts_by_bytes_from(start: Option<&Self>) -> bool {
+                let is_sorted: fn(Option<&Self>) -> bool = $is_sorted;
+                is_sorted(start)
+            }
         }
     )*};
 }
 
-plain!(String, Vec<u8>, bool, u8, u16, u32, u64, u128, i8, i16, i32, i64, i128, f32, f64);
+plain!(|_| true; String, Vec<u8>, bool, u8, u16, u32, u64, u128);
+// The bytes of negative numbers are greater than those of all others.
+plain!(|start| start.is_some_and(|start| *start >= 0); i8, i16, i32, i64, i128);
+plain!(|_| false; f32, f64);
 
 /// The types that a table can have as key or value: every [`Serde`] type, and the keys of windows.
 ///
@@ -148,6 +163,13 @@ pub trait Stored: Sized + 'static {
         Some(stored)
     }
 
+    /// Returns whether the values from `start` on are next to each other and ascending if they are sorted by their bytes.
+    #[doc(hidden)]
+    fn is_sorted_from(start: Option<&Self>) -> bool {
+        let _ = start;
+        false
+    }
+
     /// Reads the bytes of [`Stored::publish`].
     #[doc(hidden)]
     fn receive(bytes: &[u8]) -> Result<Self, HandlerError> {
@@ -166,6 +188,10 @@ impl<T: Serde> Stored for T {
 
     fn nothing() -> Option<Self> {
         <T as Serde>::nothing()
+    }
+
+    fn is_sorted_from(start: Option<&Self>) -> bool {
+        T::sorts_by_bytes_from(start)
     }
 }
 

@@ -10,7 +10,7 @@ use super::grouped::{Fold, GroupedStream, Reduce, data};
 use super::ids::StateId;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Layout, Span, Spans, SpansOf};
-use super::table::{Table, TableNode};
+use super::table::{Table, TableNode, TableWindows};
 use super::task::Task;
 use super::windows::{Session, Windowed};
 use crate::config::to_ms;
@@ -149,7 +149,7 @@ where
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
         let table = Table::aggregated(app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
-        Table { closes_after: Some(gap + grace), ..table }
+        Table { windows: Some(TableWindows { closes_after: gap + grace, shared: None }), ..table }
     }
 }
 
@@ -217,7 +217,8 @@ where
         let first = clock.closed.max(0);
         clock.closed = closed;
         for (Span(end, start), key, result, _) in self.rows.between(task, first, closed - 1)? {
-            self.node.send(task, &Windowed::session(key, start, end), &Some(result), &None, end)?;
+            let session = Windowed::session(key, start, end);
+            task.without_headers(|task| self.node.send(task, &session, &Some(result), &None, end))?;
         }
         Ok(())
     }

@@ -115,6 +115,26 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         })
     }
 
+    /// Replaces the key and the value of each record, and leaves it out if `map` returns `None`.
+    pub fn filter_map<K2: 'static, V2: 'static>(
+        &self,
+        map: impl Fn(&K, &V) -> Option<(K2, V2)> + Send + Sync + 'static,
+    ) -> Stream<'b, K2, V2> {
+        self.step("KSTREAM-FLATMAP", true, |next| {
+            Box::new(move |task, key, value, time| {
+                map(key, value).map_or(Ok(()), |(key, value)| next.send(task, &key, &value, time))
+            })
+        })
+    }
+
+    /// Replaces the value of each record, and leaves it out if `map` returns `None`.
+    pub fn filter_map_values<V2: 'static>(
+        &self,
+        map: impl Fn(&K, &V) -> Option<V2> + Send + Sync + 'static,
+    ) -> Stream<'b, K, V2> {
+        self.flat_map_values(map)
+    }
+
     /// Replaces each record by any number of records with the same key.
     pub fn flat_map_values<V2: 'static, I: IntoIterator<Item = V2>>(
         &self,

@@ -299,7 +299,7 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             waiting.put(task, &row, &None, 0)?;
             if let Some(result) = (self.alone)(row.is_left, &value)? {
                 let key = stored(K::from_inner(Some(row.key)))?;
-                self.next.send(task, &key, &result, row.time)?;
+                task.without_headers(|task| self.next.send(task, &key, &result, row.time))?;
             }
         }
         Ok(())

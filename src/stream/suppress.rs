@@ -40,7 +40,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
         let rule = EmitRule {
             begins: |window: &Windowed<K>, _| window.end,
-            wait: self.closes_after.unwrap_or(0),
+            wait: self.windows.map_or(0, |windows| windows.closes_after),
             max_keys: usize::MAX,
             deletions: false,
         };
@@ -101,7 +101,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     rows.put(task, &key, &None, time)?;
                     if row.first.is_some() || rule.deletions {
                         table.put(task, &key, &row.first, time)?;
-                        table.out.send(task, &key, Change { new: &row.first, old: &row.second }, time)?;
+                        let change = Change { new: &row.first, old: &row.second };
+                        task.without_headers(|task| table.out.send(task, &key, change, time))?;
                     }
                 }
             }
@@ -114,7 +115,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let (old, rows) = (Rc::clone(&self.hooks), Rc::clone(&self.hooks));
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
         let table = Table::new(self.app, step, node, send_old, move |app| (rows.getter)(app));
-        Table { closes_after: self.closes_after, ..table }
+        Table { windows: self.windows, ..table }
     }
 }
 

@@ -22,8 +22,16 @@ pub struct Table<'b, K, V> {
     pub(super) step: StepId,
     pub(super) node: Arc<TableNode<K, V>>,
     pub(super) hooks: Rc<TableHooks<K, V>>,
-    /// How much later than its end a window closes, if the table has windows.
-    pub(super) closes_after: Option<i64>,
+    pub(super) windows: Option<TableWindows>,
+}
+
+/// What later steps have to know about the windows in the keys of a table.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct TableWindows {
+    /// How much later than its end a window closes.
+    pub(super) closes_after: i64,
+    /// The size and the retention, if all keys have the same windows.
+    pub(super) shared: Option<(i64, i64)>,
 }
 
 impl Builder {
@@ -49,7 +57,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 impl<K, V> Clone for Table<'_, K, V> {
     fn clone(&self) -> Self {
         let (node, hooks) = (Arc::clone(&self.node), Rc::clone(&self.hooks));
-        Table { app: self.app, step: self.step, node, hooks, closes_after: self.closes_after }
+        Table { app: self.app, step: self.step, node, hooks, windows: self.windows }
     }
 }
 
@@ -203,7 +211,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         getter: impl Fn(&Builder) -> Getter<K, V> + 'static,
     ) -> Self {
         let hooks = TableHooks { send_old: Box::new(send_old), getter: Box::new(getter) };
-        Table { app, step, node, hooks: Rc::new(hooks), closes_after: None }
+        Table { app, step, node, hooks: Rc::new(hooks), windows: None }
     }
 
     pub(super) fn send_old(&self, force: bool) -> bool {
@@ -327,7 +335,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             Some(rows) => rows_getter(*rows),
             None => getter((before.getter)(app)),
         };
-        Table { closes_after: self.closes_after, ..Table::new(self.app, step, node, send_old, getter) }
+        Table { windows: self.windows, ..Table::new(self.app, step, node, send_old, getter) }
     }
 
     /// Returns the changes as a stream. A record without a value means that the row was deleted. Use

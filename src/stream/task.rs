@@ -9,6 +9,7 @@ use super::ids::{StateId, TopicId};
 use super::messages::Messages;
 use super::serde::{Data, publish};
 use super::state::{LocalState, SharedState, StateLookup};
+use crate::Headers;
 
 pub(super) struct Task {
     memories: Vec<Option<Box<dyn Any + Send>>>,
@@ -20,6 +21,8 @@ pub(super) struct Task {
     pub(super) sent: Messages,
     /// How often a step has dropped a record because it came too late. The owner of the task resets this.
     pub(super) late: u64,
+    /// The headers that results get: those of the record that is being processed.
+    headers: Vec<u8>,
     is_rebuilding: bool,
 }
 
@@ -41,6 +44,7 @@ impl Task {
             states,
             sent: Messages::default(),
             late: 0,
+            headers: Vec::new(),
             is_rebuilding: false,
         }
     }
@@ -73,6 +77,23 @@ impl Task {
         self.clocks[state.0].due
     }
 
+    pub(super) fn headers(&self) -> Headers<'_> {
+        Headers::from_appended(&self.headers)
+    }
+
+    pub(super) fn set_headers(&mut self, headers: Headers<'_>) {
+        self.headers.clear();
+        headers.append_to(&mut self.headers);
+    }
+
+    /// Calls `send` for results that follow from earlier records. The headers of the current one are not theirs.
+    pub(super) fn without_headers(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
+        let headers = std::mem::take(&mut self.headers);
+        let done = send(self);
+        self.headers = headers;
+        done
+    }
+
     pub(super) fn count_late(&mut self) {
         self.late += 1;
     }
@@ -97,7 +118,7 @@ impl Task {
         value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
         time: i64,
     ) -> StepResult {
-        self.sent.write(to, key, value, time);
+        self.sent.write(to, key, value, Headers::from_appended(&self.headers), time);
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use super::ids::{StateId, StepId};
 use super::serde::{Data, Serde, Stored};
 use super::sliding::{AddedRecord, SlidingAggregator};
 use super::state::{Layout, Span, Spans, SpansOf, WindowRows};
-use super::table::{Table, TableNode};
+use super::table::{Table, TableNode, TableWindows};
 use super::task::Task;
 use super::window_results::Results;
 use super::windows::{TimeWindows, Windowed};
@@ -166,7 +166,13 @@ where
             Ok(())
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
-        self.table(step, state, node, getter, grace)
+        self.table(
+            step,
+            state,
+            node,
+            getter,
+            TableWindows { closes_after: grace, shared: Some((size, retention)) },
+        )
     }
 
     fn sliding<R: Stored>(
@@ -187,7 +193,7 @@ where
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
-        self.table(step, state, node, getter, grace)
+        self.table(step, state, node, getter, TableWindows { closes_after: grace, shared: None })
     }
 
     fn table<R: Stored>(
@@ -196,11 +202,11 @@ where
         state: StateId,
         node: Arc<TableNode<Windowed<K::Inner>, R>>,
         getter: impl Fn(&Task, &Windowed<K::Inner>) -> StepResult<Option<(R, i64)>> + Send + Sync + 'static,
-        closes_after: i64,
+        windows: TableWindows,
     ) -> Table<'b, Windowed<K::Inner>, R> {
         let _ = node.state.set(state);
         let table = Table::aggregated(self.grouped.stream.app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
-        Table { closes_after: Some(closes_after), ..table }
+        Table { windows: Some(windows), ..table }
     }
 }

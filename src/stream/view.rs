@@ -1,12 +1,14 @@
 //! Reads the rows of a table from outside.
 
 use std::marker::PhantomData;
+use std::ops::{Bound, RangeBounds};
 
 use super::fault::{StepResult, stored};
 use super::graph::Topology;
 use super::ids::StateId;
-use super::serde::Stored;
+use super::serde::{Serde, Stored};
 use super::state::{Layout, SharedState};
+use super::windows::Windowed;
 use crate::{ErrorKind, Result};
 
 /// The current rows of a table. It can be read while the application runs, from any thread.
@@ -89,17 +91,90 @@ impl<K: Stored, V: Stored> View<K, V> {
     pub fn rows(&self) -> Result<Vec<Row<K, V>>> {
         let mut rows = Vec::new();
         for state in (self.states)()? {
-            let state = state.lock();
-            let read = state.read_all(&[], |key, value, time| {
-                if self.is_visible(key, &state)
-                    && let Some((key, _)) = self.layout.key_of_table(key)
-                {
-                    rows.push(Row { key: stored(K::load(&key))?, value, timestamp_ms: time });
-                }
-                Ok(true)
-            });
-            read.map_err(|fault| fault.into_error(&self.app, None))?;
+            self.scan(&state, &[], |row| {
+                rows.push(row);
+                true
+            })?;
         }
+        Ok(rows)
+    }
+
+    /// Returns the first `limit` rows whose keys are in a range, sorted by key. The next page begins with
+    /// `Bound::Excluded` of the last key.
+    ///
+    /// Only these rows are read if the keys are strings, bytes or unsigned numbers, and with signed numbers if the
+    /// range begins at 0 or above. With other keys all rows are read.
+    ///
+    /// # Errors
+    /// Returns the errors of [`View::get`].
+    pub fn range(&self, keys: impl RangeBounds<K>, limit: usize) -> Result<Vec<Row<K, V>>>
+    where
+        K: Ord,
+    {
+        let start = match keys.start_bound() {
+            Bound::Included(start) | Bound::Excluded(start) => Some(start),
+            Bound::Unbounded => None,
+        };
+        let (is_sorted, mut from) = (self.layout == Layout::Plain && K::is_sorted_from(start), Vec::new());
+        start.into_iter().filter(|_| is_sorted).for_each(|start| start.store(&mut from));
+        let keep_first = |rows: &mut Vec<Row<K, V>>| {
+            rows.sort_by(|a, b| a.key.cmp(&b.key));
+            rows.truncate(limit);
+        };
+        let mut rows = Vec::new();
+        for state in (self.states)()? {
+            let mut found = 0;
+            self.scan(&state, &from, |row| {
+                if !keys.contains(&row.key) {
+                    return !is_sorted || start == Some(&row.key);
+                }
+                rows.push(row);
+                if rows.len() / 2 > limit {
+                    keep_first(&mut rows);
+                }
+                found += 1;
+                !is_sorted || found < limit
+            })?;
+        }
+        keep_first(&mut rows);
+        Ok(rows)
+    }
+
+    /// Calls `visit` with the rows of a partition from this key of the state on, until it returns `false`.
+    fn scan(&self, state: &SharedState, from: &[u8], mut visit: impl FnMut(Row<K, V>) -> bool) -> Result<()> {
+        let state = state.lock();
+        let read = state.read_all(from, |key, value, timestamp_ms| {
+            match self.layout.key_of_table(key).filter(|_| self.is_visible(key, &state)) {
+                Some((key, _)) => Ok(visit(Row { key: stored(K::load(&key))?, value, timestamp_ms })),
+                None => Ok(true),
+            }
+        });
+        read.map_err(|fault| fault.into_error(&self.app, None))
+    }
+}
+
+impl<K: Serde, V: Stored> View<Windowed<K>, V> {
+    /// Returns the rows of all windows that start in this range of milliseconds, sorted by the start. With tumbling and
+    /// hopping windows only these rows are read.
+    ///
+    /// # Errors
+    /// Returns the errors of [`View::get`].
+    pub fn windows(&self, starts: impl RangeBounds<i64>) -> Result<Vec<Row<Windowed<K>, V>>> {
+        let is_sorted = matches!(self.layout, Layout::Windows { .. });
+        let first = match starts.start_bound() {
+            Bound::Included(first) => *first,
+            Bound::Excluded(before) => before.saturating_add(1),
+            Bound::Unbounded => 0,
+        };
+        let (from, mut rows) = (first.max(0).to_be_bytes(), Vec::new());
+        for state in (self.states)()? {
+            self.scan(&state, if is_sorted { &from } else { &[] }, |row| {
+                let is_wanted = starts.contains(&row.key.start);
+                rows.extend(is_wanted.then_some(row));
+                is_wanted || !is_sorted
+            })?;
+        }
+        rows.sort_by_key(|row| row.key.start);
         Ok(rows)
     }
 }

@@ -84,7 +84,7 @@ where
     pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> StepResult {
         for (start, key, result, time) in rows {
             let window = Windowed::new(key, start, start + self.size);
-            self.node.send(task, &window, &Some(result), &None, time)?;
+            task.without_headers(|task| self.node.send(task, &window, &Some(result), &None, time))?;
         }
         Ok(())
     }

@@ -249,7 +249,7 @@ impl<'a> Engine<'a> {
         for message in self.results.iter() {
             let planned = &plan.topics[message.topic.0];
             let (Some(outbox), Some(topic)) = (&mut self.outbox, &planned.stored) else { break };
-            let mut record = Record::to(topic).timestamp_ms(message.time);
+            let mut record = Record::to(topic).copied_headers(message.headers).timestamp_ms(message.time);
             record = message.key.map_or(record, |key| record.key(key));
             record = message.value.map_or(record, |value| record.value(value));
             if planned.is_passed_on {

@@ -305,7 +305,7 @@ impl<'a> Inputs<'a> {
         if polled.is_empty() {
             return Ok(Some(false));
         }
-        let (polled, mut filled) = (Rc::new(polled), Vec::new());
+        let (polled, mut filled, mut headers) = (Rc::new(polled), Vec::new(), Vec::new());
         let latest = self.context.config.latest_timestamp(self.context.clock.now_ms());
         for (topic, number, records) in polled.by_partition() {
             let index =
@@ -322,6 +322,7 @@ impl<'a> Inputs<'a> {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {
                         partition: number,
+                        headers: self.plan.topology.passed_headers(record.headers(), &mut headers),
                         erased: record.is_erased(),
                         ..message
                     });

@@ -37,6 +37,11 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         state.get()
     }
 
+    /// Whether the rows of the window with this start are gone.
+    pub(in crate::stream) fn has_expired(&self, task: &impl StateLookup, start: i64) -> bool {
+        start <= task.state(self.state).expired(self.retention)
+    }
+
     pub(in crate::stream) fn put(
         &self,
         task: &impl StateLookup,

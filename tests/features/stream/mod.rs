@@ -4,10 +4,13 @@ mod apps;
 mod backlog;
 mod changes;
 mod database;
+mod headers;
 mod nexmark;
 mod old;
+mod ranges;
 mod resume;
 mod space;
+mod top;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Serde, Session, Tumbling};
+use logstead::stream::{
+    AppConfig, Builder, Hopping, JoinWithin, Ranking, Serde, Session, Tumbling, Windowed,
+};
 use logstead::{HandlerError, Record};
 
 use super::{run, store, values};
@@ -81,8 +83,10 @@ fn queries() -> Builder {
         line("q1", format!("0 {} {} {}", bid.auction, bid.person, bid.number * 908 / 1_000))
     })
     .to("out");
-    let chosen = bids.filter(|(), bid| bid.auction % 23 == 0);
-    chosen.map(move |(), bid| line("q2", format!("0 {} {}", bid.auction, bid.number))).to("out");
+    let chosen = move |(): &(), bid: &Event| {
+        bid.auction.is_multiple_of(23).then(|| line("q2", format!("0 {} {}", bid.auction, bid.number)))
+    };
+    bids.filter_map(chosen).to("out");
 
     let local = people.filter(|(), person| person.number < 3).select_key(|(), person| person.person);
     let offers = auctions.filter(|(), auction| auction.number == 10).select_key(|(), auction| auction.person);
@@ -91,14 +95,12 @@ fn queries() -> Builder {
     suggestions.map(move |person, auction| line("q3", format!("0 {person} {auction}"))).to("out");
 
     let hopping = Hopping::of_seconds(10).every_seconds(2).grace_ms(GRACE_MS);
-    let by_auction = bids.group_by(|(), bid| bid.auction).windowed_by(hopping).retention_ms(100_000);
-    let counts = by_auction.emit_on_window_close().count().to_stream().flatten();
-    let ranked = counts.map(|window, count| (window.end as u64, count << 32 | window.key));
-    ranked.group_by_key().reduce(|best, next| best.max(*next)).named("q5");
+    let by_auction = bids.group_by(|(), bid| bid.auction).windowed_by(hopping).retention_ms(200_000);
+    by_auction.count().top(1, |auction, count| (*count, *auction)).named("q5");
 
     let tumbling = Tumbling::of_seconds(10).grace_ms(GRACE_MS);
     let prices =
-        bids.map(|(), bid| (0_u8, bid.number)).group_by_key().windowed_by(tumbling).emit_on_window_close();
+        bids.map_values(|(), bid| bid.number).group_all().windowed_by(tumbling).emit_on_window_close();
     let highest = prices.reduce(|best, next| best.max(*next)).to_stream().flatten();
     highest.map(move |window, price| line("q7", format!("{} {price}", window.end))).to("out");
 
@@ -184,8 +186,9 @@ fn seven_queries_give_the_results_of_a_plain_loop_with_four_partitions_and_two_t
 
     let running = run(queries(), &store, AppConfig::default().threads(2));
     let mut results = values(&store, "out");
-    let hottest = running.table::<u64, u64>("q5").unwrap().rows().unwrap().into_iter();
-    let hottest = hottest.map(|row| format!("{} {} {}", row.key, row.value as u32, row.value >> 32));
+    let hottest = running.table::<Windowed<()>, Ranking<u64, u64>>("q5").unwrap().rows().unwrap().into_iter();
+    let hottest =
+        hottest.map(|row| format!("{} {} {}", row.key.end, row.value.rows[0].0, row.value.rows[0].1));
     results.insert("q5".to_owned(), hottest.collect());
     let results = closed(results);
     assert_eq!((results.len(), running.skipped()), (7, 0));

@@ -1,0 +1,188 @@
+//! The best rows of each window.
+//!
+//! All changes of a table go to one task. It keeps every row of the open windows, because a row that drops out of a
+//! ranking has to be replaced by the next best one.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use super::fault::{Fault, StepResult};
+use super::graph::StepKind;
+use super::pair::{self, Pair};
+use super::serde::{Serde, Stored, copied};
+use super::state::{Layout, WindowRows};
+use super::table::{Table, TableNode};
+use super::task::Task;
+use super::windows::Windowed;
+use crate::HandlerError;
+
+/// The best rows of a window: see [`Table::top`].
+///
+/// In a topic, each key and each value follows its length, which takes four bytes with the highest first.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ranking<K, V> {
+    /// The keys and values, the best first.
+    pub rows: Vec<(K, V)>,
+}
+
+impl<K: Stored, V: Stored> Stored for Ranking<K, V> {
+    fn store(&self, out: &mut Vec<u8>) {
+        for (key, value) in &self.rows {
+            pair::write_with_length(out, Some(key));
+            pair::write_with_length(out, Some(value));
+        }
+    }
+
+    fn load(mut bytes: &[u8]) -> Result<Self, HandlerError> {
+        let mut rows = Vec::new();
+        while !bytes.is_empty() {
+            let mut next = || pair::take_with_length(&mut bytes).ok_or("the ranking is incomplete");
+            rows.push((K::load(next()?)?, V::load(next()?)?));
+        }
+        Ok(Ranking { rows })
+    }
+}
+
+impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
+    /// Keeps, for each tumbling or hopping window, the `count` rows for which `rank` returns the greatest values. Rows
+    /// of the same rank are sorted by the bytes of their keys.
+    ///
+    /// The result changes with each row that enters the ranking or changes in it. For one result per window, call
+    /// [`Table::suppress_until_window_closes`] after this step, and not before it: there, a partition without new
+    /// records would hold its rows back.
+    ///
+    /// One task ranks all rows. When a row falls to the end of a ranking, that task reads all rows of the window. A
+    /// change counts as late if it comes after the retention of its window, as measured in all partitions together.
+    ///
+    /// ```
+    /// use logstead::stream::{Builder, Ranking, TestDriver, Tumbling, Windowed};
+    ///
+    /// let app = Builder::new("pages");
+    /// let visits = app.stream::<String, ()>("visits").group_by_key().windowed_by(Tumbling::of_minutes(1)).count();
+    /// visits.top(2, |_, count| *count).named("popular");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// for page in ["/a", "/b", "/c", "/c", "/b", "/c"] {
+    ///     driver.push("visits", page.to_owned(), (), 0)?;
+    /// }
+    /// let popular = driver.table::<Windowed<()>, Ranking<String, u64>>("popular")?.rows()?;
+    /// assert_eq!(popular[0].value.rows, [("/c".to_owned(), 3), ("/b".to_owned(), 2)]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn top<R: Ord>(
+        &self,
+        count: usize,
+        rank: impl Fn(&K, &V) -> R + Send + Sync + 'static,
+    ) -> Table<'b, Windowed<()>, Ranking<K, V>> {
+        let (size, retention) = self.windows.and_then(|windows| windows.shared).unwrap_or_else(|| {
+            let why =
+                "top needs an aggregation in tumbling or hopping windows, which are the same for all keys";
+            self.app.graph().mistake(why.to_owned());
+            (1, 1)
+        });
+        let mut graph = self.app.graph();
+        if count == 0 {
+            graph.mistake("top keeps 0 rows".to_owned());
+        }
+        let name = format!("KTABLE-REPARTITION-{:010}-repartition", graph.steps.len());
+        let topic = graph.internal_topic(name);
+        graph.step("KSTREAM-SINK", &[self.step], StepKind::Sink(topic));
+        self.node.out.add(Box::new(move |task, key, change, time| {
+            let value = |out: &mut Vec<u8>| {
+                pair::write(out, key.start, Some(&key.key), change.new.as_ref());
+                Some(())
+            };
+            task.send(topic, |_| Some(()), value, time)
+        }));
+        drop(graph);
+
+        let changes = self.app.read_topic::<(), Pair<K, V>>(topic, Stored::load, Stored::load);
+        let mut graph = self.app.graph();
+        let layout = Layout::Windows { size, retention };
+        let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::Processor);
+        let rows = graph.state::<K>(layout, step);
+        graph.states[rows.0].method = format!("rows of windows of {size} ms");
+        let step = graph.step("KTABLE-TOP", &[step], StepKind::Processor);
+        let state = graph.state::<()>(layout, step);
+        graph.states[state.0].method = format!("the first {count} in windows of {size} ms");
+        graph.states[state.0].computed_from = Some(rows);
+        drop(graph);
+
+        let node = TableNode::new();
+        let _ = node.state.set(state);
+        let (rows, rankings) = (WindowRows::new(rows, retention), WindowRows::new(state, retention));
+        let ranker = Arc::new(Ranker { rows, rankings, node: Arc::clone(&node), size, count, rank });
+        let changed = Arc::clone(&ranker);
+        changes.out.add(Box::new(move |task, (), change, time| changed.change(task, change, time)));
+        let getter = move |task: &Task, key: &Windowed<()>| ranker.rankings.get(task, &(), key.start);
+        let table = Table::aggregated(self.app, step, node, Arc::new(getter));
+        table.fed_by(Some(topic));
+        Table { windows: self.windows, ..table }
+    }
+}
+
+struct Ranker<K, V, F> {
+    rows: WindowRows<K, V>,
+    rankings: WindowRows<(), Ranking<K, V>>,
+    node: Arc<TableNode<Windowed<()>, Ranking<K, V>>>,
+    size: i64,
+    count: usize,
+    rank: F,
+}
+
+impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
+    /// Better rows have smaller places.
+    fn place(&self, key: &K, value: &V) -> (Reverse<R>, Vec<u8>) {
+        let mut bytes = Vec::new();
+        key.store(&mut bytes);
+        (Reverse((self.rank)(key, value)), bytes)
+    }
+
+    fn change(&self, task: &mut Task, change: &Pair<K, V>, time: i64) -> StepResult {
+        let Pair { mark: start, first: Some(key), second: new } = change else {
+            return Err(Box::new(Fault::Record("the change of a window has no key".to_owned())));
+        };
+        if self.rows.has_expired(task, *start) {
+            task.count_late();
+            return Ok(());
+        }
+        // The program's function can panic, so it is called before anything is changed.
+        let new_place = new.as_ref().map(|new| self.place(key, new));
+        let old_place = self.rows.get(task, key, *start)?.map(|(old, _)| self.place(key, &old));
+        let (old, latest) = self.rankings.get(task, &(), *start)?.unzip();
+        self.rows.put(task, key, *start, new, time)?;
+
+        // A ranking that is not full has all rows of its window.
+        let last = old.as_ref().and_then(|old| old.rows.get(self.count - 1));
+        let last = last.map(|(key, value)| self.place(key, value));
+        let is_ranked = |place: &Option<_>| {
+            place.as_ref().is_some_and(|place| last.as_ref().is_none_or(|last| place <= last))
+        };
+        if !is_ranked(&old_place) && !is_ranked(&new_place) {
+            return Ok(());
+        }
+        let mut rows: Vec<(K, V)> = match &old {
+            Some(_) if last.is_some() && !is_ranked(&new_place) => {
+                let all = self.rows.between(task, *start, *start)?;
+                all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
+            }
+            old => {
+                let mut rows = old.as_ref().map(copied).transpose()?.map_or_else(Vec::new, |old| old.rows);
+                rows.retain(|(key, value)| {
+                    old_place.as_ref().is_none_or(|(_, old)| *old != self.place(key, value).1)
+                });
+                if let Some(new) = new {
+                    rows.push((copied(key)?, copied(new)?));
+                }
+                rows
+            }
+        };
+        rows.sort_by_cached_key(|(key, value)| self.place(key, value));
+        rows.truncate(self.count);
+        let new = Some(Ranking { rows }).filter(|ranking| !ranking.rows.is_empty());
+        let time = latest.map_or(time, |latest| time.max(latest));
+        self.rankings.put(task, &(), *start, &new, time)?;
+        self.node.send(task, &Windowed::new((), *start, start + self.size), &new, &old, time)
+    }
+}
