@@ -31,8 +31,8 @@ const LAYERS: &[(u8, &[&str])] = &[
     (5, &["group", "txn"]),
     (6, &["producer", "consumer"]),
     (7, &["store"]),
-    (8, &["workers", "state", "typed"]),
-    (9, &["pool", "timers", "archive", "events", "encryption", "stream", "inspect", "fuzzing"]),
+    (8, &["workers", "state", "typed", "archive"]),
+    (9, &["pool", "timers", "events", "encryption", "stream", "inspect", "fuzzing"]),
     (10, &["bin"]),
 ];
 const COLUMNS_MAX: usize = 120;

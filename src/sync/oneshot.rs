@@ -35,7 +35,6 @@ impl<T> Oneshot<T> {
     }
 
     /// Blocks until the value is set. Returns `None` if the time was up first.
-    #[cfg(feature = "events")]
     pub(crate) fn receive_until(&self, deadline: std::time::Instant) -> Option<T> {
         self.notify.wait_until(deadline);
         self.value.lock().take()

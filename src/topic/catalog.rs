@@ -266,7 +266,8 @@ impl Catalog {
         self.topics.values().any(CatalogEntry::needs_copy)
     }
 
-    fn text(&self) -> String {
+    /// Returns the content of the file, without its checksum.
+    pub(crate) fn text(&self) -> String {
         let mut text = format!("{VERSION_LINE}\n");
         for (name, entry) in &self.topics {
             write_line(&mut text, name, Some(entry));
@@ -373,7 +374,7 @@ fn write_line(text: &mut String, name: &TopicName, entry: Option<&CatalogEntry>)
 
 /// Parses the catalog. Returns the first unknown line as an error. The checksum is correct at this point, so
 /// the line is not damaged but was written by another version.
-fn parse<'t>(text: &'t str, topics: &mut BTreeMap<TopicName, CatalogEntry>) -> Result<(), &'t str> {
+pub(crate) fn parse<'t>(text: &'t str, topics: &mut Entries) -> Result<(), &'t str> {
     let mut lines = text.lines();
     let version = lines.next().unwrap_or_default();
     if version != VERSION_LINE {
