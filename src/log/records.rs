@@ -489,6 +489,17 @@ impl SharedRecord {
         SharedRecord { part }
     }
 
+    /// Returns a copy that does not keep the batch of the record in memory, nor its file open.
+    pub(crate) fn detached(&self) -> SharedRecord {
+        let bytes = self.part.bytes();
+        let mut records = RecordIter::new(bytes);
+        records.step_over(1);
+        let own = bytes.get(..bytes.len() - records.rest().len()).unwrap_or_default();
+        SharedRecord {
+            part: Part { section: Region::heap(own.to_vec()), start: 0, len: 1, ..self.part.clone() },
+        }
+    }
+
     /// Returns the record.
     pub fn record(&self) -> RecordRef<'_> {
         let raw = RecordIter::new(self.part.bytes()).next().unwrap_or_default();

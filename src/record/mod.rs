@@ -18,6 +18,7 @@ mod builder;
 mod checksum;
 pub(crate) mod compression;
 pub(crate) mod control;
+mod encoded_headers;
 pub(crate) mod fields;
 mod header;
 #[cfg(feature = "stream")]
@@ -45,6 +46,7 @@ pub(crate) use builder::{BatchBuilder, BatchFields, HeadersIn};
 pub(crate) use checksum::crc32c;
 pub use control::ControlType;
 pub(crate) use control::EndMarker;
+pub(crate) use encoded_headers::{decode_headers, encode_headers};
 pub(crate) use header::{BatchHeader, decrement_sequence, increment_sequence};
 pub(crate) use iter::RecordIter;
 #[cfg(feature = "cli")]

@@ -4,6 +4,7 @@
 //! - The lock is taken before anything is written, and released after everything else is closed.
 //! - The marker of a clean shutdown is written last, and only if every partition was closed without an error.
 
+mod attached;
 mod broker;
 mod checkpoint;
 mod dirs;
@@ -51,6 +52,7 @@ use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use offset_files::OffsetFiles;
 
+pub(crate) use attached::Attachment;
 pub use broker::{OpenTransaction, TransferReport};
 pub use checkpoint::Checkpoint;
 pub use maintenance::MaintenanceReport;
@@ -59,6 +61,7 @@ pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
 pub use stats::{PartitionMetrics, PartitionStats, Stats, TopicStats};
+pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
 /// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
@@ -133,6 +136,7 @@ struct StoreInner {
     lingering: Arc<Lingering>,
     offset_files: Arc<OffsetFiles>,
     scheduler: Scheduler,
+    attached: attached::Attachments,
     report: RecoveryReport,
     /// On the monotonic clock.
     opened_at: std::time::Duration,
@@ -269,6 +273,7 @@ impl Store {
             lingering: Arc::default(),
             offset_files,
             scheduler,
+            attached: attached::Attachments::new(&options),
             report: opened.report,
             opened_at,
 
@@ -379,7 +384,7 @@ impl Store {
 
     /// Does the maintenance work that is due. Call this regularly if the store was opened with
     /// [`Maintenance::Manual`]. In a read-only store it looks for new records of the writer, if an async task
-    /// waits for them.
+    /// waits for them. It also fires the due [timers](crate::timers) that have a handle.
     ///
     /// Each call does only the work that is due. Call it again after `next_due` or earlier.
     ///
@@ -387,7 +392,7 @@ impl Store {
     /// Returns the first error. The remaining work is done nevertheless.
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         self.shared().check_open()?;
-        self.shared().scheduler.maintain(self.shared())
+        self.shared().attached.maintain(|| self.shared().scheduler.maintain(self.shared()))
     }
 
     /// Commits everything and closes the store for all handles. Their calls then return

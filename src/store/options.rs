@@ -50,6 +50,7 @@ pub struct StoreOptions {
     pub(super) index_run_entries: usize,
     pub(super) keyring: SharedKeyring,
     clock: Arc<dyn Clock>,
+    pub(super) has_system_clock: bool,
     disk: Option<SimDisk>,
     pub(super) in_memory: bool,
 }
@@ -74,6 +75,7 @@ impl Default for StoreOptions {
             index_run_entries: RUN_ENTRIES,
             keyring: SharedKeyring::default(),
             clock: Arc::new(SystemClock),
+            has_system_clock: true,
             disk: None,
             in_memory: false,
         }
@@ -288,6 +290,7 @@ impl StoreOptions {
     #[must_use]
     pub fn clock(mut self, clock: impl Clock + 'static) -> Self {
         self.clock = Arc::new(UserClock(clock));
+        self.has_system_clock = false;
         self
     }
 

@@ -1,5 +1,6 @@
 //! Transactions: the handle for users, and what the store does for them.
 
+use std::any::Any;
 use std::fmt;
 use std::time::Duration;
 
@@ -45,6 +46,15 @@ pub struct Transaction {
     store: Arc<StoreInner>,
     /// The offsets to commit, one element per group.
     done: Mutex<Vec<TxnOffsets>>,
+    /// Each with the key by which its owner finds it. They are dropped after the transaction has ended.
+    deferred: Mutex<Vec<(usize, Arc<dyn Deferred>)>>,
+}
+
+/// Records that are sent when their transaction is committed, and not before. So readers of committed records wait only
+/// for the commit, however long the transaction is open.
+pub(crate) trait Deferred: Any + Send + Sync {
+    /// Sends the records with the producer of the transaction.
+    fn send(&self, producer: &Producer) -> Result<()>;
 }
 
 impl Producer {
@@ -73,7 +83,13 @@ impl Producer {
             return Err(closed);
         }
         let (producer, store) = (self.clone(), Arc::clone(store.shared()));
-        Ok(Transaction { session: Some(session), producer, store, done: Mutex::default() })
+        Ok(Transaction {
+            session: Some(session),
+            producer,
+            store,
+            done: Mutex::default(),
+            deferred: Mutex::default(),
+        })
     }
 }
 
@@ -92,6 +108,30 @@ impl Transaction {
     /// was aborted.
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
         self.session()?.producer().send(record)
+    }
+
+    /// Returns the deferred records with this key, which `make` creates at the first call. They belong to `store`.
+    pub(crate) fn deferred<T: Deferred>(
+        &self,
+        store: &Store,
+        key: usize,
+        make: impl FnOnce() -> T,
+    ) -> Result<Arc<T>> {
+        self.session()?;
+        if !Arc::ptr_eq(store.shared(), &self.store) {
+            let why = "the transaction belongs to another store; begin it with a producer of this store";
+            return Err(ErrorKind::InvalidRecord { why }.into());
+        }
+        let mut all = self.deferred.lock();
+        let of_type = |(_, known): &(usize, Arc<dyn Deferred>)| {
+            (Arc::clone(known) as Arc<dyn Any + Send + Sync>).downcast::<T>().ok()
+        };
+        if let Some(known) = all.iter().filter(|(other, _)| *other == key).find_map(of_type) {
+            return Ok(known);
+        }
+        let new = Arc::new(make());
+        all.push((key, Arc::clone(&new) as Arc<dyn Deferred>));
+        Ok(new)
     }
 
     /// Commits the current positions of a consumer with this transaction: what the consumer has returned so far
@@ -235,6 +275,8 @@ impl Transaction {
 
     /// Writes everything that belongs to the transaction. It is not synced yet.
     fn write(&self, session: &Session) -> Result<()> {
+        let deferred = self.deferred.lock().clone();
+        deferred.iter().try_for_each(|(_, records)| records.send(session.producer()))?;
         session.write()?;
         let slot = &session.slot;
         let all = std::mem::take(&mut *self.done.lock());
@@ -379,7 +421,7 @@ impl TransactionDescription {
 
 impl Store {
     /// The store to which a handle belongs.
-    pub(super) fn of(handle: Arc<dyn std::any::Any + Send + Sync>) -> Store {
+    pub(super) fn of(handle: Arc<dyn Any + Send + Sync>) -> Store {
         Store(handle.downcast::<StoreHandle>().unwrap_or_else(|_| unreachable!("only a store makes handles")))
     }
 

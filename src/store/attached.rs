@@ -1,0 +1,84 @@
+//! State of higher layers that exists once for each store, such as the timers of one name.
+//!
+//! The store refers to such a value weakly. The value may keep the store open, and ends with its last handle.
+
+use std::any::{Any, TypeId};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::{Maintenance, MaintenanceReport, Store, StoreOptions};
+use crate::error::Result;
+use crate::sync::{Arc, Mutex, Weak};
+
+/// A value that all handles of a store share.
+pub(crate) trait Attachment: Any + Send + Sync {
+    /// Does the work that is due, for [`Store::maintain`]. Returns how long until more is due.
+    fn maintain(&self) -> Result<Option<Duration>> {
+        Ok(None)
+    }
+}
+
+pub(super) struct Attachments {
+    values: Mutex<BTreeMap<(TypeId, usize), Weak<dyn Attachment>>>,
+    has_threads: bool,
+    has_system_clock: bool,
+}
+
+impl Attachments {
+    pub(super) fn new(options: &StoreOptions) -> Attachments {
+        let has_threads = options.maintenance == Maintenance::Threads;
+        Attachments { values: Mutex::default(), has_threads, has_system_clock: options.has_system_clock }
+    }
+
+    /// Maintains all values, and then calls `of_store`. Returns the first error.
+    pub(super) fn maintain(
+        &self,
+        of_store: impl FnOnce() -> Result<MaintenanceReport>,
+    ) -> Result<MaintenanceReport> {
+        let values: Vec<_> = self.values.lock().values().filter_map(Weak::upgrade).collect();
+        let mut dues: Vec<_> = values.iter().map(|value| value.maintain()).collect();
+        dues.push(of_store().map(|report| report.next_due));
+        let dues = dues.into_iter().collect::<Result<Vec<_>>>()?;
+        Ok(MaintenanceReport { next_due: dues.into_iter().flatten().min() })
+    }
+}
+
+impl Store {
+    /// Returns the value with this type and key. If there is none, `make` creates it while no lock is held.
+    pub(crate) fn attached<T: Attachment>(
+        &self,
+        key: usize,
+        make: impl FnOnce() -> Result<T>,
+    ) -> Result<Arc<T>> {
+        let (values, key) = (&self.shared().attached.values, (TypeId::of::<T>(), key));
+        let upgrade = |value: &Weak<dyn Attachment>| {
+            let value: Arc<dyn Any + Send + Sync> = value.upgrade()?;
+            value.downcast::<T>().ok()
+        };
+        if let Some(known) = values.lock().get(&key).and_then(upgrade) {
+            return Ok(known);
+        }
+        let new = Arc::new(make()?);
+        let mut values = values.lock();
+        if let Some(known) = values.get(&key).and_then(upgrade) {
+            return Ok(known);
+        }
+        values.retain(|_, value| value.strong_count() > 0);
+        values.insert(key, Arc::downgrade(&new) as Weak<dyn Attachment>);
+        Ok(new)
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.shared().env.is_read_only()
+    }
+
+    /// Returns `false` with [`Maintenance::Manual`].
+    pub(crate) fn has_threads(&self) -> bool {
+        self.shared().attached.has_threads
+    }
+
+    /// Returns `false` if the program has set a clock, which may move at any speed.
+    pub(crate) fn has_system_clock(&self) -> bool {
+        self.shared().attached.has_system_clock
+    }
+}
