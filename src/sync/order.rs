@@ -91,6 +91,8 @@ pub(crate) enum Rank {
     Lingering,
     /// What retention does next: `store::maintenance::retention`.
     Cleaner,
+    /// The steps in which a file that is in use is replaced: `storage::tolerant`.
+    Replacing,
     /// The directories that a disk has locked: `storage::writer`.
     DirLocks,
     /// The file descriptors of a disk: `storage::pool`.
