@@ -26,12 +26,32 @@ pub fn without_values(mut partition: Partition) -> Partition {
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot
 /// have a name that is not UTF-8, but these can.
 pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]) -> Vec<u8> {
-    crate::record::encode_headers(headers)
+    fn length(out: &mut Vec<u8>, length: Option<usize>) {
+        let mut zigzag = length.map_or(1, |length| length << 1);
+        while zigzag >= 0x80 {
+            out.push(zigzag as u8 | 0x80);
+            zigzag >>= 7;
+        }
+        out.push(zigzag as u8);
+    }
+    // The attributes, the two deltas, and the lengths of the key and the value.
+    let mut body = vec![0, 0, 0, 1, 1];
+    length(&mut body, Some(headers.len()));
+    for (name, value) in headers {
+        for field in [Some(name.as_ref()), value.as_ref().map(V::as_ref)] {
+            length(&mut body, field.map(<[u8]>::len));
+            body.extend_from_slice(field.unwrap_or_default());
+        }
+    }
+    let mut record = Vec::new();
+    length(&mut record, Some(body.len()));
+    record.append(&mut body);
+    record
 }
 
 /// Returns the headers that [`encode_headers`] has encoded, or `None` for other bytes.
 pub fn decode_headers(encoded: &[u8]) -> Option<Headers<'_>> {
-    crate::record::decode_headers(encoded)
+    RecordIter::new(encoded).next().map(|record| record.headers).filter(|headers| headers.check().is_ok())
 }
 
 /// How much is printed about a batch.

@@ -18,10 +18,8 @@ mod builder;
 mod checksum;
 pub(crate) mod compression;
 pub(crate) mod control;
-mod encoded_headers;
 pub(crate) mod fields;
 mod header;
-#[cfg(feature = "stream")]
 mod header_buffer;
 mod iter;
 mod layout;
@@ -46,7 +44,6 @@ pub(crate) use builder::{BatchBuilder, BatchFields, HeadersIn};
 pub(crate) use checksum::crc32c;
 pub use control::ControlType;
 pub(crate) use control::EndMarker;
-pub(crate) use encoded_headers::{decode_headers, encode_headers};
 pub(crate) use header::{BatchHeader, decrement_sequence, increment_sequence};
 pub(crate) use iter::RecordIter;
 #[cfg(feature = "cli")]
