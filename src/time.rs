@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use crate::limits::CLOCK_TOLERANCE;
 use crate::sync::{Arc, AtomicI64, AtomicU64, Mutex, Ordering, thread_local};
+use crate::sys;
 
 /// The source of time of a store.
 ///
@@ -31,38 +32,17 @@ pub trait Clock: fmt::Debug + Send + Sync {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemClock;
 
-#[cfg(target_os = "linux")]
-const REALTIME: rustix::time::ClockId = rustix::time::ClockId::RealtimeCoarse;
-#[cfg(target_os = "linux")]
-const MONOTONIC: rustix::time::ClockId = rustix::time::ClockId::MonotonicCoarse;
-#[cfg(not(target_os = "linux"))]
-const REALTIME: rustix::time::ClockId = rustix::time::ClockId::Realtime;
-#[cfg(not(target_os = "linux"))]
-const MONOTONIC: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-
-#[cfg(target_os = "linux")]
-const STEADY: rustix::time::ClockId = rustix::time::ClockId::Boottime;
-// On macOS this clock also runs while the machine sleeps.
-#[cfg(not(target_os = "linux"))]
-const STEADY: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-
-fn since_origin(clock: rustix::time::ClockId) -> Duration {
-    let now = rustix::time::clock_gettime(clock);
-    Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
-}
-
 impl Clock for SystemClock {
     fn now_ms(&self) -> i64 {
-        let now = rustix::time::clock_gettime(REALTIME);
-        now.tv_sec * 1_000 + now.tv_nsec / 1_000_000
+        sys::now_ms()
     }
 
     fn monotonic(&self) -> Duration {
-        since_origin(MONOTONIC)
+        sys::monotonic()
     }
 
     fn steady(&self) -> Duration {
-        since_origin(STEADY)
+        sys::since_boot()
     }
 }
 

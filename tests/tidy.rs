@@ -3,13 +3,14 @@
 //!
 //! - Each module belongs to a layer. It may import modules of lower layers only, not of its own layer or
 //!   higher ones. Layer 0 is the exception.
-//! - `unsafe` is allowed only in `storage/mmap.rs`, and file system calls only in `storage/`.
+//! - `unsafe` is allowed only in `storage/mmap.rs` and `sys/`, and file system calls only in `storage/` and `sys/`.
+//! - Only `sys/` names an operating system.
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
 //! - No two files import each other, and the features of a log do not add methods to `Log`.
 //! - No test sleeps. It waits for an event or uses a manual clock.
 //!
-//! The rules for layers and the file system do not apply to code under `#[cfg(test)]`; the others apply
+//! The rules for layers, systems and files do not apply to code under `#[cfg(test)]`; the others apply
 //! everywhere. A small lexer reads the files, not a parser. It relies on the layout that rustfmt gives to
 //! test modules.
 
@@ -45,8 +46,7 @@ fn the_tree_is_tidy() {
     for folder in ["src", "tests", "examples", "benches", "fuzz/fuzz_targets"] {
         for path in rust_files(&root.join(folder)) {
             let text = fs::read_to_string(&path).unwrap();
-            let name = path.strip_prefix(root).unwrap().to_str().unwrap();
-            found.extend(check(name, &text));
+            found.extend(check(&name_in(root, &path), &text));
             files += 1;
         }
     }
@@ -66,7 +66,9 @@ fn broken_link(root: &Path, document: &Path, link: &str) -> Option<String> {
     let why = match path.canonicalize() {
         Err(_) => "does not exist",
         Ok(path)
-            if !packaged(root).iter().any(|start| path.to_string_lossy().starts_with(start.as_str())) =>
+            if !packaged(root)
+                .iter()
+                .any(|start| path.to_string_lossy().replace('\\', "/").starts_with(start.as_str())) =>
         {
             "is not in the package"
         }
@@ -81,7 +83,9 @@ fn packaged(root: &Path) -> Vec<String> {
     let include = manifest.lines().find(|line| line.starts_with("include = ")).unwrap();
     let root = root.canonicalize().unwrap();
     let patterns = include.split('"').skip(1).step_by(2);
-    patterns.map(|pattern| format!("{}{}", root.display(), pattern.trim_end_matches('*'))).collect()
+    patterns
+        .map(|pattern| format!("{}{}", root.display(), pattern.trim_end_matches('*')).replace('\\', "/"))
+        .collect()
 }
 
 #[test]
@@ -98,6 +102,11 @@ fn the_links_of_packaged_documents_hold() {
         broken.extend(links.filter_map(|link| broken_link(root, &document, link)));
     }
     assert!(broken.is_empty(), "\n{}", broken.join("\n"));
+}
+
+/// The path of a file from the root of the crate, with the same separator on all systems.
+fn name_in(root: &Path, file: &Path) -> String {
+    file.strip_prefix(root).unwrap().to_str().unwrap().replace(std::path::MAIN_SEPARATOR, "/")
 }
 
 fn rust_files(folder: &Path) -> Vec<PathBuf> {
@@ -129,6 +138,7 @@ fn check(path: &str, text: &str) -> Vec<String> {
     if in_src {
         layers(path, &shipped, &mut say);
         file_system(path, &shipped, &mut say);
+        systems(path, &shipped, &mut say);
         unsafe_code(path, &code, &mut say);
         columns(text, &mut say);
     }
@@ -187,11 +197,11 @@ fn module_of(path: &str) -> Vec<&str> {
 }
 
 fn file_system(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
-    // The command line tool opens the user's own files.
-    if path.starts_with("src/storage/") || path.starts_with("src/bin/") {
+    // The command line tool opens the user's own files, with the calls that `inspect` passes on.
+    if ["src/storage/", "src/sys/", "src/bin/"].iter().any(|start| path.starts_with(start)) {
         return;
     }
-    for root in ["std::", "rustix::"] {
+    for root in ["std::", "sys::"].into_iter().filter(|root| (path, *root) != ("src/inspect.rs", "sys::")) {
         for (line, name) in names_after(shipped, root) {
             if name == "fs" {
                 say(line, format!("{root}fs outside storage/"));
@@ -200,11 +210,32 @@ fn file_system(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
     }
 }
 
-fn unsafe_code(path: &str, code: &str, say: &mut impl FnMut(usize, String)) {
-    if path != "src/storage/mmap.rs" {
-        for line in lines_with(code, "unsafe") {
-            say(line, "unsafe outside storage/mmap.rs".into());
+fn systems(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
+    const NAMES: [&str; 4] = ["rustix::", "libc::", "nix::", "windows_sys::"];
+    const CONDITIONS: [&str; 7] =
+        ["unix", "windows", "target_os", "target_family", "target_vendor", "target_env", "logstead_portable"];
+    if path.starts_with("src/sys/") {
+        return;
+    }
+    let mut lines: Vec<usize> = NAMES.iter().flat_map(|name| lines_with(shipped, name)).collect();
+    lines.extend(
+        names_after(shipped, "std::").into_iter().filter(|(_, name)| name == "os").map(|(line, _)| line),
+    );
+    for at in ["cfg(", "cfg!(", "cfg_attr("].iter().flat_map(|start| positions(shipped, start)) {
+        let condition = shipped[at..].split([']', '{', ';']).next().unwrap_or_default();
+        if CONDITIONS.iter().any(|word| !positions(condition, word).is_empty()) {
+            lines.push(line_of(shipped, at));
         }
+    }
+    for line in lines {
+        say(line, "an operating system is named outside sys/".into());
+    }
+}
+
+fn unsafe_code(path: &str, code: &str, say: &mut impl FnMut(usize, String)) {
+    let may_have = path == "src/storage/mmap.rs" || path.starts_with("src/sys/");
+    for line in lines_with(code, "unsafe").into_iter().filter(|_| !may_have) {
+        say(line, "unsafe outside storage/mmap.rs and sys/".into());
     }
 }
 
@@ -548,10 +579,30 @@ fn unsafe_and_files_stay_in_their_modules() {
     assert_none("src/log/mod.rs", "#![deny(unsafe_code)]\n// unsafe\nconst S: &str = r#\"unsafe \"x\" \"#;");
     assert_one("src/log/mod.rs", "use std::fs::File;", "std::fs outside");
     assert_one("src/log/mod.rs", "use std::{\n    fs,\n    io,\n};", ":3: std::fs outside");
-    assert_one("src/log/mod.rs", "use rustix::fs::fdatasync;", "rustix::fs outside");
-    assert_none("src/storage/disk.rs", "use std::fs::File;\nuse rustix::fs::fdatasync;");
+    assert_one("src/log/mod.rs", "use crate::sys::fs::open;", "sys::fs outside");
+    assert_none("src/storage/disk.rs", "use std::fs::File;\nuse crate::sys::fs::open;");
+    assert_none("src/sys/unix/fs.rs", "use std::fs::File;\nunsafe fn f() {}");
     assert_none("src/log/mod.rs", "use std::io;\n#[cfg(test)]\nmod tests {\n    use std::fs;\n}");
     assert_none("tests/x.rs", "use std::fs;\nunsafe fn f() {}");
+}
+
+#[test]
+fn only_sys_names_an_operating_system() {
+    let named = [
+        "use rustix::fs::fdatasync;",
+        "use std::{io, os::fd::AsFd};",
+        "const E: i32 = libc::EIO;",
+        "#[cfg(not(windows))]\nfn f() {}",
+        "#[cfg_attr(\n    target_os = \"linux\",\n    inline\n)]\nfn f() {}",
+        "const U: bool = cfg!(unix);",
+    ];
+    for body in named {
+        assert_one("src/storage/disk.rs", body, "named outside sys/");
+        assert_one("src/bin/logstead/main.rs", body, "named outside sys/");
+        assert_none("src/sys/unix/fs.rs", body);
+        assert_none("src/storage/tests.rs", body);
+    }
+    assert_none("src/stream/mod.rs", "#[cfg(feature = \"stream\")]\nmod windows;");
 }
 
 #[test]

@@ -6,6 +6,8 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::sys::code;
+
 pub use kind::{ErrorKind, HeldSpace};
 
 /// The result type of this crate's calls.
@@ -70,14 +72,15 @@ impl Error {
 
     #[cold]
     pub(crate) fn io(path: &Path, op: &'static str, error: &std::io::Error) -> Self {
-        const EMFILE: i32 = 24;
-        const ENFILE: i32 = 23;
         let path = path.to_owned();
         match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => ErrorKind::Full { path },
             std::io::ErrorKind::ReadOnlyFilesystem => ErrorKind::ReadOnly { path },
             kind => match error.raw_os_error() {
-                Some(EMFILE | ENFILE) => ErrorKind::TooManyOpenFiles { path },
+                Some(code) if code::TOO_MANY_FILES.contains(&code) => ErrorKind::TooManyOpenFiles { path },
+                Some(code) if code::IN_USE.contains(&code) => {
+                    ErrorKind::Io { path, op, kind: std::io::ErrorKind::ResourceBusy, code: Some(code) }
+                }
                 code => ErrorKind::Io { path, op, kind, code },
             },
         }
@@ -90,8 +93,12 @@ impl Error {
 
     /// Returns true if the device could not read a file (EIO). That can be the result of a failed write.
     pub(crate) fn is_unreadable(&self) -> bool {
-        let eio = rustix::io::Errno::IO.raw_os_error();
-        matches!(self.kind(), ErrorKind::Io { op: "read", code, .. } if *code == Some(eio))
+        matches!(self.kind(), ErrorKind::Io { op: "read", code: Some(code), .. } if code::DEVICE_FAILED.contains(code))
+    }
+
+    /// Returns true if Windows has refused a call because the file is open or mapped elsewhere.
+    pub(crate) fn is_in_use(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::ResourceBusy, .. })
     }
 
     pub(crate) fn is_not_found(&self) -> bool {

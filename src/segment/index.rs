@@ -517,9 +517,7 @@ impl Segment {
         if len <= to {
             return Ok(());
         }
-        let file = self.storage.open(&self.dir.join(name), Open::Write)?;
-        file.set_len(to as u64)?;
-        file.sync_data()
+        storage::cut(self.storage.as_ref(), &self.dir.join(name), to as u64)
     }
 
     /// Returns the part of the indexes that the log confirms, and the position and offset where it ends.

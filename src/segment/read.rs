@@ -233,6 +233,10 @@ impl Segment {
 
     #[cold]
     fn make_map(&self, end: u64) -> Result<Option<Arc<Map>>> {
+        // Windows cuts no mapped file, not even above the bytes that are read.
+        if self.storage.has_windows_rules() && (!self.is_sealed() || self.visible() < self.written()) {
+            return Ok(None);
+        }
         let file = self.file(Open::Read)?;
         let mut mapped = self.map.map.write();
         // Another reader may have created it meanwhile.

@@ -107,6 +107,15 @@ pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()>
     storage.sync_dir(parent(path))
 }
 
+/// Cuts a file durably. Windows refuses that while any process has a map of it; then a copy takes its place.
+pub(crate) fn cut(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
+    let file = storage.open(path, Open::Write)?;
+    match file.set_len(len) {
+        Err(error) if error.is_in_use() => detach(storage, path, len),
+        cut => cut.and_then(|()| file.sync_data()),
+    }
+}
+
 fn beside(path: &Path, suffix: &str) -> PathBuf {
     let mut name = OsString::from(path);
     name.push(suffix);

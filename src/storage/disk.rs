@@ -5,24 +5,20 @@
 use std::fs::File as StdFile;
 use std::io::{self, IoSlice};
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-
-#[cfg(target_os = "linux")]
-use rustix::fs::{AtFlags, StatxFlags, statx};
-use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_OMIT};
-use rustix::io::Errno;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::lock::{self, DirLock};
 use super::mmap::{self, MapPermit};
-use super::pool::{Pool, Slot, flags_of};
-use super::retry::retry;
+use super::pool::{Pool, Slot};
+use super::retry::patiently;
+use super::tolerant::{RawStorage, Tolerant};
 use super::{
-    Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, bad_file, detach, parent, sync_error, watch,
+    Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, bad_file, parent, sync_error, trash, watch,
 };
 use crate::error::{Error, Result};
 use crate::sync::{Arc, Mutex, OnceLock, Weak};
-use crate::time::{Clock, SystemClock};
+use crate::sys::{self, OpenMode, uninterrupted};
 
 /// The largest number of live maps per disk. Linux allows 65,530 mappings per process, and the rest of the
 /// program needs some of them.
@@ -32,8 +28,10 @@ const MAPS_MAX: usize = 4_096;
 const PARTS_PER_CALL: usize = 64;
 
 /// The file system of this machine, accessed with a bounded number of open descriptors.
+pub(crate) type Disk = Tolerant<RawDisk>;
+
 #[derive(Debug)]
-pub(crate) struct Disk {
+pub(crate) struct RawDisk {
     pool: Arc<Pool>,
 }
 
@@ -41,17 +39,17 @@ impl Disk {
     /// Creates a disk that keeps at most `max_open_files` descriptors open. More are open only while files
     /// are in use or have unsynced data.
     pub(crate) fn new(max_open_files: usize) -> Disk {
-        Disk { pool: Pool::new(max_open_files, false) }
+        Tolerant::above(RawDisk { pool: Pool::new(max_open_files, false) })
     }
 
     /// Like [`Disk::new`], but all disks of the process that were created by this function share the limit.
     pub(crate) fn sharing(max_open_files: usize) -> Disk {
-        Disk { pool: Pool::new(max_open_files, true) }
+        Tolerant::above(RawDisk { pool: Pool::new(max_open_files, true) })
     }
 
     /// Sets the mode of the store's files, if one is given.
     pub(crate) fn with_mode(self, mode: Option<u32>) -> Disk {
-        self.pool.access.set_mode(mode);
+        self.raw.pool.access.set_mode(mode);
         self
     }
 }
@@ -63,6 +61,8 @@ struct DiskFile {
     pool: Arc<Pool>,
     /// The last map of the file, if there was one. The file must not be cut below the map's published end.
     map: OnceLock<Mutex<Weak<Map>>>,
+    /// Set on Windows when a hint has set the time of the file.
+    has_time: OnceLock<()>,
 }
 
 impl Drop for DiskFile {
@@ -78,29 +78,49 @@ struct Guard {
 
 impl LockGuard for Guard {}
 
-impl Storage for Disk {
+impl RawStorage for RawDisk {
+    fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>> {
+        match std::fs::symlink_metadata(path) {
+            Ok(meta) if meta.is_file() => Ok(Some((EntryKind::File, meta.len()))),
+            Ok(meta) => Ok(Some((if meta.is_dir() { EntryKind::Directory } else { EntryKind::Other }, 0))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(Error::io(path, "stat", &error)),
+        }
+    }
+
+    fn needs_own_copy(&self, path: &Path) -> bool {
+        sys::fs::info_of_name(path).is_ok_and(|info| info.is_file && info.links > 1)
+    }
+
+    fn pause(&self, time: Duration) {
+        std::thread::sleep(time);
+    }
+}
+
+impl Storage for RawDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let err = |error: io::Error| Error::io(dir, "list", &error);
         self.pool.with_spare(|| {
             let mut entries = Vec::new();
-            for entry in std::fs::read_dir(dir).map_err(err)? {
+            for entry in sys::fs::read_dir(dir).map_err(err)? {
                 let entry = entry.map_err(err)?;
                 let Ok(name) = entry.file_name().into_string() else { continue };
                 let kind = entry.file_type().map_err(err)?;
-                if !kind.is_file() {
+                // A deleted file that is still open may refuse all questions.
+                if !kind.is_file() || trash::is_trash(&name) {
                     let is_dir = kind.is_dir() || kind.is_symlink() && entry.path().is_dir();
                     let kind = if is_dir { EntryKind::Directory } else { EntryKind::Other };
                     entries.push(Entry::other(name, kind));
                     continue;
                 }
-                match entry.metadata() {
-                    Ok(meta) => entries.push(Entry {
+                match sys::fs::info_of_entry(&entry) {
+                    Ok(info) => entries.push(Entry {
                         name,
                         kind: EntryKind::File,
-                        len: meta.len(),
-                        file: (meta.dev(), meta.ino()),
-                        links: meta.nlink(),
-                        modified_ms: modified_ms(&meta),
+                        len: info.len,
+                        file: info.id,
+                        links: info.links,
+                        modified_ms: info.modified_ms(),
                     }),
                     // The file was removed after it was listed.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -113,7 +133,7 @@ impl Storage for Disk {
 
     fn create_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
-        let make = || retry(|| rustix::fs::mkdir(dir, Mode::RWXU));
+        let make = || sys::fs::create_dir(dir);
         let made = match make() {
             Err(error) if error.kind() == io::ErrorKind::NotFound && parent(dir) != dir => {
                 self.create_dir(parent(dir))?;
@@ -136,22 +156,16 @@ impl Storage for Disk {
         if how != Open::Read {
             self.check_locks(&path)?;
         }
-        let flags = flags_of(how != Open::Read)
-            | match how {
-                Open::Read | Open::Write => OFlags::empty(),
-                // The file is emptied below, once it is known to have no other hard links.
-                Open::Truncate => OFlags::CREATE,
-                Open::New => OFlags::CREATE | OFlags::EXCL,
-            };
-        let open = || self.pool.open(path.clone(), how != Open::Read, flags);
-        let slot = match open() {
-            Err(_) if how != Open::Read && has_several_names(&path) => {
-                self.detach(&path, how)?;
-                open()?
-            }
-            opened => opened?,
+        let mode = match how {
+            Open::Read => OpenMode::Read,
+            Open::Write => OpenMode::Write,
+            // The file is emptied below, once it is known to have no other hard links.
+            Open::Truncate => OpenMode::Create,
+            Open::New => OpenMode::CreateNew,
         };
-        let file = DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new() };
+        let slot = self.pool.open(path, mode)?;
+        let file =
+            DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), has_time: OnceLock::new() };
         if how == Open::Truncate {
             file.set_len(0)?;
         }
@@ -161,15 +175,18 @@ impl Storage for Disk {
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         let (from, to) = (absolute(from)?, absolute(to)?);
         self.check_locks(&to)?;
+        self.pool.writer.leave(&from);
         self.pool.rename(from, to)
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         self.check_locks(&absolute(to)?)?;
-        match rustix::fs::link(from, to) {
+        match uninterrupted(|| std::fs::hard_link(from, to)) {
             Ok(()) => Ok(true),
-            Err(Errno::XDEV | Errno::PERM | Errno::MLINK | Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
-            Err(errno) => Err(Error::io(from, "link", &errno.into())),
+            Err(error) if error.raw_os_error().is_some_and(|code| sys::code::NO_LINK.contains(&code)) => {
+                Ok(false)
+            }
+            Err(error) => Err(Error::io(from, "link", &error)),
         }
     }
 
@@ -186,25 +203,22 @@ impl Storage for Disk {
 
     fn remove_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
-        let removed = match retry(|| rustix::fs::rmdir(dir)) {
-            Err(error) if error.kind() == io::ErrorKind::NotADirectory && dir.is_dir() => {
-                // `dir` is a symbolic link. Its target is removed too, unless it is a mount point.
-                let _ = std::fs::canonicalize(dir).map(|target| retry(|| rustix::fs::rmdir(&target)));
-                retry(|| rustix::fs::unlink(dir))
-            }
-            removed => removed,
+        let remove = |dir: &Path| uninterrupted(|| std::fs::remove_dir(dir));
+        let removed = if dir.is_symlink() && dir.is_dir() {
+            // The target is removed too, unless it is a mount point.
+            let _ = std::fs::canonicalize(dir).map(|target| remove(&target));
+            uninterrupted(|| sys::fs::remove_link_to_dir(dir))
+        } else {
+            remove(dir)
         };
         removed.map_err(|error| Error::io(dir, "remove directory", &error))
     }
 
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         self.check_locks(&absolute(dir)?)?;
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let handle = self.pool.with_spare(|| {
-            retry(|| rustix::fs::open(dir, flags, Mode::empty()))
-                .map_err(|error| Error::io(dir, "open directory", &error))
-        })?;
-        sync_once(&handle.into(), true).map_err(|error| sync_error(dir, "sync directory", &error))
+        let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error));
+        let handle = self.pool.with_spare(|| patiently(open))?;
+        sys::fs::sync_once(&handle, true).map_err(|error| sync_error(dir, "sync directory", &error))
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
@@ -232,8 +246,12 @@ impl Storage for Disk {
     }
 
     fn has_restarted_since(&self, written_ms: i64) -> bool {
-        let running_ms = i64::try_from(SystemClock.steady().as_millis()).unwrap_or(i64::MAX);
-        written_ms <= SystemClock.now_ms().saturating_sub(running_ms)
+        let running_ms = i64::try_from(sys::since_boot().as_millis()).unwrap_or(i64::MAX);
+        written_ms <= sys::now_ms().saturating_sub(running_ms)
+    }
+
+    fn has_windows_rules(&self) -> bool {
+        sys::HAS_WINDOWS_RULES
     }
 
     fn open_files(&self) -> usize {
@@ -249,24 +267,10 @@ impl Storage for Disk {
     }
 }
 
-impl Disk {
+impl RawDisk {
     fn check_locks(&self, path: &Path) -> Result<()> {
         self.pool.writer.check_locks(|| path.into())
     }
-
-    /// Replaces a name that shares its file with other names (`cp -al` creates such copies) by a file of its
-    /// own, durably. The other names keep the old file.
-    #[cold]
-    fn detach(&self, path: &Path, how: Open) -> Result<()> {
-        if how == Open::Truncate {
-            return self.remove_file(path);
-        }
-        detach(self, path, self.open(path, Open::Read)?.len()?)
-    }
-}
-
-fn has_several_names(path: &Path) -> bool {
-    std::fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file() && meta.nlink() > 1)
 }
 
 impl DiskFile {
@@ -289,7 +293,7 @@ impl DiskFile {
 
     #[cold]
     fn error(&self, op: &'static str, error: &io::Error) -> Error {
-        if self.slot.is_writable() && error.raw_os_error() == Some(Errno::BADF.raw_os_error()) {
+        if self.slot.is_writable() && sys::fs::is_not_writable(error) {
             // The descriptor was closed and then reopened for reading only.
             let why = "a hard link to it was created while it was open, so it is not written any more; close \
                        the store and open it again, which copies the file";
@@ -305,7 +309,7 @@ impl DiskFile {
 
 impl File for DiskFile {
     fn len(&self) -> Result<u64> {
-        self.with("stat", |file| Ok(size_and_names(file)?.0))
+        self.with("stat", |file| Ok(sys::fs::size_and_names(file)?.0))
     }
 
     fn id(&self) -> (u64, u64) {
@@ -326,7 +330,7 @@ impl File for DiskFile {
         self.with("read", |file| {
             let mut done = 0;
             while done < into.len() {
-                match file.read_at(&mut into[done..], position + done as u64) {
+                match sys::fs::read_at(file, &mut into[done..], position + done as u64) {
                     Ok(0) => break,
                     Ok(n) => done += n,
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -344,6 +348,11 @@ impl File for DiskFile {
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
         self.pool.writer.check(|| self.slot.path())?;
+        if sys::HAS_WINDOWS_RULES && self.has_time.set(()).is_ok() {
+            // Windows may keep the old time until the file is closed. Readers tell by it whether a hint is from before
+            // the last start of the machine.
+            self.with("set time", |file| file.set_modified(SystemTime::now()))?;
+        }
         // This does not count as an unsynced write, so the descriptor may be closed before a sync.
         self.with("write", |file| write_whole(file, bytes, position))
     }
@@ -351,7 +360,7 @@ impl File for DiskFile {
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         debug_assert!(position >= self.published(), "a write below the published end of a map");
         self.with_write("write", |file| {
-            write_parts(parts, position, |iov, at| rustix::io::pwritev(file, iov, at))
+            write_parts(parts, position, |iov, at| sys::fs::write_parts_at(file, iov, at))
         })
     }
 
@@ -368,47 +377,39 @@ impl File for DiskFile {
         self.pool.writer.check_locks(|| slot.path())?;
         let names = slot.with(&self.pool, |file| {
             let covered = slot.writes();
-            sync_once(file, false).map_err(|error| sync_error(&slot.path(), "sync", &error))?;
+            let second =
+                || sys::fs::handle_for_sync(file).map_err(|error| Error::io(&slot.path(), "open", &error));
+            let second = if slot.is_writable() { second().unwrap_or(None) } else { patiently(second)? };
+            sys::fs::sync_once(second.as_ref().unwrap_or(file), false)
+                .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
             slot.record_sync(covered);
-            Ok(size_and_names(file).map_or(1, |(_, names)| names))
+            Ok(sys::fs::size_and_names(file).map_or(1, |(_, names)| names))
         })?;
         // Without a name, the content is gone once the file is closed.
         if names == 0 { self.check_name() } else { Ok(()) }
     }
 
     fn drop_cache(&self) -> Result<()> {
-        #[cfg(target_os = "linux")]
-        self.with("drop cache", |file| {
-            Ok(rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?)
-        })?;
-        Ok(())
+        self.with("drop cache", sys::fs::drop_cache)
     }
 
     fn read_ahead(&self, range: Range<u64>) {
-        #[cfg(not(target_os = "linux"))]
-        let _ = range;
-        #[cfg(target_os = "linux")]
-        let _ = self.with("read ahead", |file| {
-            let len = std::num::NonZeroU64::new(range.end.saturating_sub(range.start));
-            Ok(rustix::fs::fadvise(file, range.start, len, rustix::fs::Advice::WillNeed)?)
-        });
+        let _ = self.with("read ahead", |file| sys::fs::read_ahead(file, range));
     }
 
     fn modified_ms(&self) -> Result<i64> {
-        self.with("stat", |file| Ok(modified_ms(&file.metadata()?)))
+        self.with("stat", |file| Ok(sys::fs::info_of(file)?.modified_ms()))
     }
 
     fn set_modified_ms(&self, ms: i64) -> Result<()> {
         self.pool.writer.check(|| self.slot.path())?;
-        let time =
-            Timespec { tv_sec: ms.div_euclid(1_000), tv_nsec: (ms.rem_euclid(1_000) * 1_000_000) as _ };
-        let times =
-            Timestamps { last_access: Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT }, last_modification: time };
-        self.with("set time", |file| Ok(rustix::fs::futimens(file, &times)?))
+        let distance = Duration::from_millis(ms.unsigned_abs());
+        let time = if ms < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
+        self.with("set time", |file| file.set_modified(time.ok_or(io::ErrorKind::InvalidInput)?))
     }
 
     fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>> {
-        let Some(permit) = MapPermit::take(&self.pool.maps, MAPS_MAX, self.slot.id()) else {
+        let Some(permit) = MapPermit::take(&self.pool.maps, MAPS_MAX, self.slot.id(), len) else {
             return Ok(None);
         };
         let found = self.len()?;
@@ -420,7 +421,11 @@ impl File for DiskFile {
             );
             return Err(bad_file(&self.slot.path(), why));
         }
-        let Some(map) = self.with("map", |file| Map::new(file, len, permit))? else { return Ok(None) };
+        // A map cannot be longer than its file there. A shorter one would keep recovery from cutting off the rest.
+        if sys::HAS_WINDOWS_RULES && len != found {
+            return Ok(None);
+        }
+        let Some(map) = self.with("map", |file| Map::new(file, permit))? else { return Ok(None) };
         let map = Arc::new(map);
         *self.map.get_or_init(Mutex::default).lock() = Arc::downgrade(&map);
         Ok(Some(map))
@@ -431,38 +436,9 @@ impl File for DiskFile {
     }
 }
 
-/// Returns the size of a file and the number of its names, and asks the system for nothing else. If a program asks for
-/// the times of a file, Linux (since version 6.13) updates them exactly with the next write, and syncing that write
-/// takes a third longer.
-fn size_and_names(file: &StdFile) -> io::Result<(u64, u64)> {
-    #[cfg(target_os = "linux")]
-    if let Ok(found) = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE | StatxFlags::NLINK) {
-        return Ok((found.stx_size, found.stx_nlink.into()));
-    }
-    file.metadata().map(|meta| (meta.len(), meta.nlink()))
-}
-
-fn modified_ms(meta: &std::fs::Metadata) -> i64 {
-    meta.mtime().saturating_mul(1_000).saturating_add(meta.mtime_nsec() / 1_000_000)
-}
-
-/// Syncs once. Even an interrupted call is not repeated, because a second one may report success for data
-/// that the first one lost.
-#[cfg(not(target_vendor = "apple"))]
-fn sync_once(file: &StdFile, metadata: bool) -> io::Result<()> {
-    let synced = if metadata { rustix::fs::fsync(file) } else { rustix::fs::fdatasync(file) };
-    synced.map_err(io::Error::from)
-}
-
-/// Syncs once. On Apple systems only `F_FULLFSYNC` reaches the device, and it covers data and metadata.
-#[cfg(target_vendor = "apple")]
-fn sync_once(file: &StdFile, _metadata: bool) -> io::Result<()> {
-    rustix::fs::fcntl_fullfsync(file).map_err(io::Error::from)
-}
-
 fn write_whole(file: &StdFile, mut bytes: &[u8], mut position: u64) -> io::Result<()> {
     while !bytes.is_empty() {
-        match file.write_at(bytes, position) {
+        match sys::fs::write_at(file, bytes, position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(n) => {
                 bytes = &bytes[n..];
@@ -479,7 +455,7 @@ fn write_whole(file: &StdFile, mut bytes: &[u8], mut position: u64) -> io::Resul
 fn write_parts(
     mut parts: &[&[u8]],
     mut position: u64,
-    mut write: impl FnMut(&[IoSlice<'_>], u64) -> rustix::io::Result<usize>,
+    mut write: impl FnMut(&[IoSlice<'_>], u64) -> io::Result<usize>,
 ) -> io::Result<()> {
     // The number of bytes of the first part that are already written.
     let mut skip = 0;
@@ -498,8 +474,8 @@ fn write_parts(
         let mut wrote = match write(&iov[..count], position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(n) => n,
-            Err(Errno::INTR) => continue,
-            Err(errno) => return Err(errno.into()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => return Err(error),
         };
         position += wrote as u64;
         while let Some(part) = parts.first() {

@@ -1,28 +1,26 @@
 //! The lock of a directory. It keeps out other stores and Kafka brokers.
 //!
-//! - A `flock` on the lock file keeps out other stores, and a record lock on the same file keeps out a
-//!   broker. On Linux the two kinds do not conflict with each other.
+//! - A lock on the lock file keeps out other stores and a broker.
 //! - A lock on the directory itself ([`Claim`]) keeps out other stores if the lock file is removed or
 //!   replaced. [`DirLock::check`], which is called before anything is acknowledged, then creates the lock
 //!   file again, to keep out a broker.
-//! - On systems where record locks belong to the process, closing *any* descriptor of the file releases them.
+//! - On file systems where record locks belong to the process, closing *any* descriptor of the file releases them.
 //!   So the process opens a lock file only once, and never through [`Storage::open`](super::Storage::open).
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 
 use std::collections::HashMap;
-use std::fs::{File, Metadata, canonicalize, metadata, read_dir, symlink_metadata};
+use std::fs::{File, canonicalize, read_dir};
 use std::io;
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, Mode, OFlags};
-
-use super::access::Access;
-use super::claim::{Claim, InUse, Use};
-use super::{bad_file, parent, record_lock};
+use super::{bad_file, parent, trash};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{AtomicU64, Mutex, OnceLock, Ordering, Rank};
+use crate::sys::access::Access;
+use crate::sys::fs::{info_of, info_of_name, info_of_target};
+use crate::sys::lock::Claim;
+use crate::sys::{self, DirInUse, DirUse, FileInfo, Locking, OpenMode};
 
 /// How often opening the lock file is tried. A broker removes its lock file when it stops, so the file that
 /// was just locked may no longer be the one at that path.
@@ -61,7 +59,7 @@ pub(super) struct DirLock {
     access: OnceLock<Access>,
 }
 
-/// A lock file with both locks on it.
+/// A lock file that is locked.
 #[derive(Debug)]
 struct LockFile {
     file: File,
@@ -69,12 +67,9 @@ struct LockFile {
 }
 
 impl LockFile {
-    /// Releases both locks explicitly: closing the file would not be enough if a forked process shares the
-    /// descriptor. The record lock goes first, so that a store which then gets the `flock` finds no record
-    /// lock.
+    /// Releases the lock explicitly: closing the file would not be enough if a forked process shares the descriptor.
     fn release(&self) {
-        record_lock::unlock(&self.file);
-        let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
+        sys::lock::unlock(&self.file);
     }
 }
 
@@ -83,7 +78,7 @@ impl Drop for DirLock {
         let mut held = held().lock();
         let file = self.file.lock();
         if std::process::id() == self.pid {
-            self.claims.iter().for_each(Claim::release);
+            self.claims.drain(..).for_each(|claim| claim.release());
             file.release();
         }
         held.remove(&self.root);
@@ -118,8 +113,8 @@ impl DirLock {
 
     /// Checks that the directory is still locked. If the lock file was removed, creates and locks it again.
     pub(super) fn check(&self) -> Result<(), Lost> {
-        match symlink_metadata(&self.path) {
-            Ok(meta) if id_of(&meta) == self.id() => Ok(()),
+        match info_of_name(&self.path) {
+            Ok(info) if info.id == self.id() => Ok(()),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
             _ => self.restore(),
         }
@@ -132,13 +127,13 @@ impl DirLock {
     #[cold]
     fn restore(&self) -> Result<(), Lost> {
         let mut held = held().lock();
-        if symlink_metadata(&self.path).is_ok_and(|meta| id_of(&meta) == self.id()) {
+        if info_of_name(&self.path).is_ok_and(|info| info.id == self.id()) {
             // Another thread has restored it since this one has looked.
             return Ok(());
         }
         for _ in 0..PATIENCE_MS {
-            match metadata(self.dir()) {
-                Ok(meta) if id_of(&meta) == self.root => {}
+            match info_of_target(self.dir()) {
+                Ok(info) if info.id == self.root => {}
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Ok(()),
                 _ => return Err(Lost::Moved),
             }
@@ -170,7 +165,7 @@ impl DirLock {
 pub(super) fn lock(path: &Path) -> Result<DirLock> {
     let mut held = held().lock();
     let root = parent(path);
-    let root = id_of(&metadata(root).map_err(|error| Error::io(root, "stat", &error))?);
+    let root = info_of_target(root).map_err(|error| Error::io(root, "stat", &error))?.id;
     if is_held(&held, root) {
         return Err(locked(path, "this process"));
     }
@@ -185,23 +180,14 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
 
 /// Returns false only if it is certain that nobody has taken the lock whose file is `path`. Without the file this is
 /// not known, because its holder may be about to create it again.
-#[cfg(target_os = "linux")]
 pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();
-    let (Ok(root), Ok(meta)) = (metadata(parent(path)), symlink_metadata(path)) else { return true };
+    let (Ok(root), Ok(info)) = (info_of_target(parent(path)), info_of_name(path)) else { return true };
     // Closing another descriptor of a file could release the lock that this process holds.
-    if !meta.is_file() || is_held(&held, id_of(&root)) || is_held(&held, id_of(&meta)) {
+    if !info.is_file || is_held(&held, root.id) || is_held(&held, info.id) {
         return true;
     }
-    let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-    let Ok(file) = rustix::fs::open(path, flags, Mode::empty()).map(File::from) else { return true };
-    record_lock::open_file::is_locked(&file, 0).unwrap_or(true)
-}
-
-/// Other systems cannot tell this without taking the lock.
-#[cfg(not(target_os = "linux"))]
-pub(super) fn may_be_locked(_path: &Path) -> bool {
-    true
+    sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file)).unwrap_or(true)
 }
 
 /// Locks the directory itself, and its partitions that are elsewhere, behind symbolic links. A copy of the
@@ -210,7 +196,7 @@ fn claim(path: &Path) -> Result<Vec<Claim>> {
     let root = parent(path);
     let removed =
         "another store whose lock file was removed or replaced, or that has a partition in this directory";
-    let mut claims = Vec::from_iter(Claim::take(root, Use::Store).map_err(in_use(path, removed))?);
+    let mut claims = Vec::from_iter(Claim::take(root, DirUse::Store).map_err(in_use(path, removed))?);
     let failed = |error| Error::io(root, "list", &error);
     for entry in read_dir(root).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -220,56 +206,57 @@ fn claim(path: &Path) -> Result<Vec<Claim>> {
         }
         let linked = "another store or partition with a symbolic link to the same directory (replace the link \
                       by a copy of the directory)";
-        claims.extend(Claim::take(&link, Use::Linked).map_err(in_use(&link, linked))?);
+        claims.extend(Claim::take(&link, DirUse::Linked).map_err(in_use(&link, linked))?);
         let target = canonicalize(&link).map_err(|error| Error::io(&link, "resolve", &error))?;
         let around = parent(&target);
-        if !metadata(around)
-            .is_ok_and(|around| metadata(root).is_ok_and(|root| id_of(&root) == id_of(&around)))
+        if !info_of_target(around)
+            .is_ok_and(|around| info_of_target(root).is_ok_and(|root| root.id == around.id))
         {
             let inside = "the store that contains it (replace the link by a copy of the partition)";
-            claims.extend(Claim::take(around, Use::HoldsLinked).map_err(in_use(&link, inside))?);
+            claims.extend(Claim::take(around, DirUse::HoldsLinked).map_err(in_use(&link, inside))?);
         }
     }
     Ok(claims)
 }
 
-/// Opens the lock file, creating it if necessary, and takes both locks on it.
+/// Opens the lock file, creating it if necessary, and locks it.
 fn take_file(path: &Path, held: &HashMap<FileId, u32>) -> Result<LockFile> {
     for _ in 0..ATTEMPTS {
-        match symlink_metadata(path) {
-            Ok(meta) => {
-                check(path, &meta)?;
-                if is_held(held, id_of(&meta)) {
-                    return Err(locked(path, &shared_by(&meta, "this process")));
+        match info_of_name(path) {
+            Ok(info) => {
+                check(path, &info)?;
+                if is_held(held, info.id) {
+                    return Err(locked(path, &shared_by(&info, "this process")));
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(Error::io(path, "stat", &error)),
         }
-        let file = open(path, OFlags::CREATE)?;
-        let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
-        let id = id_of(&meta);
+        let file = open(path, OpenMode::Create)?;
+        let info = info_of(&file).map_err(|error| Error::io(path, "stat", &error))?;
+        let id = info.id;
         if is_held(held, id) {
             // The file was moved to this path after the check above. This descriptor is never closed, because
             // that could release the lock that the process holds through another one.
             std::mem::forget(file);
             return Err(locked(path, "this process"));
         }
-        if meta.nlink() == 0 {
+        if info.links == 0 {
             continue;
         }
-        check(path, &meta)?;
-        take_both(path, &file, &meta)?;
-        match symlink_metadata(path) {
-            Ok(now) if id_of(&now) == id => {}
+        check(path, &info)?;
+        take(path, &file, &info)?;
+        match info_of_name(path) {
+            Ok(now) if now.id == id => {}
             _ => continue,
         }
         let mut taken = LockFile { file, id };
-        if meta.nlink() > 1 {
+        if info.links > 1 {
             taken = replace(path, &taken)?;
         }
         // The content only names the holder, so errors are ignored: a store must open on a full disk.
-        let _ = taken.file.set_len(0).and_then(|()| taken.file.write_at(holder_line().as_bytes(), 0));
+        let _ =
+            taken.file.set_len(0).and_then(|()| sys::fs::write_at(&taken.file, holder_line().as_bytes(), 0));
         return Ok(taken);
     }
     Err(locked(path, "a process that replaces it again and again"))
@@ -279,57 +266,46 @@ fn take_file(path: &Path, held: &HashMap<FileId, u32>) -> Result<LockFile> {
 /// do.
 fn replace(path: &Path, shared: &LockFile) -> Result<LockFile> {
     let tmp = path.with_extension("lock.tmp");
-    let failed = |op| move |errno: rustix::io::Errno| Error::io(path, op, &errno.into());
-    match rustix::fs::unlink(&tmp) {
-        Ok(()) | Err(rustix::io::Errno::NOENT) => {}
-        Err(errno) => return Err(failed("remove")(errno)),
+    let failed = |op| move |error| Error::io(path, op, &error);
+    match std::fs::remove_file(&tmp) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed("remove")(error)),
+        _ => {}
     }
-    let file = open(&tmp, OFlags::CREATE | OFlags::EXCL)?;
-    let meta = file.metadata().map_err(|error| Error::io(&tmp, "stat", &error))?;
-    take_both(path, &file, &meta)?;
-    rustix::fs::rename(&tmp, path).map_err(failed("rename"))?;
+    let file = open(&tmp, OpenMode::CreateNew)?;
+    let info = info_of(&file).map_err(|error| Error::io(&tmp, "stat", &error))?;
+    take(path, &file, &info)?;
+    let mut renamed = std::fs::rename(&tmp, path);
+    if sys::HAS_WINDOWS_RULES && renamed.is_err() {
+        // The file is open, so it can only be moved. If another store creates a new one in between, this one fails.
+        let old = trash::name_in(parent(path));
+        renamed = std::fs::rename(path, &old).and_then(|()| std::fs::rename(&tmp, path));
+        let _ = std::fs::remove_file(old);
+    }
+    renamed.map_err(failed("rename"))?;
     shared.release();
-    Ok(LockFile { file, id: id_of(&meta) })
+    Ok(LockFile { file, id: info.id })
 }
 
-fn open(path: &Path, more: OFlags) -> Result<File> {
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | more;
-    let file = rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR);
-    file.map(File::from).map_err(|errno| Error::io(path, "open", &errno.into()))
+fn open(path: &Path, mode: OpenMode) -> Result<File> {
+    sys::fs::open(path, mode).map_err(|error| Error::io(path, "open", &error))
 }
 
-fn take_both(path: &Path, file: &File, meta: &Metadata) -> Result<()> {
-    // On other systems the two kinds can conflict, so only the record lock is used.
-    if cfg!(target_os = "linux") {
-        match rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                return Err(locked(path, &shared_by(meta, &read_holder(file))));
-            }
-            Err(errno) => return Err(Error::io(path, "flock", &errno.into())),
-        }
-    }
-    match record_lock::lock(file) {
-        Ok(true) => Ok(()),
-        Ok(false) if cfg!(target_os = "linux") => {
-            Err(locked(path, &shared_by(meta, "another process (a Kafka broker?)")))
-        }
-        Ok(false) => Err(locked(path, &shared_by(meta, &read_holder(file)))),
-        Err(errno) => Err(Error::io(path, "fcntl lock", &errno.into())),
-    }
+fn take(path: &Path, file: &File, info: &FileInfo) -> Result<()> {
+    let holder = match sys::lock::try_lock(file).map_err(|error| Error::io(path, "lock", &error))? {
+        Locking::Taken => return Ok(()),
+        Locking::Refused => read_holder(file),
+        Locking::RefusedByOtherProgram => None,
+    };
+    Err(locked(path, &shared_by(info, holder.as_deref().unwrap_or("another process (a Kafka broker?)"))))
 }
 
-fn id_of(meta: &Metadata) -> FileId {
-    (meta.dev(), meta.ino())
-}
-
-fn check(path: &Path, meta: &Metadata) -> Result<()> {
-    if meta.is_file() { Ok(()) } else { Err(bad_file(path, "it is not a regular file")) }
+fn check(path: &Path, info: &FileInfo) -> Result<()> {
+    if info.is_file { Ok(()) } else { Err(bad_file(path, "it is not a regular file")) }
 }
 
 /// Describes the holder of a lock file. With several names, any of their directories may be in use.
-fn shared_by(meta: &Metadata, holder: &str) -> String {
-    if meta.nlink() < 2 {
+fn shared_by(info: &FileInfo, holder: &str) -> String {
+    if info.links < 2 {
         return holder.to_owned();
     }
     format!(
@@ -344,18 +320,16 @@ fn holder_line() -> String {
     format!("pid {} ({})\n", std::process::id(), name.to_string_lossy())
 }
 
-fn read_holder(file: &File) -> String {
+fn read_holder(file: &File) -> Option<String> {
     let mut bytes = [0; 256];
-    let read = file.read_at(&mut bytes, 0).unwrap_or(0);
-    let line = String::from_utf8_lossy(&bytes[..read]);
-    match line.lines().next().map(str::trim) {
-        Some(line) if !line.is_empty() && !line.contains(|c: char| c.is_control()) => line.to_owned(),
-        _ => "another process".to_owned(),
-    }
+    let read = sys::fs::read_at(file, &mut bytes, 0).ok()?;
+    let text = String::from_utf8_lossy(&bytes[..read]);
+    let line = text.lines().next()?.trim();
+    (!line.is_empty() && !line.contains(char::is_control)).then(|| line.to_owned())
 }
 
-fn in_use<'a>(path: &'a Path, holder: &'a str) -> impl Fn(InUse) -> Error + 'a {
-    move |InUse| locked(path, holder)
+fn in_use<'a>(path: &'a Path, holder: &'a str) -> impl Fn(DirInUse) -> Error + 'a {
+    move |DirInUse| locked(path, holder)
 }
 
 #[cold]
@@ -381,6 +355,16 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
+    fn lock_like_a_broker(file: &File) -> io::Result<()> {
+        Ok(rustix::fs::fcntl_lock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive)?)
+    }
+
+    #[cfg(windows)]
+    fn lock_like_a_broker(file: &File) -> io::Result<()> {
+        Ok(file.try_lock()?)
+    }
+
     /// Not a test: this is the program of the child process. It prints `held` or the error, and waits for its
     /// input to end.
     #[test]
@@ -391,7 +375,7 @@ mod tests {
         let (guard, file);
         let said = if posix_only {
             file = File::options().read(true).write(true).create(true).truncate(false).open(&path).unwrap();
-            let locked = rustix::fs::fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive);
+            let locked = lock_like_a_broker(&file);
             locked.map_or_else(|errno| errno.to_string(), |()| "held".to_owned())
         } else {
             guard = lock(&path);
@@ -444,8 +428,10 @@ mod tests {
         let (mut child, said) = spawn(&path, false);
         assert_eq!(said, "held");
         assert!(holder(&path).starts_with(&format!("pid {}", child.id())));
+        assert!(may_be_locked(&path));
         child.kill().unwrap();
         child.wait().unwrap();
+        assert!(!may_be_locked(&path), "readers learn that the writer is dead");
         drop(lock(&path).unwrap());
     }
 
@@ -466,6 +452,7 @@ mod tests {
         drop(lock(&path).unwrap());
     }
 
+    #[cfg(unix)]
     #[test]
     fn links_are_refused() {
         let dir = tempfile::tempdir().unwrap();
@@ -495,7 +482,7 @@ mod tests {
         std::fs::remove_file(&paths[1]).unwrap();
         std::fs::hard_link(&paths[0], &paths[1]).unwrap();
         assert!(holder(&paths[1]).contains("hard link"));
-        std::fs::remove_file(&paths[1]).unwrap();
+        std::fs::rename(&paths[1], dir.path().join("away")).unwrap();
         drop((first, lock(&paths[1]).unwrap()));
     }
 
@@ -517,6 +504,19 @@ mod tests {
         drop(guard);
     }
 
+    #[test]
+    fn a_lock_file_that_was_moved_away_lets_no_second_store_in_and_is_put_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(".lock");
+        let guard = lock(&path).unwrap();
+        std::fs::rename(&path, dir.path().join("away")).unwrap();
+        let (child, said) = spawn(&path, false);
+        assert!(said.contains("in use by another store"), "{said}");
+        stop(child);
+        assert_eq!((guard.check(), others(&path)), (Ok(()), (false, false)));
+    }
+
+    #[cfg(unix)]
     #[test]
     fn a_removed_or_replaced_lock_file_lets_no_second_store_in_and_is_put_back() {
         let dir = tempfile::tempdir().unwrap();
@@ -540,6 +540,7 @@ mod tests {
         drop(lock(&path).unwrap());
     }
 
+    #[cfg(unix)]
     #[test]
     fn threads_that_find_the_lock_file_removed_at_the_same_time_all_keep_the_lock() {
         let dir = tempfile::tempdir().unwrap();
@@ -559,6 +560,7 @@ mod tests {
         }
     }
 
+    #[cfg(unix)]
     #[test]
     fn a_lost_directory_is_detected() {
         let dir = tempfile::tempdir().unwrap();
@@ -582,6 +584,7 @@ mod tests {
         drop((guard, other));
     }
 
+    #[cfg(unix)]
     #[test]
     fn a_partition_behind_a_symbolic_link_belongs_to_one_store() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,5 +1,4 @@
-//! Memory maps: read-only maps of files that still grow, loading parts of them in advance, and a page that shows
-//! whether the process was forked. This is the only unsafe code in the crate.
+//! Memory maps: read-only maps of files that still grow, their limits, and loading parts of them in advance.
 #![allow(unsafe_code)]
 #![allow(clippy::disallowed_types, reason = "only storage uses the file system")]
 
@@ -11,6 +10,7 @@ use memmap2::{MmapOptions, MmapRaw};
 
 use crate::metrics::{Pin, Pins};
 use crate::sync::{Arc, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank};
+use crate::sys;
 
 /// A mapped file. The map may be longer than the file: only the bytes below the published end exist.
 ///
@@ -22,34 +22,47 @@ pub(crate) struct Map {
     published: AtomicU64,
     /// Set when the log no longer uses the map and only readers keep it alive.
     orphan: OnceLock<Pin>,
-    _permit: MapPermit,
+    /// The maps of the simulated disk need none.
+    _permit: Option<MapPermit>,
 }
 
 /// The device and the inode of a file.
 type FileId = (u64, u64);
 
-/// The files that are mapped in this process, with the number of their maps.
-static MAPPED: Mutex<BTreeMap<FileId, usize>> = Mutex::ranked(Rank::Mapped, BTreeMap::new());
+/// The maps of a process.
+#[derive(Debug)]
+struct Mapped {
+    /// The number of maps of each file.
+    files: BTreeMap<FileId, usize>,
+    /// The address space that they take.
+    bytes: u64,
+}
+
+static MAPPED: Mutex<Mapped> = Mutex::ranked(Rank::Mapped, Mapped { files: BTreeMap::new(), bytes: 0 });
 
 /// Returns whether this process has a map of the file, no matter which store created it.
 pub(super) fn is_mapped(file: FileId) -> bool {
-    MAPPED.lock().contains_key(&file)
+    MAPPED.lock().files.contains_key(&file)
 }
 
-/// The permission to create one map; their number is limited. It is returned when it is dropped.
+/// The permission to create one map. Their number is limited for each disk, and their size for the process. It is
+/// returned when it is dropped.
 #[derive(Debug)]
 pub(super) struct MapPermit {
     live: Arc<AtomicUsize>,
     file: FileId,
+    bytes: u64,
 }
 
 impl MapPermit {
-    /// Takes a permit for a map of `file`, unless `cap` of them are taken.
-    pub(super) fn take(live: &Arc<AtomicUsize>, cap: usize, file: FileId) -> Option<Self> {
-        let taken = live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < cap).then_some(n + 1));
-        taken.ok()?;
-        *MAPPED.lock().entry(file).or_default() += 1;
-        Some(MapPermit { live: Arc::clone(live), file })
+    /// Takes a permit for a map of `bytes` of `file`, unless `cap` of them are taken or the size is too much.
+    pub(super) fn take(live: &Arc<AtomicUsize>, cap: usize, file: FileId, bytes: u64) -> Option<Self> {
+        let mut mapped = MAPPED.lock();
+        let total = mapped.bytes.checked_add(bytes).filter(|total| sys::may_map(*total))?;
+        live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < cap).then_some(n + 1)).ok()?;
+        mapped.bytes = total;
+        *mapped.files.entry(file).or_default() += 1;
+        Some(MapPermit { live: Arc::clone(live), file, bytes })
     }
 }
 
@@ -57,26 +70,37 @@ impl Drop for MapPermit {
     fn drop(&mut self) {
         self.live.fetch_sub(1, Ordering::Relaxed);
         let mut mapped = MAPPED.lock();
-        if let Some(maps) = mapped.get_mut(&self.file) {
+        mapped.bytes -= self.bytes;
+        if let Some(maps) = mapped.files.get_mut(&self.file) {
             *maps -= 1;
             if *maps == 0 {
-                mapped.remove(&self.file);
+                mapped.files.remove(&self.file);
             }
         }
     }
 }
 
 impl Map {
-    /// Maps `len` bytes of `file`, none of them published. Returns `None` if no address space is left.
-    pub(super) fn new(file: &std::fs::File, len: u64, permit: MapPermit) -> io::Result<Option<Map>> {
-        let Ok(len) = usize::try_from(len) else { return Ok(None) };
+    /// Maps as many bytes of `file` as the permit allows, none of them published. Returns `None` if no address space is
+    /// left.
+    pub(super) fn new(file: &std::fs::File, permit: MapPermit) -> io::Result<Option<Map>> {
+        let Ok(len) = usize::try_from(permit.bytes) else { return Ok(None) };
         match MmapOptions::new().len(len).map_raw_read_only(file) {
-            Ok(raw) => {
-                Ok(Some(Map { raw, published: AtomicU64::new(0), orphan: OnceLock::new(), _permit: permit }))
-            }
+            Ok(raw) => Ok(Some(Map::of(raw, Some(permit)))),
             Err(error) if error.kind() == io::ErrorKind::OutOfMemory => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Creates a map that has a copy of a simulated file.
+    pub(super) fn with_copy(bytes: &[u8]) -> Option<Map> {
+        let mut copy = memmap2::MmapMut::map_anon(bytes.len()).ok()?;
+        copy.copy_from_slice(bytes);
+        Some(Map::of(copy.into(), None))
+    }
+
+    fn of(raw: MmapRaw, permit: Option<MapPermit>) -> Map {
+        Map { raw, published: AtomicU64::new(0), orphan: OnceLock::new(), _permit: permit }
     }
 
     /// Returns the length of the map, including bytes that are not published.
@@ -133,55 +157,6 @@ pub(crate) fn prefetch<T>(value: &T) {
     let _ = value;
 }
 
-/// Detects, by reading one byte, whether this process was forked from the one that created the mark.
-#[derive(Debug)]
-pub(super) struct ForkMark {
-    /// A page that contains a 1. In a forked process the system replaces it by zeros.
-    #[cfg(target_os = "linux")]
-    page: Option<memmap2::MmapMut>,
-    /// The process that created the mark. If there is no such page, its id is compared.
-    pid: u32,
-}
-
-impl ForkMark {
-    pub(super) fn new() -> ForkMark {
-        ForkMark {
-            #[cfg(target_os = "linux")]
-            page: page_wiped_by_fork(),
-            pid: std::process::id(),
-        }
-    }
-
-    #[inline]
-    pub(super) fn is_forked(&self) -> bool {
-        #[cfg(target_os = "linux")]
-        if let Some(page) = &self.page {
-            // SAFETY: the pointer leads to the first byte of a live private map, which nothing writes to after it was
-            // made. The read is volatile because the system changes the byte where the compiler sees no write.
-            return unsafe { page.as_ptr().read_volatile() } == 0;
-        }
-        std::process::id() != self.pid
-    }
-
-    pub(super) fn pid(&self) -> u32 {
-        self.pid
-    }
-}
-
-#[cfg(target_os = "linux")]
-fn page_wiped_by_fork() -> Option<memmap2::MmapMut> {
-    // The system rounds the length up to a whole page, here and below. The size of a page is not determined,
-    // because `rustix` reads it from the auxiliary vector, which is not valid under valgrind: the program
-    // would crash.
-    let mut page = memmap2::MmapMut::map_anon(1).ok()?;
-    let (start, len) = (page.as_mut_ptr().cast(), page.len());
-    // SAFETY: the range is exactly one private and anonymous map, created above. The advice changes nothing
-    // in this process.
-    unsafe { rustix::mm::madvise(start, len, rustix::mm::Advice::LinuxWipeOnFork) }.ok()?;
-    *page.first_mut()? = 1;
-    Some(page)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -192,8 +167,10 @@ mod tests {
     fn map_of(bytes: &[u8], len: u64) -> Map {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(bytes).unwrap();
-        let permit = MapPermit::take(&Arc::default(), 1, FILE).unwrap();
-        Map::new(&file, len, permit).unwrap().unwrap()
+        if sys::HAS_WINDOWS_RULES {
+            file.set_len(len).unwrap();
+        }
+        Map::new(&file, MapPermit::take(&Arc::default(), 1, FILE, len).unwrap()).unwrap().unwrap()
     }
 
     #[test]
@@ -218,10 +195,10 @@ mod tests {
     #[test]
     fn permits_are_counted_and_returned() {
         let (live, file) = (Arc::default(), (u64::MAX, 2));
-        let first = MapPermit::take(&live, 1, file).unwrap();
-        assert!(MapPermit::take(&live, 1, file).is_none() && is_mapped(file));
+        let first = MapPermit::take(&live, 1, file, 1).unwrap();
+        assert!(MapPermit::take(&live, 1, file, 1).is_none() && is_mapped(file));
         drop(first);
         assert!(!is_mapped(file));
-        assert!(MapPermit::take(&live, 1, file).is_some());
+        assert!(MapPermit::take(&live, 1, file, 1).is_some());
     }
 }

@@ -10,21 +10,18 @@
 //!   crash.
 //! - A failed `sync_data` or `sync_dir` is reported once and never retried here.
 //! - Bytes below the published end of a map never change, and the file is never cut below it; see [`Map`].
-//! - An open file stays usable when its name is changed or removed.
+//! - An open file stays usable when its name is changed or removed. On Windows [`Tolerant`] makes that possible.
 //! - In a process that was forked from the one that opened the disk, every change is refused, and no lock is
 //!   released.
 //! - A file with several hard links is only read, never opened for writing, because it also belongs to
 //!   another directory.
 
-mod access;
 mod atomic;
-mod claim;
 mod disk;
 mod ledger;
 mod lock;
 mod mmap;
 mod pool;
-mod record_lock;
 mod region;
 mod retry;
 mod snapshot;
@@ -33,6 +30,8 @@ mod snapshot;
 mod sim;
 #[cfg(test)]
 mod tests;
+mod tolerant;
+mod trash;
 mod watch;
 mod writer;
 
@@ -44,7 +43,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Arc;
 
 pub(crate) use atomic::{
-    check_sum, copy_range, detach, read_small, replace, replace_summed, with_sum, write_new,
+    check_sum, copy_range, cut, detach, read_small, replace, replace_summed, with_sum, write_new,
 };
 pub(crate) use disk::Disk;
 pub(crate) use ledger::Ledger;
@@ -53,6 +52,7 @@ pub(crate) use region::Region;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
 pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};
+pub(crate) use tolerant::Tolerant;
 pub(crate) use watch::{Changes, Watch};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,9 +113,9 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// its own, which takes time. The simulated disk returns an error instead, so that tests find code that
     /// relies on the copy.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>>;
-    /// Renames a file or directory. A file that already has the new name is replaced. In a container, a
-    /// directory of the image cannot be renamed, so its files are moved one by one; a crash can interrupt
-    /// that.
+    /// Renames a file or directory. A file that already has the new name is replaced. A directory of a
+    /// container's image cannot be renamed, nor one with open files on Windows, so its files are moved one by one; a
+    /// crash can interrupt that.
     fn rename(&self, from: &Path, to: &Path) -> Result<()>;
     /// Gives a file a second name, which must be free. Returns `false`, without having done anything, if this
     /// is not possible: the names are on different file systems, the file system has no hard links, or the
@@ -126,6 +126,11 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn remove_file(&self, path: &Path) -> Result<()>;
     /// Removes an empty directory, or a symbolic link to one.
     fn remove_dir(&self, dir: &Path) -> Result<()>;
+    /// Frees the space of removed files that were still mapped then, and are not any more. Returns their size. Only
+    /// Windows needs this.
+    fn empty_trash(&self) -> u64 {
+        0
+    }
     /// Makes the names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> Result<()>;
     /// Takes the exclusive lock of a directory, whose lock file is `path`. It is released when the guard is
@@ -141,6 +146,10 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn has_restarted_since(&self, written_ms: i64) -> bool {
         let _ = written_ms;
         true
+    }
+    /// Returns true if a mapped file cannot be cut, and if names such as `aux.log` are those of devices.
+    fn has_windows_rules(&self) -> bool {
+        false
     }
     /// Returns the user and the group that own the files of a locked directory, if this process cannot create
     /// files for them.
@@ -209,12 +218,22 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     /// Maps `len` bytes for reading. The file has at least `there` bytes and may grow into the others. Returns an
     /// error if the file is shorter than `there`, because then another program has cut it. Returns `None` if maps
     /// are not available (on the simulated disk, or if too many maps or too little address space are left): use
-    /// `read_at` then.
+    /// `read_at` then. Windows maps only whole files.
     fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>>;
     /// Returns whether this process has a map of the file, created through any handle of any store.
     fn is_mapped(&self) -> bool {
         false
     }
+}
+
+/// Returns true if Windows takes a file or directory with this name for a device. It looks at the part before the first
+/// dot.
+pub(crate) fn is_device_name(name: &str) -> bool {
+    let stem = name.split('.').next().unwrap_or_default().to_ascii_lowercase();
+    matches!(
+        stem.as_bytes(),
+        b"con" | b"prn" | b"aux" | b"nul" | [b'c', b'o', b'm', b'0'..=b'9'] | [b'l', b'p', b't', b'0'..=b'9']
+    )
 }
 
 /// Creates the error for a failed sync. It is never [`ErrorKind::Full`], whatever the errno, because data

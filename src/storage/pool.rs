@@ -13,18 +13,15 @@ use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::ops::{Bound, Deref};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags};
-use rustix::io::Errno;
-
-use super::access::AccessRules;
 use super::bad_file;
-use super::retry::retry;
+use super::retry::patiently;
 use super::writer::Writer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, Weak};
+use crate::sys::access::AccessRules;
+use crate::sys::{self, OpenMode, uninterrupted};
 
 /// What remains of an open file while its descriptor is closed.
 #[derive(Debug)]
@@ -181,18 +178,19 @@ impl Pool {
     }
 
     /// Opens a file for a new handle.
-    pub(super) fn open(&self, path: PathBuf, writable: bool, flags: OFlags) -> Result<Arc<Slot>> {
+    pub(super) fn open(&self, path: PathBuf, mode: OpenMode) -> Result<Arc<Slot>> {
+        let writable = mode != OpenMode::Read;
         let mut descriptors = self.descriptors.lock();
         let (file, id) = loop {
-            let file = self.open_file(&mut descriptors, &path, flags)?;
+            let file = self.open_file(&mut descriptors, &path, mode)?;
             match check(&path, &file, writable) {
                 // Another process replaced or removed the file after it was opened, so the name is looked up
                 // again.
-                Err(_) if !writable && file.metadata().is_ok_and(|meta| meta.nlink() == 0) => {}
+                Err(_) if !writable && sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
                 checked => break (file, checked?.0),
             }
         };
-        if flags.contains(OFlags::CREATE) {
+        if matches!(mode, OpenMode::Create | OpenMode::CreateNew) {
             self.access.give(&path, &file)?;
         }
         let path: Arc<Path> = path.into();
@@ -236,11 +234,12 @@ impl Pool {
     /// Reopens the descriptor of a slot. Returns an error if the name leads to another file by now.
     fn restore(&self, descriptors: &mut Descriptors, slot: &Arc<Slot>) -> Result<()> {
         let path = slot.path();
-        let mut file = self.open_file(descriptors, &path, flags_of(slot.writable))?;
+        let mode = if slot.writable { OpenMode::Write } else { OpenMode::Read };
+        let mut file = patiently(|| self.open_file(descriptors, &path, mode))?;
         let links = slot.check(&path, &file)?;
         if slot.writable && links > 1 {
             // The file got a second name after it was opened. From now on it can only be read and synced.
-            file = self.open_file(descriptors, &path, flags_of(false))?;
+            file = self.open_file(descriptors, &path, OpenMode::Read)?;
             slot.check(&path, &file)?;
         }
         slot.used.store(self.next_tick(), Ordering::Relaxed);
@@ -249,23 +248,20 @@ impl Pool {
         Ok(())
     }
 
-    fn open_file(&self, descriptors: &mut Descriptors, path: &Path, flags: OFlags) -> Result<File> {
+    fn open_file(&self, descriptors: &mut Descriptors, path: &Path, mode: OpenMode) -> Result<File> {
         let cap = self.cap();
         if descriptors.open.len() >= cap {
             // Closes several at a time, because finding the least recently used ones is slow.
             let over = descriptors.open.len() + 1 - cap;
             descriptors.close(over + cap / 16);
         }
-        let mut opened = open_raw(path, flags);
-        if let Err(Errno::MFILE | Errno::NFILE) = opened {
-            self.make_room(descriptors);
-            opened = open_raw(path, flags);
+        match open_raw(path, mode) {
+            Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => {
+                self.make_room(descriptors);
+                open_raw(path, mode)
+            }
+            opened => opened,
         }
-        opened.map_err(|errno| match errno {
-            Errno::LOOP => bad_file(path, "it is a symbolic link"),
-            Errno::ISDIR | Errno::NXIO => bad_file(path, "it is not a regular file"),
-            errno => Error::io(path, "open", &errno.into()),
-        })
     }
 
     /// Calls `call`, which needs a descriptor for a short time. If the process has none left, closes some and
@@ -314,7 +310,7 @@ impl Pool {
     pub(super) fn remove_file(&self, path: &Path) -> Result<()> {
         let mut descriptors = self.descriptors.lock();
         let removed = self.pin(&mut descriptors, path)?;
-        if let Err(error) = retry(|| rustix::fs::unlink(path)) {
+        if let Err(error) = uninterrupted(|| std::fs::remove_file(path)) {
             unpin(&removed);
             return Err(Error::io(path, "remove", &error));
         }
@@ -351,8 +347,8 @@ impl Pool {
             return Ok(());
         }
         let path = slot.path();
-        let is_lost = match std::fs::symlink_metadata(&path) {
-            Ok(found) => (found.dev(), found.ino()) != slot.id,
+        let is_lost = match sys::fs::info_of_name(&path) {
+            Ok(found) => found.id != slot.id,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         match is_lost {
@@ -418,50 +414,27 @@ impl Descriptors {
     }
 }
 
-/// Returns the flags for every open: it follows no symbolic links and does not block on pipes or devices.
-pub(super) fn flags_of(writable: bool) -> OFlags {
-    let access = if writable { OFlags::RDWR } else { OFlags::RDONLY };
-    access | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY
-}
-
-fn open_raw(path: &Path, flags: OFlags) -> rustix::io::Result<File> {
-    loop {
-        match rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR) {
-            Err(Errno::INTR) => {}
-            result => return result.map(File::from),
-        }
-    }
+fn open_raw(path: &Path, mode: OpenMode) -> Result<File> {
+    sys::fs::open(path, mode).map_err(|error| match sys::fs::wrong_kind(&error) {
+        Some(why) => bad_file(path, why),
+        None => Error::io(path, "open", &error),
+    })
 }
 
 fn rename_raw(from: &Path, to: &Path) -> Result<()> {
-    match retry(|| rustix::fs::rename(from, to)) {
-        Err(error) if error.kind() == io::ErrorKind::CrossesDevices && from.is_dir() => move_files(from, to),
-        renamed => renamed.map_err(|error| Error::io(from, "rename", &error)),
-    }
-}
-
-/// Moves a directory file by file, because a container cannot rename directories of its image.
-#[cold]
-fn move_files(from: &Path, to: &Path) -> Result<()> {
-    let failed = |error| Error::io(from, "rename", &error);
-    retry(|| rustix::fs::mkdir(to, Mode::RWXU)).map_err(failed)?;
-    for entry in std::fs::read_dir(from).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        retry(|| rustix::fs::rename(entry.path(), to.join(entry.file_name()))).map_err(failed)?;
-    }
-    retry(|| rustix::fs::rmdir(from)).map_err(failed)
+    uninterrupted(|| std::fs::rename(from, to)).map_err(|error| Error::io(from, "rename", &error))
 }
 
 /// Returns the device and inode of a file, and the number of its names. Returns an error if it is not a
 /// regular file, if it was removed, or if it was opened for writing and has several names: writing would
 /// change the file of another directory.
 fn check(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u64)> {
-    let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
-    if !meta.is_file() {
+    let info = sys::fs::info_of(file).map_err(|error| Error::io(path, "stat", &error))?;
+    if !info.is_file {
         return Err(bad_file(path, "it is not a regular file"));
     }
-    if meta.nlink() == 0 || writable && meta.nlink() > 1 {
-        return Err(bad_file(path, format!("it has {} hard links, but must have exactly one", meta.nlink())));
+    if info.links == 0 || writable && info.links > 1 {
+        return Err(bad_file(path, format!("it has {} hard links, but must have exactly one", info.links)));
     }
-    Ok(((meta.dev(), meta.ino()), meta.nlink()))
+    Ok((info.id, info.links))
 }

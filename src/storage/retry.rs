@@ -1,15 +1,45 @@
-//! System calls that a signal can interrupt.
+//! Repeats calls that Windows refuses while another program, such as a virus scanner, has the file open.
 
-use std::io;
+use std::io::ErrorKind::PermissionDenied;
+use std::time::Duration;
 
-use rustix::io::Errno;
+use crate::error::{Error, ErrorKind, Result};
+use crate::sys;
 
-/// Repeats a call that was interrupted by a signal.
-pub(super) fn retry<R>(mut call: impl FnMut() -> rustix::io::Result<R>) -> io::Result<R> {
-    loop {
+/// The pauses begin with 1 ms and double, so this many take about a second.
+pub(super) const PAUSES: u32 = 10;
+
+/// Returns true if a call may have failed because the file is open or mapped. Windows gives the same answer for some of
+/// these cases as for missing rights.
+pub(super) fn may_be_in_use(error: &Error) -> bool {
+    match error.kind() {
+        ErrorKind::Io { kind: PermissionDenied, op, .. } => !matches!(*op, "list" | "open directory"),
+        _ => error.is_in_use() && !is_mapped(error),
+    }
+}
+
+/// Returns true if a file could not be cut because it is mapped. Maps last long, so waiting does not help.
+pub(super) fn is_mapped(error: &Error) -> bool {
+    error.is_in_use() && matches!(error.kind(), ErrorKind::Io { op: "set length", .. })
+}
+
+/// Repeats `call` as long as its file is in use, after each of at most `pauses` pauses.
+pub(super) fn while_in_use<R>(
+    pauses: u32,
+    pause: impl Fn(Duration),
+    mut call: impl FnMut() -> Result<R>,
+) -> Result<R> {
+    for doublings in 0..pauses {
         match call() {
-            Err(Errno::INTR) => {}
-            result => return result.map_err(io::Error::from),
+            Err(error) if may_be_in_use(&error) => pause(Duration::from_millis(1 << doublings)),
+            result => return result,
         }
     }
+    call()
+}
+
+/// Like [`while_in_use`], for the real disk when it opens a handle for itself.
+#[inline]
+pub(super) fn patiently<R>(call: impl FnMut() -> Result<R>) -> Result<R> {
+    while_in_use(if sys::HAS_WINDOWS_RULES { PAUSES } else { 0 }, std::thread::sleep, call)
 }

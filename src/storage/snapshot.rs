@@ -154,6 +154,10 @@ impl Storage for SnapshotStorage {
         self.disk.has_restarted_since(written_ms)
     }
 
+    fn has_windows_rules(&self) -> bool {
+        self.disk.has_windows_rules()
+    }
+
     fn check_process(&self) -> Result<()> {
         self.disk.check_process()
     }

@@ -1,13 +1,13 @@
-//! Tests that run on the real disk and on both kinds of simulated disks.
+//! Tests that run on the real disk and on all kinds of simulated disks.
 
 use super::*;
 
 fn each(test: impl Fn(&dyn Storage, &Path)) {
     let dir = tempfile::tempdir().unwrap();
     test(&Disk::new(4), dir.path());
-    for sim in [SimDisk::new(1), SimDisk::in_memory()] {
+    for sim in [SimDisk::new(1), SimDisk::in_memory(), SimDisk::windows(1)] {
         sim.create_dir(Path::new("/store")).unwrap();
-        test(&sim, Path::new("/store"));
+        test(&Tolerant::above(sim), Path::new("/store"));
     }
 }
 
@@ -150,7 +150,10 @@ fn hard_links_share_a_file_until_one_is_opened_for_writing() {
         );
         assert_eq!(content(&*disk.open(&b, Open::Read).unwrap()), b"shared");
         disk.remove_file(&a).unwrap();
-        assert_eq!((content(&*first), disk.list(dir).unwrap()[0].links), (b"shared".to_vec(), 1));
+        assert_eq!(content(&*first), b"shared");
+        // Windows may count a removed name until its file is closed.
+        let _open = (!disk.has_windows_rules()).then_some(first);
+        assert_eq!(disk.list(dir).unwrap()[0].links, 1);
         disk.open(&b, Open::Write).unwrap().write_at(b"S", 0).unwrap();
         // Renaming a file over another one keeps the content of the renamed file.
         disk.open(&dir.join("c"), Open::New).unwrap();

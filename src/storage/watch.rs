@@ -1,4 +1,4 @@
-//! Waits until a directory changes. This uses inotify on Linux. On other systems, and if inotify is not
+//! Waits until a directory changes. This uses inotify on Linux and Android. On other systems, and if inotify is not
 //! available, the caller must check the directory at intervals.
 //!
 //! Invariants:
@@ -12,6 +12,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use crate::sync::{Condvar, Mutex};
+use crate::sys::Notifier;
 
 /// The result of [`Watch::wait`].
 #[derive(Debug, PartialEq, Eq)]
@@ -21,7 +22,6 @@ pub(crate) enum Changes {
     /// change.
     In(Vec<(i32, bool)>),
     /// Any directory may have changed, because the system has dropped reports.
-    #[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only Linux reports changes"))]
     Anywhere,
 }
 
@@ -62,97 +62,25 @@ impl Watch for Timer {
     }
 }
 
-/// Returns the best implementation that the system supports.
-pub(super) fn of_the_system() -> Box<dyn Watch> {
-    #[cfg(target_os = "linux")]
-    if let Ok(watch) = linux::Inotify::new() {
-        return Box::new(watch);
+impl Watch for Notifier {
+    fn watch(&self, dir: &Path) -> Option<i32> {
+        Notifier::watch(self, dir)
     }
-    Box::new(Timer::default())
+
+    fn wait(&self, timeout: Option<Duration>) -> Changes {
+        Notifier::wait(self, timeout).map_or(Changes::Anywhere, Changes::In)
+    }
+
+    fn wake(&self) {
+        Notifier::wake(self);
+    }
 }
 
-#[cfg(target_os = "linux")]
-mod linux {
-    use std::collections::HashMap;
-    use std::mem::MaybeUninit;
-    use std::os::fd::OwnedFd;
-    use std::path::Path;
-    use std::time::Duration;
-
-    use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
-    use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-
-    use super::{Changes, Watch};
-    use crate::sync::Mutex;
-
-    /// An inotify instance, and a descriptor that ends a wait.
-    #[derive(Debug)]
-    pub(super) struct Inotify {
-        events: OwnedFd,
-        wakes: OwnedFd,
-        /// Directories whose change was read, but not yet the event that ends their watch, and whether names
-        /// changed. Before that event, adding a watch would only return the old one, which is about to end.
-        ending: Mutex<HashMap<i32, bool>>,
-    }
-
-    impl Inotify {
-        pub(super) fn new() -> rustix::io::Result<Inotify> {
-            Ok(Inotify {
-                events: inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)?,
-                wakes: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)?,
-                ending: Mutex::default(),
-            })
-        }
-
-        fn drain(&self) -> Changes {
-            let mut changed = Vec::new();
-            let mut ending = self.ending.lock();
-            let mut buffer = [MaybeUninit::uninit(); 4_096];
-            let mut events = inotify::Reader::new(&self.events, &mut buffer);
-            // The loop ends with "would block". After any other error there are no events to read either.
-            while let Ok(event) = events.next() {
-                let (number, what) = (event.wd(), event.events());
-                if what.contains(ReadFlags::QUEUE_OVERFLOW) {
-                    ending.clear();
-                    return Changes::Anywhere;
-                }
-                if what.contains(ReadFlags::IGNORED) {
-                    changed.push((number, ending.remove(&number).unwrap_or(true)));
-                } else {
-                    ending.insert(number, !what.contains(ReadFlags::MODIFY));
-                }
-            }
-            Changes::In(changed)
-        }
-    }
-
-    impl Watch for Inotify {
-        fn watch(&self, dir: &Path) -> Option<i32> {
-            let flags = WatchFlags::MODIFY
-                | WatchFlags::CREATE
-                | WatchFlags::DELETE
-                | WatchFlags::MOVE
-                | WatchFlags::DELETE_SELF
-                | WatchFlags::MOVE_SELF
-                | WatchFlags::ONLYDIR
-                | WatchFlags::ONESHOT;
-            inotify::add_watch(&self.events, dir, flags).ok()
-        }
-
-        fn wait(&self, timeout: Option<Duration>) -> Changes {
-            // A timeout that is too long for the system means no timeout.
-            let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-            let mut both = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
-            // If this fails, for example by a signal, the caller checks for itself and waits again.
-            let _ = poll(&mut both, timeout.as_ref());
-            let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
-            self.drain()
-        }
-
-        fn wake(&self) {
-            // This fails only if the counter is at its maximum, and then the wait ends anyway.
-            let _ = rustix::io::write(&self.wakes, &1_u64.to_ne_bytes());
-        }
+/// Returns the best implementation that the system supports.
+pub(super) fn of_the_system() -> Box<dyn Watch> {
+    match Notifier::new() {
+        Some(notifier) => Box::new(notifier),
+        None => Box::new(Timer::default()),
     }
 }
 
@@ -160,9 +88,9 @@ mod linux {
 #[allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 mod tests {
     use super::*;
-    use std::os::unix::fs::FileExt;
     use std::sync::mpsc;
 
+    #[cfg(all(target_os = "linux", not(logstead_portable)))]
     const LONG: Option<Duration> = Some(Duration::from_secs(20));
     const NOW: Option<Duration> = Some(Duration::ZERO);
 
@@ -184,7 +112,7 @@ mod tests {
         }
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(logstead_portable)))]
     #[test]
     fn a_directory_can_be_watched_again_at_once() {
         let home = tempfile::tempdir().unwrap();
@@ -195,8 +123,8 @@ mod tests {
             scope.spawn(move || {
                 for len in goes {
                     // The second write happens while the report of the first one ends the watch.
-                    file.write_at(b"x", len - 2).unwrap();
-                    file.write_at(b"y", len - 1).unwrap();
+                    crate::sys::fs::write_at(file, b"x", len - 2).unwrap();
+                    crate::sys::fs::write_at(file, b"y", len - 1).unwrap();
                 }
             });
             for len in (2..40_000).step_by(2) {
@@ -217,7 +145,7 @@ mod tests {
         });
     }
 
-    #[cfg(target_os = "linux")]
+    #[cfg(all(target_os = "linux", not(logstead_portable)))]
     #[test]
     fn every_kind_of_change_is_reported_once_until_it_is_watched_again() {
         let home = tempfile::tempdir().unwrap();

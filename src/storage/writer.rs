@@ -9,14 +9,29 @@
 use std::path::{Path, PathBuf};
 
 use super::lock::{DirLock, Lost};
-use super::mmap::ForkMark;
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, AtomicBool, OnceLock, Ordering, Rank, RwLock, Weak};
+use crate::sys::WipedPage;
 
 const TAKEN: &str = "its lock file was removed, and another program has locked the directory since; close that \
                      program, then close this store and open it again";
 const MOVED: &str = "the directory was moved, deleted or replaced while it was open; restore it, or close the \
                      store and open it at its new place";
+
+/// Detects, by reading one byte, whether this process was forked from the one that created the mark.
+#[derive(Debug)]
+struct ForkMark {
+    page: Option<WipedPage>,
+    /// The process that created the mark. If there is no such page, its id is compared.
+    pid: u32,
+}
+
+impl ForkMark {
+    #[inline]
+    fn is_forked(&self) -> bool {
+        self.page.as_ref().map_or_else(|| std::process::id() != self.pid, WipedPage::is_wiped)
+    }
+}
 
 /// The locked directories of a disk, and whether it may still be written to.
 #[derive(Debug)]
@@ -32,7 +47,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new() -> Writer {
         Writer {
-            mark: ForkMark::new(),
+            mark: ForkMark { page: WipedPage::new(), pid: std::process::id() },
             locks: RwLock::ranked(Rank::DirLocks, Vec::new()),
             own: OnceLock::new(),
             is_over: AtomicBool::new(false),
@@ -47,10 +62,12 @@ impl Writer {
         locks.push(Arc::downgrade(lock));
     }
 
-    /// Stops checking the lock file at `path`. Called before the store removes it, so that it is not created
-    /// again.
+    /// Stops checking the lock file at `path`. Called before the store removes or renames a file, so that it is not
+    /// created again.
     pub(super) fn leave(&self, path: &Path) {
-        self.locks.write().retain(|lock| lock.upgrade().is_some_and(|lock| lock.path() != path));
+        if path.ends_with(super::LOCK_FILE) {
+            self.locks.write().retain(|lock| lock.upgrade().is_some_and(|lock| lock.path() != path));
+        }
     }
 
     /// Returns an error if this process may not write. Called before every write.
@@ -89,7 +106,7 @@ impl Writer {
         let why = match self.mark.is_forked() {
             true => format!(
                 "process {} opened the store before it forked this one; open the store after the fork",
-                self.mark.pid()
+                self.mark.pid
             ),
             false => TAKEN.to_owned(),
         };

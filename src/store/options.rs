@@ -12,7 +12,7 @@ use crate::error::{ErrorKind, Result};
 use crate::group::OffsetsRetention;
 use crate::log::GroupPositions;
 use crate::log::key_index::RUN_ENTRIES;
-use crate::storage::{Disk, SimDisk, Storage};
+use crate::storage::{Disk, SimDisk, Storage, Tolerant};
 use crate::sync::{Arc, UserClock};
 use crate::time::{Clock, SystemClock};
 use crate::types::ReadVisibility;
@@ -395,7 +395,7 @@ impl StoreOptions {
     pub(super) fn storage(&self) -> Arc<dyn Storage> {
         crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
-            Some(disk) => Arc::new(disk.clone()),
+            Some(disk) => Arc::new(Tolerant::above(disk.clone())),
             None => {
                 let disk = match self.max_open_files {
                     Some(files) => Disk::new(files),
@@ -418,6 +418,5 @@ impl StoreOptions {
 const MIN_OPEN_FILES: usize = 16;
 
 fn default_open_files() -> usize {
-    let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    usize::try_from(limit.unwrap_or(1_024) / 2).unwrap_or(512).max(MIN_OPEN_FILES)
+    usize::try_from(crate::sys::open_files_max().unwrap_or(1_024) / 2).unwrap_or(512).max(MIN_OPEN_FILES)
 }

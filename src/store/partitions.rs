@@ -14,7 +14,7 @@ use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::LogEnv;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
-use crate::storage::{Open, read_small, write_new};
+use crate::storage::{Open, is_device_name, read_small, write_new};
 use crate::sync::{OnceLock, in_parallel};
 use crate::topic::catalog::TopicId;
 use crate::types::TopicName;
@@ -44,6 +44,16 @@ pub(super) fn make_partitions(
         }
     })?;
     env.storage.sync_dir(&env.root)
+}
+
+/// Returns an error if the system cannot hold directories for a topic of this name.
+pub(super) fn check_name(env: &LogEnv, name: &TopicName) -> Result<()> {
+    if env.storage.has_windows_rules() && is_device_name(&format!("{name}-0")) {
+        let why = "Windows takes the part before its first dot for the name of a device; use \"-\" or \"_\" in place \
+                   of that dot";
+        return Err(ErrorKind::InvalidTopic { topic: name.to_string(), why }.into());
+    }
+    Ok(())
 }
 
 /// Returns an error if a directory with the name of a new partition contains unknown records.

@@ -264,6 +264,7 @@ impl StoreInner {
         if self.topics.contains(name.as_str()) {
             return Err(ErrorKind::TopicExists { topic: name.to_string() }.into());
         }
+        dirs::check_name(&self.env, name)?;
         if catalog.topics.get(name).is_some_and(|entry| entry.state == TopicState::Deleting) {
             self.finish_deletion(catalog, name)?;
         }

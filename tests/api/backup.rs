@@ -556,10 +556,14 @@ fn only_an_empty_directory_or_a_checkpoint_of_this_store_is_written_to() {
     refused(at("data/t-0"), "it is inside the store");
     refused(at("data/a/b"), "it is inside the store");
     refused(at("full/../data/new"), "it is inside the store");
-    refused(at("nowhere/../data/new"), "after a directory that does not exist");
-    std::os::unix::fs::symlink(at("data"), at("link")).unwrap();
-    refused(at("link"), "it is inside the store");
-    refused(at("link/t-0/x"), "it is inside the store");
+    // Windows resolves dots before it looks at the disk, and allows symbolic links only to administrators.
+    #[cfg(unix)]
+    {
+        refused(at("nowhere/../data/new"), "after a directory that does not exist");
+        std::os::unix::fs::symlink(at("data"), at("link")).unwrap();
+        refused(at("link"), "it is inside the store");
+        refused(at("link/t-0/x"), "it is inside the store");
+    }
     std::fs::write(at("full/letter"), "dear").unwrap();
     refused(at("full"), "it contains \"letter\"");
     refused(home.path().to_owned(), "is not a checkpoint");
@@ -678,6 +682,7 @@ fn a_poisoned_partition_keeps_its_older_copy_and_no_other() {
     assert!(options().verify(COPY).unwrap().is_sound());
 }
 
+#[cfg(unix)]
 #[test]
 fn segments_are_copied_to_another_file_system() {
     let shm = Path::new("/dev/shm");

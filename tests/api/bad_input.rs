@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+#[cfg(unix)]
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -401,10 +402,13 @@ fn a_second_store_of_this_process_is_refused() {
     assert_eq!(tree(&bench.dir()), before);
     bench.still_works();
     // A symbolic link to the same directory is refused too.
-    let link = bench.home.path().join("link");
-    symlink(bench.dir(), &link).unwrap();
-    refused(Store::open(&link), is!(ErrorKind::Locked { .. }), &[".lock"]);
-    bench.still_works();
+    #[cfg(unix)]
+    {
+        let link = bench.home.path().join("link");
+        symlink(bench.dir(), &link).unwrap();
+        refused(Store::open(&link), is!(ErrorKind::Locked { .. }), &[".lock"]);
+        bench.still_works();
+    }
     let (_home, dir) = bench.closed();
     still_works(&Store::open(dir).unwrap());
 }
@@ -638,6 +642,7 @@ fn a_directory_in_place_of_a_log_damages_only_its_partition() {
     );
 }
 
+#[cfg(unix)]
 #[test]
 fn a_log_that_is_a_link_is_never_followed() {
     let home = tempfile::tempdir().unwrap();
@@ -677,6 +682,7 @@ fn a_partition_that_is_missing_is_not_made_empty() {
     still_works(&store);
 }
 
+#[cfg(unix)]
 #[test]
 fn links_in_place_of_small_files_are_never_followed() {
     for name in [

@@ -115,6 +115,7 @@ fn what_is_no_export_or_does_not_fit_is_refused() {
     assert_eq!(shell.stored("copy"), []);
 }
 
+#[cfg(unix)]
 #[test]
 fn an_import_continues_after_a_full_disk_even_if_its_records_were_deleted() {
     let shell = Shell::new();

@@ -197,6 +197,7 @@ fn a_table_keeps_its_header_over_restarts_and_rotations() {
     assert_has(&follower.wait().err, &["the new file begins with \"dan, e\"", "--no-header"]);
 }
 
+#[cfg(unix)]
 #[test]
 fn the_position_outlasts_a_full_disk_deleted_records_and_more_partitions() {
     let shell = Shell::new();

@@ -70,6 +70,7 @@ impl Shell {
     }
 
     /// Runs a script in which `$L` is the command.
+    #[cfg(unix)]
     pub(crate) fn script(&self, script: &str) -> Ran {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]).current_dir(self.dir.path()).env("LOGSTEAD_DIR", "data").env("TZ", "UTC");

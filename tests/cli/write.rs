@@ -103,6 +103,7 @@ fn a_row_can_be_as_large_as_its_topic_allows() {
     assert!(shell.values("t") == [line.as_str(); 2]);
 }
 
+#[cfg(unix)]
 #[test]
 fn a_pipe_that_is_named_as_a_file_is_stored_whole() {
     let shell = Shell::new();
@@ -110,6 +111,7 @@ fn a_pipe_that_is_named_as_a_file_is_stored_whole() {
     assert_eq!((ran.code, shell.stored("t").len()), (0, 1_000), "{}", ran.err);
 }
 
+#[cfg(unix)]
 #[test]
 fn endless_and_oversized_input_is_refused_within_512_mib() {
     let shell = Shell::new();
@@ -160,6 +162,7 @@ fn a_table_on_standard_input_is_stored_as_it_arrives() {
     }
 }
 
+#[cfg(unix)]
 #[test]
 fn endless_standard_input_ends_when_the_store_takes_no_more() {
     let shell = Shell::new();

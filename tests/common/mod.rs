@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use logstead::{
-    Acks, Compression, Durability, ManualClock, Partition, ProducerConfig, Record, Result, Store,
+    Acks, Compression, Durability, ManualClock, Partition, ProducerConfig, Record, Result, SimDisk, Store,
     StoreOptions, TopicConfig,
 };
 
@@ -107,8 +107,13 @@ pub(crate) fn codecs() -> Vec<Compression> {
     all.into_iter().filter(|codec| codec.is_built()).collect()
 }
 
+/// A disk for crash tests. With `LOGSTEAD_WINDOWS` it has the rules of Windows.
+pub(crate) fn crash_disk(seed: u64) -> SimDisk {
+    if std::env::var_os("LOGSTEAD_WINDOWS").is_some() { SimDisk::windows(seed) } else { SimDisk::new(seed) }
+}
+
 /// The size of all files at one moment.
-pub(crate) fn used(disk: &logstead::SimDisk) -> u64 {
+pub(crate) fn used(disk: &SimDisk) -> u64 {
     let disk = disk.kill();
     disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
 }
@@ -249,7 +254,7 @@ pub(crate) fn ran_alone(test: impl Fn()) -> bool {
     true
 }
 
-/// Runs the test `writer` in another process, with these environment variables. Kills it with SIGKILL shortly after
+/// Runs the test `writer` in another process, with these environment variables. Kills it shortly after
 /// it has written `bytes` bytes after [`CHILD_BEGINS`].
 pub(crate) fn run_and_kill(
     writer: impl Fn(),

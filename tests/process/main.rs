@@ -14,6 +14,7 @@ mod archive;
 mod backup_beside;
 mod follow_kill;
 mod fork;
+mod in_use;
 mod jobs;
 mod kill;
 mod many_stores;

@@ -1,5 +1,6 @@
 //! A store with more partitions than the process may have open files. The test runs in a process of its own,
 //! because the limit applies to the whole process.
+#![cfg(target_os = "linux")]
 
 use logstead::{Acks, Durability, Maintenance, ProducerConfig, Record, Store, TopicConfig};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

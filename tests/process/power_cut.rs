@@ -1,5 +1,6 @@
 //! The programs that `tests/process/power_cut.py` runs. One writes records and stores the number of acknowledged ones
 //! in a file. The other checks the store after a power cut or a failed sync of a real file system.
+#![cfg(target_os = "linux")]
 
 use std::os::unix::fs::FileExt;
 

@@ -63,6 +63,7 @@ fn after_a_flush_descriptors_are_bounded_whatever_the_number_of_partitions() {
 }
 
 /// The distinct modes of the files and of the directories in a store, and their distinct owners.
+#[cfg(unix)]
 fn kept_as(dir: &std::path::Path) -> (Vec<u32>, Vec<u32>, Vec<(u32, u32)>) {
     use std::os::unix::fs::MetadataExt;
     let (mut files, mut dirs, mut owners) = (vec![], vec![], vec![]);
@@ -97,6 +98,7 @@ fn write_some(store: Store) {
     store.close().unwrap();
 }
 
+#[cfg(unix)]
 #[test]
 fn all_files_have_the_mode_that_is_set_and_keep_it() {
     if ran_alone(all_files_have_the_mode_that_is_set_and_keep_it) {
@@ -122,6 +124,7 @@ fn all_files_have_the_mode_that_is_set_and_keep_it() {
     }
 }
 
+#[cfg(unix)]
 #[test]
 fn files_that_root_writes_get_the_owner_of_the_existing_ones() {
     if ran_alone(files_that_root_writes_get_the_owner_of_the_existing_ones) {

@@ -7,7 +7,7 @@ use logstead::events::{Aggregates, Command, EventType, Events, Query, TypedAggre
 use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Random, cases, in_parallel, manual, seed, telling};
+use crate::common::{Random, cases, crash_disk, in_parallel, manual, seed, telling};
 use crate::tasks::poll;
 
 #[derive(Serialize, Deserialize)]
@@ -81,7 +81,7 @@ fn run(disk: &SimDisk, random: &mut Random, requests: u64) -> Vec<(u64, Range<Of
 #[test]
 fn each_request_happens_once_whichever_futures_are_dropped_and_whenever_the_power_is_cut() {
     let (seed, requests) = (seed(), cases(15, 60));
-    let disk = SimDisk::new(seed);
+    let disk = crash_disk(seed);
     let acknowledged = run(&disk, &mut Random(seed), requests);
     let points = disk.crash_points();
     assert!(!acknowledged.is_empty());

@@ -11,8 +11,8 @@ use logstead::{
 };
 
 use crate::common::{
-    self, Random, append_one, check, check_polled, different_states, in_parallel, manual, producer_config,
-    seed, soak, telling, topic_config, value,
+    self, Random, append_one, check, check_polled, crash_disk, different_states, in_parallel, manual,
+    producer_config, seed, soak, telling, topic_config, value,
 };
 
 const RECORDS: u64 = 108;
@@ -35,7 +35,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, durability: Durability) -> Run {
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         Run {
             seed,
             durability,

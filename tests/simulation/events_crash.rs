@@ -11,7 +11,9 @@ use std::time::Duration;
 use logstead::events::{Append, Event, Events, Expected, Query};
 use logstead::{Durability, ErrorKind, ManualClock, Offset, SimDisk, Store, TopicConfig};
 
-use crate::common::{CHILD_BEGINS, Random, in_parallel, manual, run_and_kill, seed, soak, telling};
+use crate::common::{
+    CHILD_BEGINS, Random, crash_disk, in_parallel, manual, run_and_kill, seed, soak, telling,
+};
 
 const DIR: &str = "LOGSTEAD_EVENTS_DIR";
 const LIFE: &str = "LOGSTEAD_EVENTS_LIFE";
@@ -120,7 +122,7 @@ fn open(clock: &ManualClock, disk: &SimDisk) -> (Store, Events) {
 }
 
 fn run(seed: u64, commands: u64) -> Run {
-    let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+    let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
     let (store, events) = open(&clock, &disk);
     disk.record_states(true);
     let acknowledged = Mutex::new(Vec::new());

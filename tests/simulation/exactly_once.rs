@@ -13,7 +13,9 @@ use logstead::{
     Record, SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{self, Random, in_parallel, manual, producer_config, prove, seed, soak, telling, value};
+use crate::common::{
+    self, Random, crash_disk, in_parallel, manual, producer_config, prove, seed, soak, telling, value,
+};
 
 const DIR: &str = "/data";
 const PARTITIONS: u64 = 2;
@@ -57,7 +59,7 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let mut random = Random(seed);
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         let durability = if random.one_in(2) { Durability::Disk } else { Durability::PageCache };
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let config = TopicConfig::default().durability(durability).segment_bytes(2_000).retention_ms(None);
@@ -344,7 +346,7 @@ fn a_file_that_is_sent_again_after_any_crash_is_stored_once() {
         }
         producer.close()
     };
-    let sim = SimDisk::new(seed());
+    let sim = crash_disk(seed());
     let clock = ManualClock::new(1_700_000_000_000);
     let store = manual(&clock).disk(&sim).open(DIR).unwrap();
     store.create_topic("lines", TopicConfig::default().segment_bytes(600)).unwrap();
@@ -370,7 +372,7 @@ fn a_file_that_is_sent_again_after_any_crash_is_stored_once() {
 /// moment of the deletion.
 #[test]
 fn last_offset_survives_retention_and_power_cuts() {
-    let (sim, clock) = (SimDisk::new(seed()), ManualClock::new(1_700_000_000_000));
+    let (sim, clock) = (crash_disk(seed()), ManualClock::new(1_700_000_000_000));
     let store = manual(&clock).disk(&sim).open(DIR).unwrap();
     let config = TopicConfig::default().segment_bytes(600).retention_ms(3_600_000);
     store.create_topic("lines", config).unwrap();
@@ -402,7 +404,7 @@ fn last_offset_survives_retention_and_power_cuts() {
 #[test]
 fn a_writer_retries_failed_batches_without_storing_any_twice() {
     for nth in 1..12 {
-        let (disk, clock) = (SimDisk::new(nth), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(nth), ManualClock::new(1_700_000_000_000));
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let topic = store.create_topic("t", TopicConfig::default().segment_bytes(2_000)).unwrap();
         let partition = topic.partition(0).unwrap();
@@ -450,7 +452,7 @@ fn stored(store: &Store, topic: &str) -> Vec<String> {
 fn send_refuses_a_record_that_can_never_be_stored_and_the_name_continues() {
     let codecs = [Compression::None, Compression::Lz4, Compression::Zstd];
     for codec in codecs.into_iter().filter(|codec| codec.is_built()) {
-        let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(1), ManualClock::new(1_700_000_000_000));
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         store.create_topic("t", TopicConfig::default().max_message_bytes(2_000)).unwrap();
         let mut noise = vec![b'n'; 5];
@@ -487,7 +489,7 @@ fn send_refuses_a_record_that_can_never_be_stored_and_the_name_continues() {
 
 #[test]
 fn after_a_lost_record_a_named_producer_is_stopped_until_it_is_opened_again() {
-    let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+    let (disk, clock) = (crash_disk(1), ManualClock::new(1_700_000_000_000));
     let store = manual(&clock).disk(&disk).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
     let open =
@@ -545,7 +547,7 @@ fn import(store: &Store, lines: &[String], new_way: bool) -> logstead::Result<()
 fn a_name_stores_nothing_twice_after_its_topic_got_more_partitions() {
     let lines: Vec<String> = (0..60).map(|number| format!("line {number}")).collect();
     for restarted in [false, true] {
-        let (mut disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+        let (mut disk, clock) = (crash_disk(1), ManualClock::new(1_700_000_000_000));
         let mut store = manual(&clock).disk(&disk).open(DIR).unwrap();
         store.create_topic("lines", TopicConfig::default().partitions(2)).unwrap();
         let grow = |store: &Store, partitions| {
@@ -602,7 +604,7 @@ fn a_name_stores_nothing_twice_when_its_topic_gets_more_partitions_while_it_send
     let lines: Vec<String> = (0..20).map(|number| format!("line {number}")).collect();
     let moments = [Grown::BeforeItAsks, Grown::BeforeItSends, Grown::WhileItIsHeld, Grown::WhenItIsFlushed];
     for (grown, sent) in moments.into_iter().flat_map(|grown| (1..=10).map(move |sent| (grown, sent))) {
-        let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(1), ManualClock::new(1_700_000_000_000));
         let mut store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let topic = store.create_topic("lines", TopicConfig::default().partitions(2)).unwrap();
         let producer = store.producer_with(producer_config(Acks::All).producer_name("import")).unwrap();

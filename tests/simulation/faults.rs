@@ -10,8 +10,8 @@ use logstead::{
 };
 
 use crate::common::{
-    self, Random, append_one, check, in_parallel, manual, producer_config, prove, seed, soak, telling,
-    topic_config, value,
+    self, Random, append_one, check, crash_disk, in_parallel, manual, producer_config, prove, seed, soak,
+    telling, topic_config, value,
 };
 
 const DIR: &str = "/data";
@@ -37,7 +37,7 @@ impl Run {
     fn new(seed: u64) -> Run {
         Run {
             seed,
-            disk: SimDisk::new(seed),
+            disk: crash_disk(seed),
             clock: ManualClock::new(1_700_000_000_000),
             sent: 0,
             acked: BTreeMap::new(),

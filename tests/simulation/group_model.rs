@@ -13,7 +13,7 @@ use logstead::{
     TopicConfig, TopicPartition,
 };
 
-use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
 
 const DIR: &str = "/data";
 const PARTITIONS: usize = 32;
@@ -65,7 +65,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         store.create_topic("t", TopicConfig::default().partitions(PARTITIONS as u32)).unwrap();
         World {

@@ -32,3 +32,4 @@ mod rot;
 mod streams_crash;
 mod transaction_faults;
 mod window;
+mod windows;

@@ -14,7 +14,8 @@ use logstead::{
 };
 
 use crate::common::{
-    self, Random, in_parallel, manual, producer_config, prove, seed, soak, telling, topic_config, value,
+    self, Random, crash_disk, in_parallel, manual, producer_config, prove, seed, soak, telling, topic_config,
+    value,
 };
 
 const DIR: &str = "/data";
@@ -66,7 +67,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         let threads = seed.is_multiple_of(5);
         let store = options(threads, &clock).disk(&disk).open(DIR).unwrap();
         for (topic, durability) in TOPICS {

@@ -12,7 +12,7 @@ use logstead::{
     Acks, CrashPoint, Durability, ManualClock, Partition, Record, RecoveryEvent, SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{self, Random, in_parallel, manual, seed, soak, telling, value};
+use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling, value};
 
 const DIR: &str = "/s/data";
 const HOUR: u64 = 3_600_000;
@@ -40,7 +40,7 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, durability: Durability) -> Run {
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         Run { seed, durability, disk, clock, sent: Vec::new(), marks: Vec::new() }
     }
 

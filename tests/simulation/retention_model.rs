@@ -10,7 +10,7 @@ use logstead::{
     TopicConfig,
 };
 
-use crate::common::{self, Random, in_parallel, manual, prove, seed, soak, telling, value};
+use crate::common::{self, Random, crash_disk, in_parallel, manual, prove, seed, soak, telling, value};
 
 const DIR: &str = "/data";
 const NOW: u64 = 1_700_000_000_000;
@@ -63,7 +63,7 @@ struct World {
 
 impl World {
     fn new(seed: u64) -> World {
-        let (disk, clock) = (SimDisk::new(seed), ManualClock::new(NOW));
+        let (disk, clock) = (crash_disk(seed), ManualClock::new(NOW));
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let model = || Model {
             records: Vec::new(),

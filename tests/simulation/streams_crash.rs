@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use logstead::stream::{AppConfig, Builder, JoinWithin, Running, Tumbling, Windowed};
-use logstead::{IsolationLevel, Record, SimDisk, Store, TopicConfig};
+use logstead::{IsolationLevel, Record, Store, TopicConfig};
 
-use crate::common::{Random, in_parallel, seed, soak, telling};
+use crate::common::{Random, crash_disk, in_parallel, seed, soak, telling};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 const DIR: &str = "/data";
@@ -78,7 +78,7 @@ fn left(store: &Store) -> String {
 /// how many operations the last start needed.
 fn run(seed: u64, interruptions: &[u64]) -> (Outcome, u64) {
     let mut random = Random(seed);
-    let mut disk = SimDisk::new(seed);
+    let mut disk = crash_disk(seed);
     let mut store = Store::options().disk(&disk).open(DIR).unwrap();
     for topic in ["left", "right", "counts", "pairs"] {
         store.create_topic(topic, TopicConfig::keep_all().partitions(2)).unwrap();

@@ -9,7 +9,7 @@ use logstead::{
     SimDisk, Store, TopicConfig,
 };
 
-use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
 
 const TOPICS: [&str; 2] = ["a", "b"];
 const ALL_TOPICS: [&str; 4] = ["a", "b", "__transaction_state", "__consumer_offsets"];
@@ -36,7 +36,7 @@ impl Run {
 
     fn new(seed: u64) -> Run {
         let clock = ManualClock::new(1_700_000_000_000);
-        let mut run = Run { random: Random(seed), clock, disk: SimDisk::new(seed), outcomes: Vec::new() };
+        let mut run = Run { random: Random(seed), clock, disk: crash_disk(seed), outcomes: Vec::new() };
         let store = run.open(&run.disk);
         for topic in TOPICS {
             let durability = if run.random.one_in(3) { Durability::PageCache } else { Durability::Disk };

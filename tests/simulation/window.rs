@@ -10,7 +10,7 @@ use logstead::{
     TopicConfig,
 };
 
-use crate::common::seed;
+use crate::common::{crash_disk, seed};
 
 /// Twice the amount at which a sync starts, and two batches of the largest size.
 const WINDOW: u64 = 2 * (8 << 20) + 2 * 1_048_588;
@@ -97,7 +97,7 @@ fn check_prefixes(partition: &Partition) {
 #[test]
 fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
     let seed = seed();
-    let disk = SimDisk::new(seed);
+    let disk = crash_disk(seed);
     disk.set_sync_time(Duration::from_millis(100));
     let store = Store::options().disk(&disk).maintenance(Maintenance::Threads).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();

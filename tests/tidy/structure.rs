@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use super::{Blank, blank, module_of, positions, rust_files, without_tests};
+use super::{Blank, blank, module_of, name_in, positions, rust_files, without_tests};
 
 /// The path of a module or an item, from the root of its crate.
 type ItemPath = Vec<String>;
@@ -13,9 +13,9 @@ type ItemPath = Vec<String>;
 fn modules() -> BTreeMap<ItemPath, String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let read = |file: &Path| {
-        let name = file.strip_prefix(root).unwrap().to_str().unwrap();
+        let name = name_in(root, file);
         let path: ItemPath =
-            module_of(name).into_iter().filter(|part| *part != "main").map(str::to_owned).collect();
+            module_of(&name).into_iter().filter(|part| *part != "main").map(str::to_owned).collect();
         let code = without_tests(&blank(&fs::read_to_string(file).unwrap(), Blank::StringsAndComments));
         (!path.iter().any(|part| part == "tests")).then_some((path, code))
     };

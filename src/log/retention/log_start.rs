@@ -279,6 +279,9 @@ impl<'l> Retention<'l> {
             bytes: segments_to_remove.iter().map(|segment| segment.written()).sum(),
         };
         self.log.counters.deleted.add(0, gone.bytes);
+        // This drops the maps of the segments, unless readers have them.
+        drop(segments_to_remove);
+        self.log.env.storage.empty_trash();
         (gone, removed.and(synced))
     }
 

@@ -1,7 +1,6 @@
 use super::*;
 use crate::error::ErrorKind;
 use std::cell::Cell;
-use std::os::unix::fs::PermissionsExt;
 
 fn content(file: &dyn File) -> Vec<u8> {
     let mut bytes = vec![0; file.len().unwrap() as usize];
@@ -10,6 +9,7 @@ fn content(file: &dyn File) -> Vec<u8> {
     bytes
 }
 
+#[cfg(unix)]
 fn refused(result: Result<Arc<dyn File>>, named: &Path) {
     match result.unwrap_err().kind() {
         ErrorKind::BadFile { file, .. } => assert_eq!(file, named),
@@ -26,11 +26,11 @@ fn fifty_files_share_four_descriptors() {
     for (i, file) in files.iter().enumerate() {
         file.write_at(format!("file {i}").as_bytes(), 0).unwrap();
         file.sync_data().unwrap();
-        assert!(disk.pool.open_count() <= 4);
+        assert!(disk.raw.pool.open_count() <= 4);
     }
     for (i, file) in files.iter().enumerate().rev() {
         assert_eq!(content(&**file), format!("file {i}").as_bytes());
-        assert!(disk.pool.open_count() <= 4);
+        assert!(disk.raw.pool.open_count() <= 4);
     }
     // The descriptors of files 40 to 49 are closed, and some of the names change now.
     disk.rename(&path(40), &path(100)).unwrap();
@@ -50,9 +50,9 @@ fn fifty_files_share_four_descriptors() {
     }
     assert_eq!(std::fs::read(new.join("x")).unwrap(), b"File 44");
     assert_eq!(std::fs::read(path(42)).unwrap(), b"File 41");
-    assert!(disk.pool.open_count() <= 4 + 2, "only the two without a name stay beside them");
+    assert!(disk.raw.pool.open_count() <= 4 + 2, "only the two without a name stay beside them");
     drop(files);
-    assert_eq!((disk.pool.open_count(), disk.pool.name_count()), (0, 0));
+    assert_eq!((disk.raw.pool.open_count(), disk.raw.pool.name_count()), (0, 0));
 }
 
 #[test]
@@ -63,10 +63,10 @@ fn files_with_unsynced_data_stay_open() {
     let dirty: Vec<_> = ["a", "b", "c", "d"].map(open).into();
     dirty.iter().for_each(|file| file.write_at(b"x", 0).unwrap());
     let clean: Vec<_> = ["e", "f", "g"].map(|n| disk.open(&dir.path().join(n), Open::New).unwrap()).into();
-    assert_eq!(disk.pool.open_count(), 4 + 1);
+    assert_eq!(disk.raw.pool.open_count(), 4 + 1);
     dirty.iter().for_each(|file| file.sync_data().unwrap());
     assert_eq!(clean[0].len().unwrap(), 0);
-    assert!(disk.pool.open_count() <= 2);
+    assert!(disk.raw.pool.open_count() <= 2);
 }
 
 #[test]
@@ -113,9 +113,10 @@ fn many_threads_share_few_descriptors() {
     });
     files.iter().for_each(|file| file.sync_data().unwrap());
     drop(files);
-    assert_eq!((disk.pool.open_count(), disk.pool.name_count()), (0, 0));
+    assert_eq!((disk.raw.pool.open_count(), disk.raw.pool.name_count()), (0, 0));
 }
 
+#[cfg(unix)]
 #[test]
 fn links_and_devices_are_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
@@ -123,7 +124,7 @@ fn links_and_devices_are_refused_by_name() {
     let at = |name: &str| dir.path().join(name);
     std::fs::write(at("target"), b"precious").unwrap();
     std::os::unix::fs::symlink(at("target"), at("soft")).unwrap();
-    rustix::fs::mknodat(rustix::fs::CWD, at("pipe"), rustix::fs::FileType::Fifo, Mode::RWXU, 0).unwrap();
+    assert!(std::process::Command::new("mkfifo").arg(at("pipe")).status().unwrap().success());
     for how in [Open::Read, Open::Write, Open::Truncate] {
         for name in ["soft", "pipe"] {
             refused(disk.open(&at(name), how), &at(name));
@@ -152,6 +153,7 @@ fn writes_to_one_hard_link_do_not_change_the_others() {
     }
 }
 
+#[cfg(unix)]
 #[test]
 fn after_losing_its_directory_a_disk_refuses_writes_and_syncs() {
     let dir = tempfile::tempdir().unwrap();
@@ -181,13 +183,14 @@ fn after_losing_its_directory_a_disk_refuses_writes_and_syncs() {
     // If another program locks the new lock file first, the store may not write any more.
     std::fs::remove_file(&lock).unwrap();
     let other = StdFile::create(&lock).unwrap();
-    rustix::fs::flock(&other, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    assert_eq!(sys::lock::try_lock(&other).unwrap(), sys::Locking::Taken);
     refused(file.sync_data(), "another program");
     drop(other);
     refused(file.write_at(b"late", 0), "another program");
     assert_eq!(content(&*file), b"ours");
 }
 
+#[cfg(unix)]
 #[test]
 fn a_link_to_a_directory_is_removed_with_its_target() {
     let dir = tempfile::tempdir().unwrap();
@@ -207,6 +210,7 @@ fn a_link_to_a_directory_is_removed_with_its_target() {
     assert_eq!(disk.list(&at("data")).unwrap().len(), 1);
 }
 
+#[cfg(unix)]
 #[test]
 fn a_directory_of_a_containers_image_can_be_renamed() {
     let dir = tempfile::tempdir().unwrap();
@@ -253,8 +257,10 @@ fn a_file_that_gets_a_second_name_is_reopened_for_reading_only() {
     assert_eq!(std::fs::read(at("b")).unwrap(), b"sealed");
 }
 
+#[cfg(unix)]
 #[test]
 fn files_and_directories_are_private() {
+    use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let disk = Disk::new(4);
     disk.create_dir(&dir.path().join("d/e")).unwrap();
@@ -295,6 +301,19 @@ fn the_number_of_maps_is_limited() {
 }
 
 #[test]
+fn a_map_that_would_take_too_much_address_space_is_not_made() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = Disk::new(1).open(&dir.path().join("a"), Open::New).unwrap();
+    const LEN: u64 = 100 << 20;
+    file.set_len(LEN).unwrap();
+    let maps: Vec<_> = (0..3).filter_map(|_| file.map(LEN, LEN).unwrap()).collect();
+    let is_small = cfg!(any(target_pointer_width = "32", logstead_portable));
+    assert!(if is_small { (1..=2).contains(&maps.len()) } else { maps.len() == 3 }, "{}", maps.len());
+    drop(maps);
+    assert!(file.map(LEN, LEN).unwrap().is_some());
+}
+
+#[test]
 fn short_and_interrupted_writes_are_continued_and_none_is_an_error() {
     let (out, calls) = (Cell::new(Vec::<u8>::new()), Cell::new(0u64));
     let write = |iov: &[IoSlice<'_>], at: u64| {
@@ -304,7 +323,7 @@ fn short_and_interrupted_writes_are_continued_and_none_is_an_error() {
         assert!(iov.len() <= PARTS_PER_CALL);
         if calls.get() % 3 == 0 {
             out.set(sofar);
-            return Err(Errno::INTR);
+            return Err(io::ErrorKind::Interrupted.into());
         }
         let before = sofar.len();
         sofar.extend(iov.iter().flat_map(|s| s.iter().copied()).take(7));
@@ -336,6 +355,7 @@ fn errors_name_the_file_where_it_is_now() {
 }
 
 /// Not a test: this is the program of the child process in `without_free_descriptors_the_pool_closes_some`.
+#[cfg(unix)]
 #[test]
 fn child() {
     let Ok(dir) = std::env::var("LOGSTEAD_TEST_EMFILE") else { return };
@@ -365,6 +385,7 @@ fn child() {
     drop(taken);
 }
 
+#[cfg(unix)]
 #[test]
 fn without_free_descriptors_the_pool_closes_some() {
     let dir = tempfile::tempdir().unwrap();

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use crate::sys::code;
+
 /// The kind of operation that fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -45,10 +47,10 @@ pub enum FaultKind {
 impl FaultKind {
     pub(super) fn error(self) -> io::Error {
         io::Error::from_raw_os_error(match self {
-            FaultKind::NoSpace => 28,
-            FaultKind::Io => 5,
-            FaultKind::TooManyFiles => 24,
-            FaultKind::ReadOnly => 30,
+            FaultKind::NoSpace => code::NO_SPACE,
+            FaultKind::Io => code::DEVICE_FAILED[0],
+            FaultKind::TooManyFiles => code::TOO_MANY_FILES[0],
+            FaultKind::ReadOnly => code::READ_ONLY,
         })
     }
 }

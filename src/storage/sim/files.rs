@@ -3,6 +3,7 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use super::SimDisk;
 use super::fault::{FaultKind, FaultOp};
@@ -10,10 +11,24 @@ use super::image::Image;
 use super::inner::SimInner;
 use super::state::{Child, FileOp, fail, parts};
 use crate::error::{Error, ErrorKind, Result};
+use crate::storage::tolerant::RawStorage;
 use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, bad_file, sync_error};
 use crate::sync::{Arc, Mutex};
 
 const FILE_BYTES_MAX: u64 = 1 << 36;
+
+impl RawStorage for SimDisk {
+    fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>> {
+        let inner = self.0.lock();
+        Ok(inner.state.find(path, "stat")?.map(|child| match child {
+            Child::File(id) => (EntryKind::File, inner.image(id).map_or(0, Image::len)),
+            Child::Dir(_) => (EntryKind::Directory, 0),
+        }))
+    }
+
+    /// A scanner counts attempts, not time.
+    fn pause(&self, _time: Duration) {}
+}
 
 impl Storage for SimDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
@@ -52,6 +67,10 @@ impl Storage for SimDisk {
             (Some(_), Open::New) => return Err(fail(path, "open", io::ErrorKind::AlreadyExists)),
             (Some(Child::Dir(_)), _) => return Err(bad_file(path, "it is not a regular file")),
             (Some(Child::File(id)), _) => {
+                match how {
+                    Open::Read => inner.uses.check_open(id, path, "open")?,
+                    _ => inner.uses.check_change(id, path, "open")?,
+                }
                 inner.begin_or_fail(FaultOp::Open, path, "open")?;
                 let links = inner.state.file(id).links;
                 if how != Open::Read && links > 1 {
@@ -61,6 +80,7 @@ impl Storage for SimDisk {
                     ));
                 }
                 if how == Open::Truncate {
+                    inner.uses.check_unmapped(id, path, "set length")?;
                     inner.begin_or_fail(FaultOp::SetLen, path, "set length")?;
                     inner.change(id, FileOp::SetLen(0));
                 }
@@ -89,6 +109,10 @@ impl Storage for SimDisk {
         inner.state.lossy || written_ms <= inner.state.restart_ms && inner.state.restart_ms > 0
     }
 
+    fn has_windows_rules(&self) -> bool {
+        self.0.lock().state.has_windows_rules
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.0.lock().rename(from, to)
     }
@@ -100,7 +124,7 @@ impl Storage for SimDisk {
     fn canonical(&self, path: &Path) -> Result<PathBuf> {
         const OP: &str = "resolve";
         match self.0.lock().state.find(path, OP)? {
-            Some(_) => Ok(Path::new("/").join(parts(path, OP)?.iter().collect::<PathBuf>())),
+            Some(_) => Ok(format!("/{}", parts(path, OP)?.join("/")).into()),
             None => Err(fail(path, OP, io::ErrorKind::NotFound)),
         }
     }
@@ -167,9 +191,7 @@ impl fmt::Debug for SimFile {
 
 impl Drop for SimFile {
     fn drop(&mut self) {
-        let mut inner = self.disk.lock();
-        inner.state.file(self.id).handles -= 1;
-        inner.state.release(self.id);
+        self.disk.lock().close(self.id, self.writable);
     }
 }
 
@@ -243,8 +265,11 @@ impl File for SimFile {
     fn set_len(&self, len: u64) -> Result<()> {
         self.check("set length", Some(len))?;
         let mut inner = self.disk.lock();
-        inner.begin_or_fail(FaultOp::SetLen, &self.path, "set length")?;
         let now = inner.image(self.id).map_or(0, Image::len);
+        if len < now {
+            inner.uses.check_unmapped(self.id, &self.path, "set length")?;
+        }
+        inner.begin_or_fail(FaultOp::SetLen, &self.path, "set length")?;
         if inner.room(now, len) < len {
             return Err(Error::io(&self.path, "set length", &FaultKind::NoSpace.error()));
         }
@@ -293,7 +318,16 @@ impl File for SimFile {
         Ok(())
     }
 
-    fn map(&self, _there: u64, _len: u64) -> Result<Option<Arc<Map>>> {
-        Ok(None)
+    /// Only the rules of Windows need maps. There they cover whole files that do not change, so a copy will do.
+    fn map(&self, _there: u64, len: u64) -> Result<Option<Arc<Map>>> {
+        let mut inner = self.disk.lock();
+        let file = inner.state.files.get(&self.id).filter(|_| inner.state.has_windows_rules);
+        let whole = file.filter(|file| file.now.len() == len && !file.unreadable);
+        let map = whole.and_then(|file| Map::with_copy(&file.now.to_vec())).map(Arc::new);
+        Ok(map.inspect(|map| inner.uses.add_map(self.id, map)))
+    }
+
+    fn is_mapped(&self) -> bool {
+        self.disk.lock().uses.is_mapped(self.id)
     }
 }

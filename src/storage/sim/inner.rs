@@ -5,10 +5,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::CrashPoint;
+use super::crash::{CrashPoint, mix};
 use super::fault::{DueFault, FaultOp, Faults, OpCounts};
 use super::image::Image;
 use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
+use super::windows::Uses;
 use crate::error::{Error, Result};
 use crate::storage::{bad_file, parent, sync_error};
 use crate::time::{Clock, SystemClock};
@@ -28,6 +29,7 @@ pub(super) struct SimInner {
     pub(super) time_ms: Option<i64>,
     pub(super) sync_time: Duration,
     pub(super) hard_links: bool,
+    pub(super) uses: Uses,
 }
 
 impl SimInner {
@@ -73,12 +75,13 @@ impl SimInner {
     }
 
     pub(super) fn walk(&self) -> Vec<(PathBuf, u64)> {
-        let (mut files, mut todo) = (Vec::new(), vec![(PathBuf::from("/"), ROOT)]);
+        let (mut files, mut todo) = (Vec::new(), vec![(String::new(), ROOT)]);
         while let Some((path, id)) = todo.pop() {
             for (name, child) in self.state.dirs.get(&id).iter().flat_map(|dir| &dir.now) {
-                let path = path.join(&**name);
+                // The separator is the same on all systems.
+                let path = format!("{path}/{name}");
                 match child {
-                    Child::File(id) => files.push((path, *id)),
+                    Child::File(id) => files.push((path.into(), *id)),
                     Child::Dir(id) => todo.push((path, *id)),
                 }
             }
@@ -144,6 +147,9 @@ impl SimInner {
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> Result<()> {
         const OP: &str = "rename";
+        if self.state.has_windows_rules {
+            self.uses.check_rename(&self.state, from, to)?;
+        }
         self.begin_or_fail(FaultOp::Rename, from, OP)?;
         let child = self.state.find(from, OP)?.ok_or_else(|| fail(from, OP, io::ErrorKind::NotFound))?;
         let (from_dir, from_name) = self.state.find_parent(from, OP)?;
@@ -200,6 +206,10 @@ impl SimInner {
 
     pub(super) fn remove(&mut self, path: &Path, want_dir: bool) -> Result<()> {
         const OP: &str = "remove";
+        if let Ok(Some(Child::File(id))) = self.state.find(path, OP) {
+            self.uses.check_change(id, path, OP)?;
+            self.uses.check_unmapped(id, path, OP)?;
+        }
         self.begin_or_fail(FaultOp::Remove, path, OP)?;
         let child = self.state.find(path, OP)?.ok_or_else(|| fail(path, OP, io::ErrorKind::NotFound))?;
         match child {
@@ -208,11 +218,39 @@ impl SimInner {
             Child::Dir(id) if !self.state.dir(id).now.is_empty() => {
                 return Err(fail(path, OP, io::ErrorKind::DirectoryNotEmpty));
             }
+            Child::File(id) if self.state.has_windows_rules && self.is_only_name_of_open_file(id) => {
+                self.uses.deleted.insert(id, path.to_owned());
+                return Ok(());
+            }
             _ => {}
         }
-        let ((dir, name), seq) = (self.state.find_parent(path, OP)?, self.ops);
+        self.unlink(path, child)
+    }
+
+    fn is_only_name_of_open_file(&self, id: u64) -> bool {
+        self.state.files.get(&id).is_some_and(|file| file.handles > 0 && file.links == 1)
+    }
+
+    fn unlink(&mut self, path: &Path, child: Child) -> Result<()> {
+        let ((dir, name), seq) = (self.state.find_parent(path, "remove")?, self.ops);
         self.state.change(dir, seq, NameOp::Unlink { name: name.into() });
         self.state.unlinked(child);
         Ok(())
+    }
+
+    /// Closes a handle of a file.
+    pub(super) fn close(&mut self, id: u64, was_writable: bool) {
+        let file = self.state.file(id);
+        file.handles -= 1;
+        if file.handles == 0 && self.state.has_windows_rules {
+            let dice = mix(self.seed, self.ops);
+            if let Some(path) = self.uses.deleted.remove(&id) {
+                // Its directory cannot have been renamed.
+                let _ = self.unlink(&path, Child::File(id));
+            } else if was_writable && dice.is_multiple_of(4) {
+                self.uses.scan(id, 1 + (dice / 4 % 5) as u32);
+            }
+        }
+        self.state.release(id);
     }
 }

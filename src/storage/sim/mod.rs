@@ -5,6 +5,7 @@
 //! - `state`: files and names, and which of their changes are durable
 //! - `crash`: the states that a power cut can leave
 //! - `fault`: errors on request
+//! - `windows`: what Windows refuses while files are in use
 
 mod crash;
 mod fault;
@@ -14,6 +15,7 @@ mod inner;
 mod state;
 #[cfg(test)]
 mod tests;
+mod windows;
 
 use std::collections::HashSet;
 use std::fmt;
@@ -29,6 +31,7 @@ use self::fault::Faults;
 use self::image::Image;
 use self::inner::SimInner;
 use self::state::{Child, DiskState, NameOp, ROOT, fail, parts};
+use self::windows::Uses;
 use crate::error::Result;
 use crate::sync::{Arc, Mutex};
 
@@ -51,6 +54,15 @@ impl SimDisk {
         SimDisk::with(DiskState::new(true), seed)
     }
 
+    /// Like [`SimDisk::new`], with the rules of Windows. Files that are open or mapped cannot be deleted or replaced,
+    /// nor their directories renamed, and mapped files cannot be cut. A scanner holds some files for a moment after
+    /// they were written. The disks that a crash leaves have the same rules.
+    pub fn windows(seed: u64) -> SimDisk {
+        let mut state = DiskState::new(true);
+        state.has_windows_rules = true;
+        SimDisk::with(state, seed)
+    }
+
     fn with(state: DiskState, seed: u64) -> SimDisk {
         SimDisk(Arc::new(Mutex::new(SimInner {
             state,
@@ -64,6 +76,7 @@ impl SimDisk {
             time_ms: None,
             sync_time: Duration::ZERO,
             hard_links: true,
+            uses: Uses::default(),
         })))
     }
 
@@ -158,6 +171,16 @@ impl SimDisk {
     /// Sets whether a file can have several names (hard links). If not, stores copy files.
     pub fn set_hard_links(&self, allowed: bool) {
         self.0.lock().hard_links = allowed;
+    }
+
+    /// Lets another program hold a file, as a virus scanner does on Windows: the next `attempts` attempts to open it
+    /// for writing or to remove it fail. On a disk from [`SimDisk::windows`] renames fail too, and a store
+    /// repeats all of these.
+    pub fn hold(&self, path: impl AsRef<Path>, attempts: u32) -> Result<()> {
+        let mut inner = self.0.lock();
+        let id = inner.find_file(path.as_ref(), "hold")?;
+        inner.uses.scan(id, attempts);
+        Ok(())
     }
 
     /// Flips the bits of `mask` in one byte, both in the cache and on the device.

@@ -71,6 +71,7 @@ pub(super) struct DiskState {
     pub(super) lossy: bool,
     /// When the last power cut was, or 0. Files that were written before it may have lost data, too.
     pub(super) restart_ms: i64,
+    pub(super) has_windows_rules: bool,
 }
 
 impl FileNode {
@@ -177,6 +178,7 @@ impl DiskState {
             can_crash,
             lossy: false,
             restart_ms: 0,
+            has_windows_rules: false,
         }
     }
 
@@ -188,7 +190,7 @@ impl DiskState {
     ) -> DiskState {
         let last_ms = files.values().map(|file| file.modified_ms).max();
         let restart_ms = self.restart_ms.max(last_ms.unwrap_or(0));
-        DiskState { files, dirs, next: self.next, can_crash: self.can_crash, lossy: false, restart_ms }
+        DiskState { files, dirs, lossy: false, restart_ms, ..*self }
     }
 
     pub(super) fn file(&mut self, id: u64) -> &mut FileNode {
@@ -293,7 +295,7 @@ impl DiskState {
     }
 }
 
-/// Splits a path into its names. A relative path starts at the root too.
+/// Splits a path into its names. A relative path starts at the root too, and a drive is ignored.
 pub(super) fn parts<'p>(path: &'p Path, op: &'static str) -> Result<Vec<&'p str>> {
     let mut names = Vec::new();
     for part in path.components() {
@@ -301,7 +303,7 @@ pub(super) fn parts<'p>(path: &'p Path, op: &'static str) -> Result<Vec<&'p str>
             Component::Normal(name) => {
                 names.push(name.to_str().ok_or_else(|| fail(path, op, io::ErrorKind::InvalidInput))?);
             }
-            Component::RootDir | Component::CurDir => {}
+            Component::Prefix(_) | Component::RootDir | Component::CurDir => {}
             _ => return Err(fail(path, op, io::ErrorKind::InvalidInput)),
         }
     }

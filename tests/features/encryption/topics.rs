@@ -1,6 +1,5 @@
 //! Encrypted topics, used like others.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -239,7 +238,7 @@ fn all_records_get_the_newest_key() {
     let segments = || {
         let mut logs = files(dir.path());
         logs.retain(|file| file.extension().is_some_and(|end| end == "log"));
-        logs.iter().map(|file| file.metadata().unwrap().ino()).collect::<Vec<_>>()
+        logs.iter().map(|file| identity(file)).collect::<Vec<_>>()
     };
     let before = segments();
     store.reencrypt("t").unwrap();
@@ -247,6 +246,15 @@ fn all_records_get_the_newest_key() {
     store.close().unwrap();
     assert!(Store::verify(dir.path()).unwrap().is_sound());
     assert_eq!(read(newest), expected);
+}
+
+/// Returns what changes when a file is replaced by another one.
+fn identity(file: &std::path::Path) -> impl PartialEq + std::fmt::Debug + use<> {
+    let meta = file.metadata().unwrap();
+    #[cfg(unix)]
+    return std::os::unix::fs::MetadataExt::ino(&meta);
+    #[cfg(not(unix))]
+    return (meta.created().ok(), std::fs::read(file).unwrap());
 }
 
 /// A keyring that can panic, and that can forget its old key at the moment when it is asked for the new one.

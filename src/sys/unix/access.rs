@@ -3,7 +3,6 @@
 //! New files get the owner and mode that the existing files have, so that a store or a broker's directory
 //! stays readable for the account that it belongs to, whoever opens it. A new store is readable only for the
 //! account of the process, unless a mode is set.
-#![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -13,13 +12,13 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
-use super::retry::retry;
 use crate::error::{Error, Result};
 use crate::sync::{OnceLock, RwLock};
+use crate::sys::{OpenMode, uninterrupted};
 
 /// The mode of a file, and its owner if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Access {
+pub(crate) struct Access {
     owner: Option<(u32, u32)>,
     mode: u32,
 }
@@ -28,7 +27,7 @@ const PRIVATE: Access = Access { owner: None, mode: 0o600 };
 
 /// The owner and mode of new files and directories, for each locked directory.
 #[derive(Debug, Default)]
-pub(super) struct AccessRules {
+pub(crate) struct AccessRules {
     /// The mode that was set for the store.
     mode: OnceLock<u32>,
     /// The first entry is the directory of the store itself. It also applies to paths that are in none of the
@@ -38,7 +37,7 @@ pub(super) struct AccessRules {
 
 impl AccessRules {
     /// Sets the mode of the store's files. Only the first call has an effect.
-    pub(super) fn set_mode(&self, mode: Option<u32>) {
+    pub(crate) fn set_mode(&self, mode: Option<u32>) {
         mode.map(|mode| self.mode.get_or_init(|| mode));
     }
 
@@ -51,17 +50,17 @@ impl AccessRules {
         )
     }
 
-    pub(super) fn give(&self, path: &Path, file: &File) -> Result<()> {
+    pub(crate) fn give(&self, path: &Path, file: &File) -> Result<()> {
         self.of(path).give(path, file, false)
     }
 
-    pub(super) fn give_dir(&self, dir: &Path) -> Result<()> {
+    pub(crate) fn give_dir(&self, dir: &Path) -> Result<()> {
         self.of(dir).give(dir, &open_dir(dir)?, false)
     }
 
     /// Determines the owner and mode of the files in a directory that was just locked. If this is the store's
     /// own directory and a mode was set for the store, all its files get that mode.
-    pub(super) fn learn(&self, dir: &Path) -> Result<Access> {
+    pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
         let is_own = self.places.read().iter().all(|(place, _)| place == dir);
         let mut access = most_common(&files).unwrap_or_else(|| self.of(dir));
@@ -80,15 +79,16 @@ impl AccessRules {
     }
 
     /// Returns the user and group that own a directory's files, if this process cannot create files for them.
-    pub(super) fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
+    pub(crate) fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
         let Some((uid, gid)) = self.of(&dir.join("file")).owner else { return Ok(None) };
         // Permissions depend on capabilities, user namespaces and file servers, so this is tried.
         let path = dir.join("logstead-owner.tmp");
         let failed = |error| Error::io(&path, "create", &error);
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let file = retry(|| rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)).map_err(failed)?;
+        let file =
+            uninterrupted(|| rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)).map_err(failed)?;
         let given = rustix::fs::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
-        retry(|| rustix::fs::unlink(&path)).map_err(failed)?;
+        uninterrupted(|| rustix::fs::unlink(&path)).map_err(failed)?;
         match given {
             Ok(()) => Ok(None),
             // The process runs as that user and only cannot set the group.
@@ -102,7 +102,7 @@ impl AccessRules {
 impl Access {
     /// Sets the owner and mode of a file or directory. If the process has no permission to set the owner, or,
     /// unless `strict` is set, the mode, they stay as they are.
-    pub(super) fn give(self, path: &Path, file: &File, strict: bool) -> Result<()> {
+    pub(crate) fn give(self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
         if let Some((uid, gid)) = self.owner.filter(|owner| *owner != (meta.uid(), meta.gid())) {
@@ -148,9 +148,8 @@ impl Access {
     }
 
     fn give_path(self, path: &Path) -> Result<()> {
-        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        match retry(|| rustix::fs::open(path, flags, Mode::empty())) {
-            Ok(file) => self.give(path, &file.into(), true),
+        match super::fs::open(path, OpenMode::Read) {
+            Ok(file) => self.give(path, &file, true),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(Error::io(path, "open", &error)),
         }
@@ -171,9 +170,7 @@ fn dir_mode(mode: u32) -> u32 {
 }
 
 fn open_dir(dir: &Path) -> Result<File> {
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let file = retry(|| rustix::fs::open(dir, flags, Mode::empty()));
-    file.map(File::from).map_err(|error| Error::io(dir, "open directory", &error))
+    super::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error))
 }
 
 /// Returns the regular files in a directory. The lock file may belong to another account, and is left out.

@@ -1,0 +1,352 @@
+//! Lets files be removed, replaced and moved while they are in use, which Windows refuses. This stands above the real
+//! disk and the simulated one, so the crash tests run the same code as Windows does.
+//!
+//! - A call that another program blocks is repeated for about a second. A sync never is.
+//! - A removed file is first renamed, which is always allowed, to a name in the locked directory that listings leave
+//!   out. So its name and its directory are free at once. If it is mapped, it is deleted later.
+//! - A file that is in use is replaced in two steps: it gets a second, known name, and then its successor gets the
+//!   first. While the first name is missing, the file counts as still having it. So readers, and the next open after a
+//!   crash, find the old or the new file.
+//! - A directory that cannot be renamed is moved file by file. A crash can interrupt that.
+//!
+//! On other systems the calls pass through. What a crash on Windows has left is understood there too.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::retry::{PAUSES, is_mapped, may_be_in_use, while_in_use};
+use super::{Entry, EntryKind, File, LockGuard, Open, Storage, Watch, detach, parent, trash};
+use crate::error::{Error, ErrorKind, Result};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak};
+
+/// How often a rename over a file waits before it takes two steps. Readers have small files open only for a moment.
+const PAUSES_BEFORE_TWO_STEPS: u32 = 3;
+
+/// A disk that makes each call once, as its system does.
+pub(crate) trait RawStorage: Storage {
+    /// Returns the kind and the length of what has this name. A symbolic link is not followed.
+    fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>>;
+    /// Returns true if a file has several names (`cp -al` creates such copies), and must be replaced by a copy before
+    /// it is written to.
+    fn needs_own_copy(&self, _path: &Path) -> bool {
+        false
+    }
+    /// Waits for another program to close a file.
+    fn pause(&self, time: Duration);
+}
+
+#[derive(Debug)]
+pub(crate) struct Tolerant<S: RawStorage> {
+    pub(super) raw: S,
+    /// Whether a missing file may be in the middle of a replacement.
+    may_be_replacing: AtomicBool,
+    /// Held during the steps of a replacement, and while an interrupted one is ended.
+    replacing: Mutex<()>,
+    /// The directories whose locks are held. Only there is it allowed to clean up after others.
+    locked: Mutex<Vec<Weak<Path>>>,
+    /// Removed files that could not be deleted yet.
+    trash: Mutex<Vec<PathBuf>>,
+}
+
+#[derive(Debug)]
+struct Guard {
+    _dir: Arc<Path>,
+    _raw: Box<dyn LockGuard>,
+}
+
+impl LockGuard for Guard {}
+
+impl<S: RawStorage> Drop for Tolerant<S> {
+    fn drop(&mut self) {
+        self.empty_trash();
+    }
+}
+
+impl<S: RawStorage> Tolerant<S> {
+    pub(crate) fn above(raw: S) -> Self {
+        Tolerant {
+            may_be_replacing: AtomicBool::new(raw.has_windows_rules()),
+            raw,
+            replacing: Mutex::ranked(Rank::Replacing, ()),
+            locked: Mutex::default(),
+            trash: Mutex::default(),
+        }
+    }
+
+    fn repeated<R>(&self, pauses: u32, call: impl FnMut() -> Result<R>) -> Result<R> {
+        while_in_use(if self.raw.has_windows_rules() { pauses } else { 0 }, |time| self.raw.pause(time), call)
+    }
+
+    fn patiently<R>(&self, call: impl FnMut() -> Result<R>) -> Result<R> {
+        self.repeated(PAUSES, call)
+    }
+
+    fn kind(&self, path: &Path) -> Result<Option<EntryKind>> {
+        Ok(self.patiently(|| self.raw.look_up(path))?.map(|(kind, _)| kind))
+    }
+
+    fn locked_dir_of(&self, path: &Path) -> Option<Arc<Path>> {
+        self.locked.lock().iter().filter_map(Weak::upgrade).find(|dir| path.starts_with(dir))
+    }
+
+    /// Removes a regular file, which may be in use.
+    fn discard(&self, path: &Path) -> Result<()> {
+        if !self.raw.has_windows_rules() {
+            return self.raw.remove_file(path);
+        }
+        let move_to = |dir: &Path| {
+            let to = trash::name_in(dir);
+            self.patiently(|| self.raw.rename(path, &to)).map(|()| to)
+        };
+        let moved = match move_to(self.locked_dir_of(path).as_deref().unwrap_or(parent(path))) {
+            // A link leads to a partition on another disk.
+            Err(error) if crosses_devices(&error) => move_to(parent(path)),
+            moved => moved,
+        };
+        match moved {
+            Ok(moved) => self.delete(moved),
+            // The new name may need space.
+            Err(error) if error.is_full() => return self.patiently(|| self.raw.remove_file(path)),
+            Err(error) => return Err(error),
+        };
+        Ok(())
+    }
+
+    /// Deletes a file in the trash now or later. Returns true if it was deleted now.
+    fn delete(&self, path: PathBuf) -> bool {
+        match self.raw.remove_file(&path) {
+            Ok(()) => return true,
+            Err(error) if error.is_not_found() => {}
+            Err(_) => {
+                let mut trash = self.trash.lock();
+                trash.retain(|other| *other != path);
+                trash.push(path);
+            }
+        }
+        false
+    }
+
+    /// Replaces a file that is in use.
+    #[cold]
+    fn replace_in_two_steps(&self, from: &Path, to: &Path) -> Result<()> {
+        let (_replacing, old) = (self.replacing.lock(), trash::replaced(to));
+        self.patiently(|| self.raw.rename(to, &old))?;
+        if let Err(error) = self.patiently(|| self.raw.rename(from, to)) {
+            // If this fails too, the old file counts under the name that it has now.
+            let _ = self.raw.rename(&old, to);
+            return Err(error);
+        }
+        // The file is replaced, so only a failed sync is the caller's concern. Whatever changes the name next ends
+        // this replacement first.
+        match self.end_replacement(to) {
+            Err(error) if matches!(error.kind(), ErrorKind::Io { op: "sync directory", .. }) => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes the old file of a replacement, or gives it its name back if it has no successor.
+    fn end_replacement(&self, path: &Path) -> Result<()> {
+        let old = trash::replaced(path);
+        match (self.kind(&old)?, self.kind(path)?) {
+            (None, _) => return Ok(()),
+            (Some(_), None) => self.patiently(|| self.raw.rename(&old, path))?,
+            (Some(_), Some(_)) => {
+                self.raw.sync_dir(parent(path))?;
+                self.discard(&old)?;
+            }
+        }
+        // If the old file came back after a crash, it would count once its successor is removed.
+        self.raw.sync_dir(parent(path))
+    }
+
+    /// Ends an interrupted replacement of a file whose name is about to be changed or written to.
+    fn settle(&self, path: &Path) -> Result<()> {
+        // The lookup also fails if the name is too long for the suffix.
+        if self.may_be_replacing.load(Ordering::Acquire)
+            && self.raw.look_up(&trash::replaced(path)).is_ok_and(|found| found.is_some())
+        {
+            let _replacing = self.replacing.lock();
+            self.end_replacement(path)?;
+        }
+        Ok(())
+    }
+
+    /// Moves a directory that has open files, or that belongs to the image of a container.
+    #[cold]
+    fn move_files(&self, from: &Path, to: &Path) -> Result<()> {
+        if to.starts_with(from) || self.kind(to)?.is_some() {
+            return Err(Error::io(from, "rename", &io::ErrorKind::InvalidInput.into()));
+        }
+        let entries = self.list(from)?;
+        self.raw.create_dir(to)?;
+        for entry in entries {
+            self.rename(&from.join(&entry.name), &to.join(&entry.name))?;
+        }
+        self.remove_dir(from)
+    }
+
+    /// Leaves the trash out of a listing, and shows files that are being replaced under their own names.
+    #[cold]
+    fn without_leftovers(&self, dir: &Path, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
+        let is_own = self.locked_dir_of(dir).is_some();
+        let replaced: Vec<Entry> =
+            entries.extract_if(.., |entry| trash::name_before(&entry.name).is_some()).collect();
+        for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)).filter(|_| is_own) {
+            self.delete(dir.join(entry.name));
+        }
+        for old in replaced {
+            self.may_be_replacing.store(true, Ordering::Release);
+            let name = trash::name_before(&old.name).unwrap_or_default().to_owned();
+            if is_own {
+                self.settle(&dir.join(&name))?;
+            }
+            if entries.iter().all(|entry| entry.name != name) {
+                entries.push(Entry { name, ..old });
+            }
+        }
+        Ok(entries)
+    }
+}
+
+fn crosses_devices(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::Io { kind: io::ErrorKind::CrossesDevices, .. })
+}
+
+impl<S: RawStorage> Storage for Tolerant<S> {
+    fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
+        let entries = self.patiently(|| self.raw.list(dir))?;
+        match entries
+            .iter()
+            .any(|entry| trash::is_trash(&entry.name) || trash::name_before(&entry.name).is_some())
+        {
+            true => self.without_leftovers(dir, entries),
+            false => Ok(entries),
+        }
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.raw.create_dir(dir)
+    }
+
+    fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
+        if how != Open::Read {
+            self.settle(path)?;
+        }
+        let open = || self.patiently(|| self.raw.open(path, how));
+        match (how, open()) {
+            (Open::Read, Err(error))
+                if error.is_not_found() && self.may_be_replacing.load(Ordering::Acquire) =>
+            {
+                // If the old file is missing too, its successor may have got the name in between.
+                self.raw.open(&trash::replaced(path), how).or_else(|_| open())
+            }
+            (Open::Truncate, Err(error)) if is_mapped(&error) || self.raw.needs_own_copy(path) => {
+                self.discard(path)?;
+                open()
+            }
+            (Open::Write, Err(_)) if self.raw.needs_own_copy(path) => {
+                let len = self.open(path, Open::Read)?.len()?;
+                detach(self, path, len)?;
+                open()
+            }
+            (_, opened) => opened,
+        }
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.settle(from)?;
+        self.settle(to)?;
+        let rename = || self.raw.rename(from, to);
+        let Err(error) = self.repeated(PAUSES_BEFORE_TWO_STEPS, rename) else { return Ok(()) };
+        let is_in_use = self.raw.has_windows_rules() && may_be_in_use(&error);
+        if !is_in_use && !crosses_devices(&error) {
+            return Err(error);
+        }
+        match (self.kind(from)?, self.kind(to)?) {
+            (Some(EntryKind::Directory), _) => self.move_files(from, to),
+            (Some(EntryKind::File), Some(EntryKind::File)) if is_in_use => {
+                self.replace_in_two_steps(from, to)
+            }
+            (_, Some(EntryKind::Directory)) => Err(error),
+            _ => self.patiently(rename),
+        }
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
+        self.settle(to)?;
+        self.patiently(|| self.raw.hard_link(from, to))
+    }
+
+    fn canonical(&self, path: &Path) -> Result<PathBuf> {
+        self.raw.canonical(path)
+    }
+
+    fn remove_file(&self, path: &Path) -> Result<()> {
+        self.settle(path)?;
+        match self.raw.has_windows_rules() && self.kind(path)? == Some(EntryKind::File) {
+            true => self.discard(path),
+            false => self.raw.remove_file(path),
+        }
+    }
+
+    fn remove_dir(&self, dir: &Path) -> Result<()> {
+        self.patiently(|| self.raw.remove_dir(dir))
+    }
+
+    fn empty_trash(&self) -> u64 {
+        let waiting = std::mem::take(&mut *self.trash.lock());
+        let freed = |path: PathBuf| {
+            let len = self.raw.look_up(&path).ok().flatten().map_or(0, |(_, len)| len);
+            if self.delete(path) { len } else { 0 }
+        };
+        waiting.into_iter().map(freed).sum()
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        self.raw.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
+        let (raw, dir) = (self.patiently(|| self.raw.lock(path))?, Arc::from(parent(path)));
+        let mut locked = self.locked.lock();
+        locked.retain(|dir| dir.strong_count() > 0);
+        locked.push(Arc::downgrade(&dir));
+        Ok(Box::new(Guard { _dir: dir, _raw: raw }))
+    }
+
+    fn may_be_locked(&self, path: &Path) -> bool {
+        self.raw.may_be_locked(path)
+    }
+
+    fn has_restarted_since(&self, written_ms: i64) -> bool {
+        self.raw.has_restarted_since(written_ms)
+    }
+
+    fn has_windows_rules(&self) -> bool {
+        self.raw.has_windows_rules()
+    }
+
+    fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
+        self.raw.foreign_owner(dir)
+    }
+
+    fn check_process(&self) -> Result<()> {
+        self.raw.check_process()
+    }
+
+    fn open_files(&self) -> usize {
+        self.raw.open_files()
+    }
+
+    fn max_open_files(&self) -> usize {
+        self.raw.max_open_files()
+    }
+
+    fn watch(&self) -> Box<dyn Watch> {
+        self.raw.watch()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,30 @@
+//! The names of files that wait for their removal, because they were in use when they were removed or replaced.
+
+use std::ffi::OsString;
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
+
+const TRASH_PREFIX: &str = ".logstead-trash-";
+const REPLACED_SUFFIX: &str = ".logstead-replaced";
+
+/// Returns an unused name in `dir` for a removed file.
+pub(super) fn name_in(dir: &Path) -> PathBuf {
+    // Each instance has other random keys.
+    dir.join(format!("{TRASH_PREFIX}{:016x}", RandomState::new().hash_one(std::process::id())))
+}
+
+pub(super) fn is_trash(name: &str) -> bool {
+    name.starts_with(TRASH_PREFIX)
+}
+
+/// Returns the name that a file has while another one takes its place.
+pub(super) fn replaced(path: &Path) -> PathBuf {
+    let mut name = OsString::from(path);
+    name.push(REPLACED_SUFFIX);
+    name.into()
+}
+
+/// Returns the name that a file had before it got this one from [`replaced`].
+pub(super) fn name_before(name: &str) -> Option<&str> {
+    name.strip_suffix(REPLACED_SUFFIX)
+}

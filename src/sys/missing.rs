@@ -1,0 +1,40 @@
+//! What only Linux and Android offer. On other systems these types have no values.
+
+use std::path::Path;
+use std::time::Duration;
+
+/// Reports of changes in directories.
+#[derive(Debug)]
+pub(crate) enum Notifier {}
+
+impl Notifier {
+    pub(crate) fn new() -> Option<Notifier> {
+        None
+    }
+
+    pub(crate) fn watch(&self, _dir: &Path) -> Option<i32> {
+        match *self {}
+    }
+
+    pub(crate) fn wait(&self, _timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
+        match *self {}
+    }
+
+    pub(crate) fn wake(&self) {
+        match *self {}
+    }
+}
+
+/// A page of memory that the system clears in a forked process.
+#[derive(Debug)]
+pub(crate) enum WipedPage {}
+
+impl WipedPage {
+    pub(crate) fn new() -> Option<WipedPage> {
+        None
+    }
+
+    pub(crate) fn is_wiped(&self) -> bool {
+        match *self {}
+    }
+}

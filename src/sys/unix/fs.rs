@@ -1,0 +1,116 @@
+//! Files and directories.
+
+use std::fs::{DirEntry, File, Metadata};
+use std::io::{self, IoSlice};
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::Path;
+
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
+
+pub(crate) use super::variant::{drop_cache, read_ahead, size_and_names, sync_once};
+use crate::sys::{FileInfo, OpenMode, uninterrupted};
+pub(crate) use std::fs::{read_dir, remove_file as remove_link_to_dir};
+
+fn info(meta: &Metadata) -> FileInfo {
+    FileInfo {
+        id: (meta.dev(), meta.ino()),
+        links: meta.nlink(),
+        len: meta.len(),
+        is_file: meta.is_file(),
+        modified_ns: i128::from(meta.mtime()) * 1_000_000_000 + i128::from(meta.mtime_nsec()),
+        changed_s: meta.ctime(),
+    }
+}
+
+/// Describes an open file.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of(file: &File) -> io::Result<FileInfo> {
+    Ok(info(&file.metadata()?))
+}
+
+/// Describes what a path leads to, through symbolic links.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
+    Ok(info(&std::fs::metadata(path)?))
+}
+
+/// Describes what has this name, which may be a symbolic link.
+pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
+    Ok(info(&std::fs::symlink_metadata(path)?))
+}
+
+/// Describes an entry of a listing, which may be a symbolic link.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
+    Ok(info(&entry.metadata()?))
+}
+
+/// Opens a file. A new one is private.
+pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
+    let flags = match mode {
+        OpenMode::Read => OFlags::RDONLY,
+        OpenMode::Write => OFlags::RDWR,
+        OpenMode::Create => OFlags::RDWR | OFlags::CREATE,
+        OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
+    };
+    let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
+    uninterrupted(|| rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)).map(File::from)
+}
+
+/// Returns the reason if [`open`] has failed because the name is not that of a regular file.
+pub(crate) fn wrong_kind(error: &io::Error) -> Option<&'static str> {
+    match Errno::from_io_error(error)? {
+        // FreeBSD returns the second one.
+        Errno::LOOP | Errno::MLINK => Some("it is a symbolic link"),
+        Errno::ISDIR | Errno::NXIO => Some("it is not a regular file"),
+        _ => None,
+    }
+}
+
+/// Returns true if a write has failed because the file is open for reading only.
+pub(crate) fn is_not_writable(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::BADF)
+}
+
+/// Opens a directory for [`sync_once`].
+pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    uninterrupted(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
+}
+
+/// Creates a private directory.
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+    uninterrupted(|| rustix::fs::mkdir(dir, Mode::RWXU))
+}
+
+/// Returns another handle of the file if it is better to sync that one. Here every descriptor will do.
+#[inline]
+pub(crate) fn handle_for_sync(_file: &File) -> io::Result<Option<File>> {
+    Ok(None)
+}
+
+/// Reads at a position, with one call.
+#[inline]
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize> {
+    file.read_at(into, position)
+}
+
+#[inline]
+pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
+    file.write_at(bytes, position)
+}
+
+#[inline]
+pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+    Ok(rustix::io::pwritev(file, parts, position)?)
+}
+
+/// Returns true if standard output is a regular file.
+#[cfg(feature = "cli")]
+pub fn is_output_a_file() -> bool {
+    use std::os::fd::AsFd;
+    let out = io::stdout().as_fd().try_clone_to_owned();
+    out.and_then(|out| File::from(out).metadata()).is_ok_and(|out| out.is_file())
+}

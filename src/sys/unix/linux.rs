@@ -1,0 +1,167 @@
+//! The calls that only Linux and Android have.
+#![allow(unsafe_code)]
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::mem::MaybeUninit;
+use std::num::NonZeroU64;
+use std::ops::Range;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
+use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
+use rustix::time::ClockId;
+
+use super::record_lock::{self, ALL, Kind};
+use crate::sync::Mutex;
+use crate::sys::{DirInUse, DirUse};
+
+pub(super) const REALTIME: ClockId = ClockId::RealtimeCoarse;
+pub(super) const MONOTONIC: ClockId = ClockId::MonotonicCoarse;
+pub(super) const SINCE_BOOT: ClockId = ClockId::Boottime;
+
+/// Whether `flock` and record locks ignore each other.
+pub(super) const HAS_SEPARATE_FLOCK: bool = true;
+
+/// Takes a shared record lock, the only kind that a directory can have, and then looks for those of other processes.
+/// Each use has a byte of its own, which need not exist. This does not conflict with `flock DIR PROGRAM`. Returns false
+/// if the file system has no such locks.
+pub(super) fn lock_dir(dir: &File, use_: DirUse) -> Result<bool, DirInUse> {
+    if record_lock::set(dir, Kind::Shared, (use_ as u8, 1)).is_err() {
+        return Ok(false);
+    }
+    let is_used = |other: &DirUse| record_lock::is_locked(dir, *other as u8).unwrap_or(false);
+    if use_.conflicts().iter().any(is_used) { Err(DirInUse) } else { Ok(true) }
+}
+
+pub(super) fn unlock_dir(dir: &File) {
+    let _ = record_lock::set(dir, Kind::Unlocked, ALL);
+}
+
+/// Syncs once. Even an interrupted call is not repeated, because a second one may report success for data
+/// that the first one lost.
+pub(crate) fn sync_once(file: &File, metadata: bool) -> io::Result<()> {
+    Ok(if metadata { rustix::fs::fsync(file) } else { rustix::fs::fdatasync(file) }?)
+}
+
+/// Returns the size of a file and the number of its names, and asks the system for nothing else. If a program asks for
+/// the times of a file, Linux (since version 6.13) updates them exactly with the next write, and syncing that write
+/// takes a third longer.
+pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
+    // Android before version 11 kills an app that makes this call.
+    if cfg!(target_os = "linux")
+        && let Ok(found) = statx(file, "", AtFlags::EMPTY_PATH, StatxFlags::SIZE | StatxFlags::NLINK)
+    {
+        return Ok((found.stx_size, found.stx_nlink.into()));
+    }
+    file.metadata().map(|meta| (meta.len(), meta.nlink()))
+}
+
+pub(crate) fn drop_cache(file: &File) -> io::Result<()> {
+    Ok(fadvise(file, 0, None, Advice::DontNeed)?)
+}
+
+pub(crate) fn read_ahead(file: &File, range: Range<u64>) -> io::Result<()> {
+    Ok(fadvise(file, range.start, NonZeroU64::new(range.end.saturating_sub(range.start)), Advice::WillNeed)?)
+}
+
+/// A page that contains a 1. In a forked process the system replaces it by zeros.
+#[derive(Debug)]
+pub(crate) struct WipedPage(memmap2::MmapMut);
+
+impl WipedPage {
+    pub(crate) fn new() -> Option<WipedPage> {
+        // The system rounds the length up to a whole page, here and below. The size of a page is not determined,
+        // because `rustix` reads it from the auxiliary vector, which is not valid under valgrind: the program
+        // would crash.
+        let mut page = memmap2::MmapMut::map_anon(1).ok()?;
+        let (start, len) = (page.as_mut_ptr().cast(), page.len());
+        // SAFETY: the range is exactly one private and anonymous map, created above. The advice changes nothing
+        // in this process.
+        unsafe { rustix::mm::madvise(start, len, rustix::mm::Advice::LinuxWipeOnFork) }.ok()?;
+        *page.first_mut()? = 1;
+        Some(WipedPage(page))
+    }
+
+    #[inline]
+    pub(crate) fn is_wiped(&self) -> bool {
+        // SAFETY: the pointer leads to the first byte of a live private map, which nothing writes to after it was
+        // made. The read is volatile because the system changes the byte where the compiler sees no write.
+        unsafe { self.0.as_ptr().read_volatile() == 0 }
+    }
+}
+
+/// An inotify instance, and a descriptor that ends a wait.
+#[derive(Debug)]
+pub(crate) struct Notifier {
+    events: OwnedFd,
+    wakes: OwnedFd,
+    /// Directories whose change was read, but not yet the event that ends their watch, and whether names
+    /// changed. Before that event, adding a watch would only return the old one, which is about to end.
+    ending: Mutex<HashMap<i32, bool>>,
+}
+
+impl Notifier {
+    pub(crate) fn new() -> Option<Notifier> {
+        Some(Notifier {
+            events: inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok()?,
+            wakes: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC).ok()?,
+            ending: Mutex::default(),
+        })
+    }
+
+    fn drain(&self) -> Option<Vec<(i32, bool)>> {
+        let mut changed = Vec::new();
+        let mut ending = self.ending.lock();
+        let mut buffer = [MaybeUninit::uninit(); 4_096];
+        let mut events = inotify::Reader::new(&self.events, &mut buffer);
+        // The loop ends with "would block". After any other error there are no events to read either.
+        while let Ok(event) = events.next() {
+            let (number, what) = (event.wd(), event.events());
+            if what.contains(ReadFlags::QUEUE_OVERFLOW) {
+                ending.clear();
+                return None;
+            }
+            if what.contains(ReadFlags::IGNORED) {
+                changed.push((number, ending.remove(&number).unwrap_or(true)));
+            } else {
+                ending.insert(number, !what.contains(ReadFlags::MODIFY));
+            }
+        }
+        Some(changed)
+    }
+
+    /// Requests one report of the next change in a directory, and returns the number under which it comes.
+    pub(crate) fn watch(&self, dir: &Path) -> Option<i32> {
+        let flags = WatchFlags::MODIFY
+            | WatchFlags::CREATE
+            | WatchFlags::DELETE
+            | WatchFlags::MOVE
+            | WatchFlags::DELETE_SELF
+            | WatchFlags::MOVE_SELF
+            | WatchFlags::ONLYDIR
+            | WatchFlags::ONESHOT;
+        inotify::add_watch(&self.events, dir, flags).ok()
+    }
+
+    /// Returns the directories that have changed, and whether their names have. `None` says that reports were lost.
+    pub(crate) fn wait(&self, timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
+        // A timeout that is too long for the system means no timeout.
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
+        let mut both = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
+        // If this fails, for example by a signal, the caller checks for itself and waits again.
+        let _ = poll(&mut both, timeout.as_ref());
+        let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
+        self.drain()
+    }
+
+    pub(crate) fn wake(&self) {
+        // This fails only if the counter is at its maximum, and then the wait ends anyway.
+        let _ = rustix::io::write(&self.wakes, &1_u64.to_ne_bytes());
+    }
+}

@@ -1,0 +1,97 @@
+//! What macOS, iOS and FreeBSD do in place of the calls of Linux.
+
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::MetadataExt;
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+use rustix::time::ClockId;
+
+pub(crate) use crate::sys::missing::{Notifier, WipedPage};
+use crate::sys::{DirInUse, DirUse};
+
+pub(super) const REALTIME: ClockId = ClockId::Realtime;
+pub(super) const MONOTONIC: ClockId = ClockId::Monotonic;
+/// On Apple's systems this clock also runs while the machine sleeps.
+pub(super) const SINCE_BOOT: ClockId = ClockId::Monotonic;
+
+/// Whether `flock` and record locks ignore each other.
+pub(super) const HAS_SEPARATE_FLOCK: bool = false;
+
+/// Returns false if the file system has no such locks.
+pub(super) fn lock_dir(dir: &File, use_: DirUse) -> Result<bool, DirInUse> {
+    let operation = match use_ {
+        DirUse::Store | DirUse::Linked => FlockOperation::NonBlockingLockExclusive,
+        DirUse::HoldsLinked => FlockOperation::NonBlockingLockShared,
+    };
+    match flock(dir, operation) {
+        Err(Errno::WOULDBLOCK) => Err(DirInUse),
+        taken => Ok(taken.is_ok()),
+    }
+}
+
+pub(super) fn unlock_dir(dir: &File) {
+    let _ = flock(dir, FlockOperation::Unlock);
+}
+
+/// Syncs data and metadata once.
+pub(crate) fn sync_once(file: &File, _metadata: bool) -> io::Result<()> {
+    or_if_unsupported(full_sync(file), || rustix::fs::fsync(file))
+}
+
+/// On Apple's systems only this call empties the cache of the device.
+#[cfg(target_vendor = "apple")]
+fn full_sync(file: &File) -> rustix::io::Result<()> {
+    rustix::fs::fcntl_fullfsync(file)
+}
+
+#[cfg(not(target_vendor = "apple"))]
+fn full_sync(_file: &File) -> rustix::io::Result<()> {
+    Err(Errno::NOTSUP)
+}
+
+/// Makes the plain sync if the file system lacks the full one, as those of servers do. After any other error a second
+/// call may report success for data that the first one lost.
+fn or_if_unsupported(
+    full: rustix::io::Result<()>,
+    plain: impl FnOnce() -> rustix::io::Result<()>,
+) -> io::Result<()> {
+    match full {
+        Err(errno) if [Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOTTY, Errno::INVAL].contains(&errno) => {
+            Ok(plain()?)
+        }
+        full => Ok(full?),
+    }
+}
+
+pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
+    file.metadata().map(|meta| (meta.len(), meta.nlink()))
+}
+
+/// Apple's systems have no call that removes a file from the cache.
+pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
+    Ok(())
+}
+
+pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_full_sync_that_the_file_system_lacks_is_followed_by_a_plain_one() {
+        for lacking in [Errno::NOTSUP, Errno::NOTTY, Errno::INVAL] {
+            or_if_unsupported(Err(lacking), || Ok(())).unwrap();
+            let error = or_if_unsupported(Err(lacking), || Err(Errno::IO)).unwrap_err();
+            assert_eq!(Errno::from_io_error(&error), Some(Errno::IO));
+        }
+        for full in [Ok(()), Err(Errno::IO), Err(Errno::NOSPC), Err(Errno::INTR)] {
+            assert_eq!(or_if_unsupported(full, || panic!("a second sync")).is_ok(), full.is_ok());
+        }
+    }
+}

@@ -1,0 +1,38 @@
+//! Files have no modes here. They inherit the rights of their directory, so there is nothing to set.
+
+use std::fs::File;
+use std::path::Path;
+
+use crate::error::Result;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Access;
+
+impl Access {
+    pub(crate) fn give(self, _path: &Path, _file: &File, _strict: bool) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct AccessRules {}
+
+impl AccessRules {
+    pub(crate) fn set_mode(&self, _mode: Option<u32>) {}
+
+    pub(crate) fn give(&self, _path: &Path, _file: &File) -> Result<()> {
+        Ok(())
+    }
+
+    pub(crate) fn give_dir(&self, _dir: &Path) -> Result<()> {
+        Ok(())
+    }
+
+    pub(crate) fn learn(&self, _dir: &Path) -> Result<Access> {
+        Ok(Access)
+    }
+
+    pub(crate) fn foreign_owner(&self, _dir: &Path) -> Result<Option<(u32, u32)>> {
+        Ok(None)
+    }
+}

@@ -1,0 +1,195 @@
+//! Files and directories. Every handle lets others read, write, rename and delete the file.
+
+use std::fs::{DirEntry, File, ReadDir};
+use std::io::{self, IoSlice};
+use std::ops::Range;
+use std::os::windows::fs::{FileExt, OpenOptionsExt};
+use std::os::windows::io::{AsRawHandle, FromRawHandle};
+use std::path::Path;
+
+use windows_sys::Win32::Foundation::{FILETIME, GENERIC_WRITE, INVALID_HANDLE_VALUE};
+use windows_sys::Win32::Storage::FileSystem::{
+    BY_HANDLE_FILE_INFORMATION, FILE_ATTRIBUTE_DIRECTORY, FILE_ATTRIBUTE_REPARSE_POINT,
+    FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_SHARE_DELETE, FILE_SHARE_READ,
+    FILE_SHARE_WRITE, GetFileInformationByHandle, ReOpenFile,
+};
+
+use crate::sys::{FileInfo, OpenMode};
+pub(crate) use std::fs::remove_dir as remove_link_to_dir;
+
+/// Lets a directory be opened like a file.
+const ANY_KIND: u32 = FILE_FLAG_BACKUP_SEMANTICS;
+
+/// Opens a symbolic link itself.
+const NO_FOLLOW: u32 = FILE_FLAG_OPEN_REPARSE_POINT;
+
+/// Buffers are joined for one write up to this size.
+const JOINED_BYTES_MAX: usize = 1 << 20;
+
+fn information(file: &File) -> io::Result<BY_HANDLE_FILE_INFORMATION> {
+    let mut found = BY_HANDLE_FILE_INFORMATION::default();
+    // SAFETY: the handle is open, and the pointer leads to a value of the type that the call fills in.
+    match unsafe { GetFileInformationByHandle(file.as_raw_handle(), &raw mut found) } {
+        0 => Err(io::Error::last_os_error()),
+        _ => Ok(found),
+    }
+}
+
+fn joined(high: u32, low: u32) -> u64 {
+    u64::from(high) << 32 | u64::from(low)
+}
+
+/// Windows counts in steps of 100 ns from the year 1601.
+fn ns_since_1970(time: FILETIME) -> i128 {
+    (i128::from(joined(time.dwHighDateTime, time.dwLowDateTime)) - 116_444_736_000_000_000) * 100
+}
+
+/// Describes an open file.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of(file: &File) -> io::Result<FileInfo> {
+    let found = information(file)?;
+    let is_file = match found.dwFileAttributes & (FILE_ATTRIBUTE_DIRECTORY | FILE_ATTRIBUTE_REPARSE_POINT) {
+        0 => true,
+        _ => file.metadata()?.is_file(),
+    };
+    let modified_ns = ns_since_1970(found.ftLastWriteTime);
+    Ok(FileInfo {
+        id: (found.dwVolumeSerialNumber.into(), joined(found.nFileIndexHigh, found.nFileIndexLow)),
+        links: found.nNumberOfLinks.into(),
+        len: joined(found.nFileSizeHigh, found.nFileSizeLow),
+        is_file,
+        modified_ns,
+        changed_s: (modified_ns.max(ns_since_1970(found.ftCreationTime)) / 1_000_000_000) as i64,
+    })
+}
+
+/// Uses a handle without any rights, which conflicts with no other one.
+fn info_at(path: &Path, flags: u32) -> io::Result<FileInfo> {
+    info_of(&File::options().access_mode(0).custom_flags(ANY_KIND | flags).open(path)?)
+}
+
+/// Describes what a path leads to, through symbolic links.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of_target(path: &Path) -> io::Result<FileInfo> {
+    info_at(path, 0)
+}
+
+/// Describes what has this name, which may be a symbolic link.
+pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
+    info_at(path, NO_FOLLOW)
+}
+
+/// Describes an entry of a listing, which may be a symbolic link.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
+    // The listing itself has no ids, and old sizes of files that are open.
+    info_of_name(&entry.path())
+}
+
+pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
+    information(file)
+        .map(|found| (joined(found.nFileSizeHigh, found.nFileSizeLow), found.nNumberOfLinks.into()))
+}
+
+pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(mode != OpenMode::Read);
+    options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
+    let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
+    // Files that the system has compressed, deduplicated or moved to a server are reparse points too. Their content is
+    // only found by following them.
+    if information(&file)?.dwFileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file()
+    {
+        return options.custom_flags(0).open(path);
+    }
+    Ok(file)
+}
+
+/// Returns the reason if [`open`] has failed because the name is not that of a regular file. Here it opens every kind.
+pub(crate) fn wrong_kind(_error: &io::Error) -> Option<&'static str> {
+    None
+}
+
+/// Returns true if a write has failed because the file is open for reading only.
+pub(crate) fn is_not_writable(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied
+}
+
+/// Opens a directory for [`sync_once`].
+pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
+    File::options().write(true).custom_flags(ANY_KIND).open(dir)
+}
+
+pub(crate) fn read_dir(dir: &Path) -> io::Result<ReadDir> {
+    std::fs::read_dir(dir)
+        .map_err(|error| if dir.is_file() { io::ErrorKind::NotADirectory.into() } else { error })
+}
+
+pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+    // For the root of a drive the error is "access denied".
+    std::fs::create_dir(dir)
+        .map_err(|error| if dir.is_dir() { io::ErrorKind::AlreadyExists.into() } else { error })
+}
+
+/// Returns another handle of the file for a sync. Only a handle that may write can sync, and the calls on one handle
+/// run one after the other, so reads and writes would wait.
+pub(crate) fn handle_for_sync(file: &File) -> io::Result<Option<File>> {
+    let sharing = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
+    // SAFETY: the handle is open, and the other arguments are numbers.
+    let handle = unsafe { ReOpenFile(file.as_raw_handle(), GENERIC_WRITE, sharing, 0) };
+    if handle == INVALID_HANDLE_VALUE {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the handle is new, so nothing else owns it.
+    let second = unsafe { File::from_raw_handle(handle) };
+    // Wine opens the file by the name that it once had.
+    match info_of(&second)?.id == info_of(file)?.id {
+        true => Ok(Some(second)),
+        false => Err(io::ErrorKind::NotFound.into()),
+    }
+}
+
+/// Syncs data and metadata once.
+pub(crate) fn sync_once(file: &File, _metadata: bool) -> io::Result<()> {
+    file.sync_all()
+}
+
+/// Windows has no call that removes a file from the cache.
+pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
+    Ok(())
+}
+
+pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
+    Ok(())
+}
+
+/// Reads at a position, with one call.
+#[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
+pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize> {
+    file.seek_read(into, position)
+}
+
+pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
+    file.seek_write(bytes, position)
+}
+
+/// Writes the first parts. Windows gathers buffers only for files without a cache, so small ones are copied.
+pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+    let mut total = 0;
+    let fits = |part: &&IoSlice<'_>| {
+        total += part.len();
+        total <= JOINED_BYTES_MAX
+    };
+    match parts.iter().take_while(fits).map(|part| &**part).collect::<Vec<&[u8]>>()[..] {
+        [] | [_] => write_at(file, parts.first().map_or(&[], |first| first), position),
+        ref small => write_at(file, &small.concat(), position),
+    }
+}
+
+/// Returns true if standard output is a regular file.
+#[cfg(feature = "cli")]
+pub fn is_output_a_file() -> bool {
+    use windows_sys::Win32::Storage::FileSystem::{FILE_TYPE_DISK, GetFileType};
+    // SAFETY: the call only asks about the handle, and accepts one that is not valid.
+    unsafe { GetFileType(io::stdout().as_raw_handle()) == FILE_TYPE_DISK }
+}

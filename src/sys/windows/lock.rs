@@ -1,0 +1,125 @@
+//! The locks on a lock file and on a directory.
+//!
+//! A broker locks all bytes of its lock file. Nobody else can read locked bytes, so a store locks two bytes far behind
+//! the name of the holder.
+
+use std::fs::File;
+use std::io;
+use std::os::windows::io::{AsRawHandle, HandleOrNull, OwnedHandle};
+use std::path::Path;
+use std::time::Duration;
+
+use windows_sys::Win32::Foundation::{ERROR_ACCESS_DENIED, ERROR_ALREADY_EXISTS, ERROR_LOCK_VIOLATION};
+use windows_sys::Win32::Storage::FileSystem::{
+    LOCKFILE_EXCLUSIVE_LOCK, LOCKFILE_FAIL_IMMEDIATELY, LockFileEx, SYNCHRONIZE, UnlockFile,
+};
+use windows_sys::Win32::System::IO::OVERLAPPED;
+use windows_sys::Win32::System::Threading::{CreateEventW, OpenEventW};
+
+use crate::sys::{DirInUse, DirUse, Locking};
+
+/// Whoever locks this byte has the directory.
+const OWNER_BYTE: u32 = 1 << 30;
+
+/// The owner locks this byte too. Windows can only tell whether a byte is locked by locking it, and readers do that
+/// with this one, so that they never look like an owner.
+const PROBED_BYTE: u32 = OWNER_BYTE + 1;
+
+/// How long an owner waits for readers to release that byte, in milliseconds.
+const PATIENCE_MS: u32 = 1_000;
+
+/// Returns false if another handle has locked the byte.
+fn lock_byte(file: &File, byte: u32, flags: u32) -> io::Result<bool> {
+    let mut place = OVERLAPPED::default();
+    place.Anonymous.Anonymous.Offset = byte;
+    let flags = flags | LOCKFILE_FAIL_IMMEDIATELY;
+    // SAFETY: the handle is open and not asynchronous, so `place` is only used during the call.
+    if unsafe { LockFileEx(file.as_raw_handle(), flags, 0, 1, 0, &raw mut place) } != 0 {
+        return Ok(true);
+    }
+    if last_error_is(ERROR_LOCK_VIOLATION) { Ok(false) } else { Err(io::Error::last_os_error()) }
+}
+
+fn unlock_byte(file: &File, byte: u32) {
+    // SAFETY: the handle is open, and the other arguments are numbers.
+    unsafe { UnlockFile(file.as_raw_handle(), byte, 0, 1, 0) };
+}
+
+fn last_error_is(code: u32) -> bool {
+    io::Error::last_os_error().raw_os_error() == Some(code.cast_signed())
+}
+
+/// Locks a lock file until [`unlock`] is called or the process ends. Does not wait for another owner.
+pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
+    if !lock_byte(file, OWNER_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
+        return Ok(Locking::Refused);
+    }
+    for _ in 0..PATIENCE_MS {
+        if lock_byte(file, PROBED_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
+            return Ok(Locking::Taken);
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    unlock_byte(file, OWNER_BYTE);
+    Ok(Locking::RefusedByOtherProgram)
+}
+
+/// Releases the lock at once. After a handle is closed, the system may take its time.
+pub(crate) fn unlock(file: &File) {
+    unlock_byte(file, PROBED_BYTE);
+    unlock_byte(file, OWNER_BYTE);
+}
+
+/// Returns true if a store or a broker has locked the file through another handle.
+pub(crate) fn is_locked(file: &File) -> io::Result<bool> {
+    let is_free = lock_byte(file, PROBED_BYTE, 0)?;
+    if is_free {
+        unlock_byte(file, PROBED_BYTE);
+    }
+    Ok(!is_free)
+}
+
+/// Reserves a directory for one use, on this machine. Directories cannot be locked, so it is an event object whose name
+/// has the id of the directory. The object exists as long as a process has it open.
+#[derive(Debug)]
+pub(crate) struct Claim {
+    _event: OwnedHandle,
+}
+
+impl Claim {
+    /// Returns `None` if such objects are not available.
+    pub(crate) fn take(dir: &Path, use_: DirUse) -> Result<Option<Claim>, DirInUse> {
+        let Ok(info) = super::fs::info_of_target(dir) else { return Ok(None) };
+        let name = |use_: DirUse| -> Vec<u16> {
+            format!("Global\\logstead-{:x}-{:x}-{}\0", info.id.0, info.id.1, use_ as u8)
+                .encode_utf16()
+                .collect()
+        };
+        let own = name(use_);
+        // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
+        let event =
+            unsafe { HandleOrNull::from_raw_handle(CreateEventW(std::ptr::null(), 0, 0, own.as_ptr())) };
+        let existed = last_error_is(ERROR_ALREADY_EXISTS);
+        let is_used = |other: &DirUse| match *other == use_ {
+            true => existed,
+            false => exists(&name(*other)),
+        };
+        match OwnedHandle::try_from(event) {
+            Ok(_) if use_.conflicts().iter().any(is_used) => Err(DirInUse),
+            Ok(event) => Ok(Some(Claim { _event: event })),
+            Err(_) => Ok(None),
+        }
+    }
+
+    /// Does nothing: the directory is released when this is dropped, and no other process has a copy of it.
+    pub(crate) fn release(&self) {}
+}
+
+/// Returns true if an event object has this name, which ends with a zero.
+fn exists(name: &[u16]) -> bool {
+    // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
+    let event = unsafe { HandleOrNull::from_raw_handle(OpenEventW(SYNCHRONIZE, 0, name.as_ptr())) };
+    // The objects of other accounts cannot be opened.
+    let is_foreign = last_error_is(ERROR_ACCESS_DENIED);
+    OwnedHandle::try_from(event).is_ok() || is_foreign
+}
