@@ -16,6 +16,12 @@ use crate::record::{
 };
 use crate::{Headers, Partition};
 
+/// The calls that differ between operating systems, for the files of the user.
+pub mod files {
+    pub use crate::sys::FileInfo;
+    pub use crate::sys::fs::{info_of, info_of_entry, info_of_target, is_output_a_file, read_at};
+}
+
 /// Returns a handle that also works without the keys of encrypted topics. Its methods `read`, `scan` and `last` return
 /// neither values nor headers there.
 pub fn without_values(mut partition: Partition) -> Partition {

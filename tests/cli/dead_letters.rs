@@ -87,9 +87,12 @@ fn no_letter_is_sent_twice_after_a_full_disk_or_a_kill() {
     let shell = Shell::new();
     letters(&shell, 3_000, "t");
     let line = words("dead-letters dead --send-back");
-    let full = shell.script("trap '' XFSZ; ulimit -f 1200; exec \"$L\" dead-letters dead --send-back");
-    assert_eq!(full.code, 1, "{}", full.err);
-    assert_has(&shell.good(&words("dead-letters dead")), &[" yes ", " maybe ", " no "]);
+    #[cfg(unix)]
+    {
+        let full = shell.script("trap '' XFSZ; ulimit -f 1200; exec \"$L\" dead-letters dead --send-back");
+        assert_eq!(full.code, 1, "{}", full.err);
+        assert_has(&shell.good(&words("dead-letters dead")), &[" yes ", " maybe ", " no "]);
+    }
     let (sent, sender) = (shell.stored("t").len(), shell.start(&line));
     shell.wait_for("t", sent + 1);
     sender.kill();

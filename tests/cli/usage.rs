@@ -1,8 +1,6 @@
 //! Help, errors in what was typed, and what reaches the terminal.
 
-use std::fs::File;
-
-use crate::shell::{Shell, assert_has, orders, ran, words};
+use crate::shell::{Shell, assert_has, orders, words};
 
 #[test]
 fn what_can_not_be_done_as_typed_is_said_with_what_to_type() {
@@ -87,13 +85,16 @@ fn no_control_character_of_the_data_reaches_the_terminal() {
         printed += &shell.good(&words(line));
     }
     // The output goes to a pipe, and standard error is a terminal, as with `| head`.
-    let dump = |more: &[&str]| {
-        let mut command =
-            shell.command(&words("dump-log data/t-0/00000000000000000000.log --print-data-log"));
-        let terminal = File::options().read(true).write(true).open("/dev/ptmx").unwrap();
-        ran(command.args(more).stderr(terminal).output().unwrap()).out
-    };
-    printed += &dump(&[]);
+    #[cfg(target_os = "linux")]
+    {
+        let dump = |more: &[&str]| {
+            let mut command =
+                shell.command(&words("dump-log data/t-0/00000000000000000000.log --print-data-log"));
+            let terminal = std::fs::File::options().read(true).write(true).open("/dev/ptmx").unwrap();
+            crate::shell::ran(command.args(more).stderr(terminal).output().unwrap()).out
+        };
+        printed += &dump(&[]);
+        assert_has(&dump(&["--raw"]), &[evil]);
+    }
     assert!(!printed.contains(|c: char| c.is_control() && c != '\n'), "{printed:?}");
-    assert_has(&dump(&["--raw"]), &[evil]);
 }

@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, IsTerminal as _, Read, StdoutLock, Write as _};
-use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 use logstead::inspect::{Detail, batch_json, batch_size, describe_batch};
@@ -69,8 +68,7 @@ impl Lines {
 
 /// Returns true if standard output is a terminal, or a pipe in a terminal, as in `| head`.
 fn may_reach_terminal() -> bool {
-    let stdout = io::stdout().as_fd().try_clone_to_owned().and_then(|out| File::from(out).metadata());
-    io::stdout().is_terminal() || io::stderr().is_terminal() && !stdout.is_ok_and(|out| out.is_file())
+    io::stdout().is_terminal() || io::stderr().is_terminal() && !logstead::inspect::files::is_output_a_file()
 }
 
 impl DumpLog {

@@ -327,7 +327,7 @@ impl Cleaner {
     /// records in bytes.
     fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
         let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
-        let mut bytes = 0;
+        let mut bytes = self.env.storage.empty_trash();
         let removed = each(due.into_iter().map(|files| match files.log.upgrade() {
             Some(log) => {
                 bytes += files.bytes;

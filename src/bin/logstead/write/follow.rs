@@ -6,11 +6,10 @@
 use std::fs::{self, File};
 use std::hash::Hasher as _;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use logstead::inspect::files::info_of;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher13;
 
@@ -104,7 +103,7 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
         let limits = Limits::of(&topic.config(), command.compression);
         let mut hasher = SipHasher13::new();
         hasher.write(topic.name().as_bytes());
-        hasher.write(log.path.as_os_str().as_bytes());
+        hasher.write(log.path.as_os_str().as_encoded_bytes());
         let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
         let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
         let position = Position::open(store, topic, hasher.finish(), options, command.compression)?;
@@ -231,14 +230,14 @@ impl Follower<'_> {
                 "warning: {path}: lines were added to the rotated file too late, and are not stored"
             ));
         }
-        let current = self.file.as_ref().map(File::metadata).transpose().map_err(unreadable)?;
+        let current = self.file.as_ref().map(info_of).transpose().map_err(unreadable)?;
         if let (Some(current), Some(place)) = (&current, &mut self.state.place) {
             if self.log.is_named(current).map_err(unreadable)? {
                 self.has_caught_up = true;
                 return Ok(false);
             }
             // An editor or a copy tool has replaced the file with a longer version.
-            if current.nlink() == 0
+            if current.links == 0
                 && !self.state.is_rotated
                 && let Some(named) = self.log.open().map_err(unreadable)?
                 && place.move_to(&named).map_err(unreadable)?
@@ -251,12 +250,12 @@ impl Follower<'_> {
                 return Ok(false);
             }
             if !self.state.is_rotated {
-                self.check_rotation(current.ino())?;
+                self.check_rotation(current.id.1)?;
             }
             (self.state.is_rotated, self.state.after) = (true, modified(current));
             self.save()?;
         }
-        match self.log.next(current.map(|file| file.ino()), self.state.after).map_err(unreadable)? {
+        match self.log.next(current.map(|file| file.id.1), self.state.after).map_err(unreadable)? {
             Next::NotYet => {
                 self.has_caught_up = true;
                 return Ok(false);

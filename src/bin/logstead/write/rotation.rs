@@ -1,11 +1,11 @@
 //! Recognizes a log file after it was renamed or copied, and finds the file that comes after it.
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use logstead::inspect::files::{self, FileInfo, info_of, info_of_entry, info_of_target};
 use serde_json::{Value, json};
 
 use crate::when::now_ms;
@@ -42,13 +42,7 @@ impl Place {
     fn start_of(file: &File) -> io::Result<Option<Place>> {
         let bytes = read_at(file, 0, MARK_BYTES)?;
         let Some(line) = bytes.split_inclusive(|byte| *byte == b'\n').next() else { return Ok(None) };
-        Ok(Some(Place {
-            inode: file.metadata()?.ino(),
-            head: mark(line),
-            tail: mark(&[]),
-            offset: 0,
-            lines: 0,
-        }))
+        Ok(Some(Place { inode: info_of(file)?.id.1, head: mark(line), tail: mark(&[]), offset: 0, lines: 0 }))
     }
 
     fn is_beginning_of(&self, file: &File) -> io::Result<bool> {
@@ -78,7 +72,7 @@ impl Place {
     pub(super) fn move_to(&mut self, file: &File) -> io::Result<bool> {
         let is_there = self.read(file, 0)?.is_some();
         if is_there {
-            self.inode = file.metadata()?.ino();
+            self.inode = info_of(file)?.id.1;
         }
         Ok(is_there)
     }
@@ -113,7 +107,7 @@ impl Part {
 fn read_at(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
     let left = usize::try_from(file.metadata()?.len().saturating_sub(offset)).unwrap_or(usize::MAX);
     let mut bytes = vec![0; left.min(limit)];
-    let read = file.read_at(&mut bytes, offset)?;
+    let read = files::read_at(file, &mut bytes, offset)?;
     bytes.truncate(read);
     Ok(bytes)
 }
@@ -126,21 +120,23 @@ fn continues(file: &File, copy: &File) -> io::Result<bool> {
 }
 
 /// The time of the last change, in nanoseconds since 1970.
-pub(super) fn modified(metadata: &Metadata) -> i64 {
-    metadata.mtime().saturating_mul(1_000_000_000).saturating_add(metadata.mtime_nsec())
+pub(super) fn modified(file: &FileInfo) -> i64 {
+    file.modified_ns.clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }
 
-pub(super) fn is_quiet(metadata: &Metadata) -> bool {
+pub(super) fn is_quiet(file: &FileInfo) -> bool {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let age = now.as_nanos().cast_signed() - file.modified_ns;
     // A time in the future says nothing, and waiting for it could take for ever.
-    metadata.modified().ok().and_then(|time| time.elapsed().ok()).is_none_or(|age| age >= QUIET)
+    !(0..QUIET.as_nanos().cast_signed()).contains(&age)
 }
 
 /// Returns `false` if a rotated file may be a copy that is still being made, or whose lines are still in the log.
 fn is_settled(rotated: &File, named: Option<&File>) -> io::Result<bool> {
-    let metadata = rotated.metadata()?;
+    let info = info_of(rotated)?;
     // Two files can also begin with the same lines, so this does not wait for ever.
-    let is_new = (now_ms() / 1_000).abs_diff(metadata.ctime()) < TRUNCATED_WITHIN.as_secs();
-    Ok(is_quiet(&metadata) && !(is_new && named.map_or(Ok(false), |named| continues(named, rotated))?))
+    let is_new = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
+    Ok(is_quiet(&info) && !(is_new && named.map_or(Ok(false), |named| continues(named, rotated))?))
 }
 
 /// Returns `None` if the file does not exist.
@@ -212,9 +208,8 @@ impl Log {
         if_found(File::open(&self.path))
     }
 
-    pub(super) fn is_named(&self, file: &Metadata) -> io::Result<bool> {
-        Ok(if_found(fs::metadata(&self.path))?
-            .is_some_and(|now| (now.dev(), now.ino()) == (file.dev(), file.ino())))
+    pub(super) fn is_named(&self, file: &FileInfo) -> io::Result<bool> {
+        Ok(if_found(info_of_target(&self.path))?.is_some_and(|now| now.id == file.id))
     }
 
     /// The name without its extension, and the extension with its dot.
@@ -229,14 +224,16 @@ impl Log {
             let mut entries = Vec::new();
             for entry in fs::read_dir(&self.dir)? {
                 let entry = entry?;
-                let Some(file) = if_found(entry.metadata())?.filter(Metadata::is_file) else { continue };
+                let Some(file) = if_found(info_of_entry(&entry))?.filter(|file| file.is_file) else {
+                    continue;
+                };
                 let name = entry.file_name().to_string_lossy().into_owned();
-                if name.starts_with(self.stem().0) || Some(file.ino()) == inode {
+                if name.starts_with(self.stem().0) || Some(file.id.1) == inode {
                     entries.push(Entry {
                         name,
                         modified: modified(&file),
-                        inode: file.ino(),
-                        bytes: file.len(),
+                        inode: file.id.1,
+                        bytes: file.len,
                     });
                 }
             }
@@ -352,7 +349,7 @@ impl Log {
     /// Returns `None` if the name belongs to another file by now.
     fn open_entry(&self, entry: &Entry) -> io::Result<Option<File>> {
         let Some(file) = if_found(File::open(self.dir.join(&entry.name)))? else { return Ok(None) };
-        Ok((file.metadata()?.ino() == entry.inode).then_some(file))
+        Ok((info_of(&file)?.id.1 == entry.inode).then_some(file))
     }
 
     /// Returns the oldest file with content that is newer than the one with this inode, which was changed at `after`.
