@@ -138,7 +138,6 @@ impl Store {
 
     /// Raises `max.message.bytes` of a topic that the library has made for itself, so that it accepts a batch of this
     /// size. This changes nothing if it does already. No batch is larger than 1 GiB.
-    #[cfg(any(feature = "events", feature = "stream"))]
     pub(crate) fn accept_batches_of(&self, name: &str, bytes: usize) -> Result<()> {
         let config = self.topic(name)?.config();
         if bytes <= config.largest_batch() {
