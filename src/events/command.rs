@@ -176,10 +176,12 @@ impl<'a, A: Aggregate> Command<'a, A> {
             let events = Vec::from_iter(decide(&known.state).inspect_err(|_| self.remember(known.clone()))?);
             if events.is_empty() {
                 let positions = known.next..known.next;
-                return Ok(self.outcome(known, events, positions));
+                return Ok(self.outcome(known, events, &[], positions));
             }
-            match store.commit_with(self.append(&known, &events), wait).await {
-                Ok(positions) => return Ok(self.outcome(known, events, positions)),
+            let encoded: Vec<Event> = events.iter().map(|event| self.encode(event)).collect();
+            let left_out = self.left_out(&encoded);
+            match store.commit_with(self.append(&known, encoded), wait).await {
+                Ok(positions) => return Ok(self.outcome(known, events, &left_out, positions)),
                 Err(error) if self.is_outdated(&error, known.next)? => self.remember(known),
                 Err(error) => return Err(error.into()),
             }
@@ -244,8 +246,13 @@ impl<'a, A: Aggregate> Command<'a, A> {
         event
     }
 
-    fn append(&self, known: &CachedAggregate<A>, events: &[A::Event]) -> Append {
-        let events = events.iter().map(|event| self.encode(event));
+    /// Returns the numbers of the new events that the query does not mean, so that the state does not include them.
+    fn left_out(&self, events: &[Event]) -> Vec<usize> {
+        let is_left_out = |event| self.stream.is_none() && !self.query.matches(event);
+        events.iter().enumerate().filter(|(_, event)| is_left_out(*event)).map(|(number, _)| number).collect()
+    }
+
+    fn append(&self, known: &CachedAggregate<A>, events: Vec<Event>) -> Append {
         let append = self.conditions.clone();
         if let Some(stream) = &self.stream {
             return append.to(stream, known.state.version(), events);
@@ -273,16 +280,13 @@ impl<'a, A: Aggregate> Command<'a, A> {
         &self,
         mut known: CachedAggregate<A>,
         events: Vec<A::Event>,
+        left_out: &[usize],
         positions: Range<Offset>,
     ) -> Outcome<A> {
-        match &self.stream {
-            _ if events.is_empty() => {}
-            Some(_) => known.apply_new(events.iter(), positions.end),
-            // The query need not mean all new events.
-            None => {
-                let is_meant = |event: &&A::Event| self.query.matches(&self.encode(event));
-                known.apply_new(events.iter().filter(is_meant), positions.end);
-            }
+        if !events.is_empty() {
+            let meant =
+                events.iter().enumerate().filter(|(number, _)| left_out.binary_search(number).is_err());
+            known.apply_new(meant.map(|(_, event)| event), positions.end);
         }
         let state = known.state.clone();
         self.remember(known);

@@ -1,5 +1,7 @@
 //! Finds out where a type with `serde` has the name of its variant, from what its `Deserialize` asks for.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::{fmt, iter};
 
 use serde::Deserializer;
@@ -7,7 +9,7 @@ use serde::de::value::MapDeserializer;
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 
 /// How a type is represented. [`Probe`] returns this as its error.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("{self:?}")]
 pub(super) enum Form {
     /// An enum with this name, in serde's default representation.
@@ -17,9 +19,22 @@ pub(super) enum Form {
     Other,
 }
 
+thread_local! {
+    /// The forms that this thread has found, by the address of the function that finds them. An event type need not be
+    /// `'static`, so it has no `TypeId`. Two types share an address only if their functions are the same.
+    static KNOWN: RefCell<BTreeMap<usize, Form>> = const { RefCell::new(BTreeMap::new()) };
+}
+
 impl Form {
     pub(super) fn of<T: DeserializeOwned>() -> Form {
-        T::deserialize(Probe).err().unwrap_or(Form::Other)
+        let probe: fn() -> Form = || T::deserialize(Probe).err().unwrap_or(Form::Other);
+        // A thread that is ending has no thread-local storage any more.
+        if let Ok(Some(form)) = KNOWN.try_with(|known| known.borrow().get(&(probe as usize)).copied()) {
+            return form;
+        }
+        let form = probe();
+        let _ = KNOWN.try_with(|known| known.borrow_mut().insert(probe as usize, form));
+        form
     }
 }
 
