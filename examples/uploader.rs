@@ -1,3 +1,191 @@
-//! Stores readings and uploads them.
+//! A buffer that stores and forwards: a device keeps its readings in a store with a size limit, and uploads them in
+//! batches to a server that is sometimes unreachable.
+//!
+//! ```text
+//! cargo run --release --example uploader
+//! ```
+//!
+//! The program starts itself as the device, and kills it again and again. After a short outage the server has every
+//! reading. In a long one the buffer reaches its limit and drops the oldest readings, and the server is told how many.
 
-fn main() {}
+// The crate itself may not use files in this way, but a program that uses it may.
+#![allow(clippy::disallowed_methods, reason = "files stand in for the server and the network")]
+
+use std::error::Error;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use logstead::{Acks, HandlerError, PoolConfig, Record, RecordRef, Store, TopicConfig, WorkerPool};
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+/// Readings that are not uploaded are kept up to this size. The store refuses to grow beyond twice as much.
+const BUFFER_BYTES: u64 = 256 * 1024;
+const READING_BYTES: usize = 200;
+const READINGS_AT_ONCE: i64 = 25;
+/// If this variable names a directory, the program is the device.
+const DEVICE: &str = "UPLOADER_DEVICE";
+
+// ───────── the device
+
+fn open(dir: &Path) -> Result<Store> {
+    let store = Store::options().max_store_bytes(2 * BUFFER_BYTES).open(dir.join("buffer"))?;
+    // Uploaded readings are deleted soon. The others are held for the group, up to the limit.
+    let config = TopicConfig::keep_all().retention_bytes(BUFFER_BYTES / 16).file_delete_delay(Duration::ZERO);
+    store.open_topic("readings", config.hold_for(["upload"]).hold_max_bytes(BUFFER_BYTES))?;
+    Ok(store)
+}
+
+fn upload(store: &Store, server: Server) -> Result<WorkerPool> {
+    let group = store.group("upload").from_beginning();
+    let mut consumer = group.consumer()?;
+    consumer.subscribe(["readings"])?;
+    let config = PoolConfig::default()
+        .batch_records(100)
+        .batch_wait(Duration::from_millis(20))
+        .buffered_records(200)
+        .commit_interval(Duration::from_millis(100))
+        // An outage of any length gives up no reading, and the backlog does not flood the server afterwards.
+        .retries(u32::MAX)
+        .records_per_second(20_000);
+    Ok(group.run_batches(consumer, config, move |readings| server.receive(readings))?)
+}
+
+/// Measures until it is killed, and prints how many readings are stored.
+fn device(dir: &Path) -> Result<()> {
+    let store = open(dir)?;
+    let _upload = upload(&store, Server(dir.to_owned()))?;
+    let readings = store.topic("readings")?.partition(0)?;
+    loop {
+        // The offset of a reading is its number.
+        let first = readings.try_log_end_offset()?;
+        let values = Vec::from_iter((first..first + READINGS_AT_ONCE).map(reading));
+        let records = values.iter().map(|value| Record::to("readings").value(value));
+        println!("\nstored {}", readings.append(records, Some(first), Acks::All)?.offsets.end);
+    }
+}
+
+fn reading(number: i64) -> String {
+    format!("{number:0READING_BYTES$}")
+}
+
+// ───────── the server
+
+/// It is unreachable while its directory has the file `outage`.
+struct Server(PathBuf);
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    received: i64,
+    dropped: i64,
+}
+
+impl Server {
+    /// After a crash the device repeats some readings, and after a long outage it leaves some out. Their offsets show
+    /// both. `PoolProgress::missed` counts the dropped readings too, but only those since the start of the pool.
+    fn receive(&self, readings: &[RecordRef<'_>]) -> std::result::Result<(), HandlerError> {
+        if self.0.join("outage").exists() {
+            return Err(HandlerError::retry_after(Duration::from_millis(50), "503 Service Unavailable"));
+        }
+        let Totals { mut received, mut dropped } = self.totals()?;
+        for record in readings {
+            if record.value() != Some(reading(record.offset()).as_bytes()) {
+                return Err(HandlerError::permanent("400 Bad Request"));
+            }
+            if record.offset() >= received + dropped {
+                (received, dropped) = (received + 1, record.offset() - received);
+            }
+        }
+        fs::write(self.0.join("totals.new"), format!("{received} {dropped}"))?;
+        Ok(fs::rename(self.0.join("totals.new"), self.0.join("totals"))?)
+    }
+
+    fn totals(&self) -> Result<Totals> {
+        if !self.0.join("totals").exists() {
+            return Ok(Totals::default());
+        }
+        let text = fs::read_to_string(self.0.join("totals"))?;
+        let (received, dropped) = text.split_once(' ').ok_or("the totals are damaged")?;
+        Ok(Totals { received: received.parse()?, dropped: dropped.parse()? })
+    }
+}
+
+// ───────── the experiment
+
+fn main() -> Result<()> {
+    if let Some(dir) = std::env::var_os(DEVICE) {
+        return device(Path::new(&dir));
+    }
+    let dir = std::env::temp_dir().join(format!("uploader-{}", std::process::id()));
+    fs::create_dir(&dir)?;
+    experiment(&dir, &[])?;
+    Ok(fs::remove_dir_all(dir)?)
+}
+
+/// `arguments` make this program run [`main`].
+fn experiment(dir: &Path, arguments: &[&str]) -> Result<()> {
+    // How many readings the buffer holds at least.
+    let capacity = BUFFER_BYTES as i64 / (READING_BYTES as i64 + 20);
+    let mut before = Totals::default();
+    for (name, readings) in [("a short outage", capacity / 4), ("a long outage", 4 * capacity)] {
+        let mut stored = before.received + before.dropped;
+        fs::write(dir.join("outage"), "")?;
+        for _ in 0..3 {
+            stored = kill_device(dir, arguments, stored + readings / 3)?;
+        }
+        fs::remove_file(dir.join("outage"))?;
+        stored = kill_device(dir, arguments, stored + capacity / 8)?;
+
+        let store = open(dir)?;
+        let (pool, end) = (
+            upload(&store, Server(dir.to_owned()))?,
+            store.topic("readings")?.partition(0)?.high_watermark(),
+        );
+        assert!(pool.wait_caught_up(Duration::from_secs(600))?);
+        pool.stop()?;
+        let after = Server(dir.to_owned()).totals()?;
+        let (received, dropped) = (after.received - before.received, after.dropped - before.dropped);
+        println!("{name} and 4 kills: {received} readings were uploaded, {dropped} were dropped");
+        assert!(
+            end >= stored && after.received + after.dropped == end,
+            "each reading is uploaded or counted"
+        );
+        assert!(dropped == 0 || received >= capacity, "none is dropped below the limit");
+        assert!(dropped > 0 || readings < capacity, "the store does not grow beyond the limit");
+        before = after;
+    }
+    Ok(())
+}
+
+/// Starts the device, and kills it when it has stored this many readings. Returns the last number that it has printed.
+fn kill_device(dir: &Path, arguments: &[&str], readings: i64) -> Result<i64> {
+    let mut command = Command::new(std::env::current_exe()?);
+    let mut device = command.args(arguments).env(DEVICE, dir).stdout(Stdio::piped()).spawn()?;
+    let mut lines = BufReader::new(device.stdout.take().ok_or("the device has no output")?).lines();
+    let stored = |line: std::io::Result<String>| line.ok()?.strip_prefix("stored ")?.parse::<i64>().ok();
+    let reached = lines.by_ref().filter_map(stored).find(|stored| *stored >= readings);
+    device.kill()?;
+    device.wait()?;
+    Ok(lines
+        .filter_map(stored)
+        .last()
+        .or(reached)
+        .filter(|_| reached.is_some())
+        .ok_or("the device has ended")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn under_kills_no_reading_is_lost_below_the_limit_and_dropped_ones_are_counted() -> Result<()> {
+        if std::env::var_os(DEVICE).is_some() {
+            return main();
+        }
+        experiment(tempfile::tempdir()?.path(), &["--nocapture"])
+    }
+}

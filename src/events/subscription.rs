@@ -17,7 +17,10 @@ use super::read::shared;
 use super::{Bookmark, Events, Query, RecordedEvent};
 use crate::group::OFFSETS_TOPIC;
 use crate::sync::{Arc, Condvar, Mutex};
-use crate::{AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Offset, Records, Result, Waker};
+use crate::{
+    AutoOffsetReset, Consumer, ConsumerConfig, Error, ErrorKind, Offset, Producer, ProducerConfig, Records,
+    Result, Transaction, Waker,
+};
 
 /// How long one poll waits. Between two polls the subscription notices that its group has given it the events.
 const POLL: Duration = Duration::from_secs(1);
@@ -47,6 +50,10 @@ pub struct Subscription {
     committed: Option<Offset>,
     /// When that was, on the store's clock.
     committed_at: Duration,
+    /// Begins the transactions of [`Subscription::next_transactional`].
+    producer: Option<Producer>,
+    /// A commit of a transaction has failed, so only the group knows where to continue.
+    must_seek: bool,
 }
 
 impl Events {
@@ -172,6 +179,8 @@ impl Subscription {
             handled: None,
             committed: None,
             committed_at: events.now(),
+            producer: None,
+            must_seek: false,
             progress: ProgressGuard(Progress::default()),
         }
     }
@@ -202,6 +211,66 @@ impl Subscription {
         Ok(self.ready.pop_front())
     }
 
+    /// Calls `handler` with the next event and a transaction, and commits the transaction together with the position
+    /// after the event. So the records and [timers](crate::timers) of the transaction exist exactly once for each
+    /// event.
+    ///
+    /// Waits up to `timeout` for the event. Returns `false` if there is none in this time, or if the [`Waker`] was
+    /// used.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::events::{Event, Events, Query};
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.create_topic("emails", TopicConfig::keep_all())?;
+    /// let events = Events::open(&store, "shop")?;
+    /// events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    ///
+    /// let mut orders = events.subscribe("emails", Query::kinds(["placed"]))?;
+    /// while orders.next_transactional(Duration::ZERO, |order, txn| {
+    ///     txn.send(Record::to("emails").key(order.stream()).value("Thank you")).map(drop)
+    /// })? {}
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the error of `handler`, the errors of [`Subscription::next_within`] and [`Transaction::commit`], and
+    /// [`ErrorKind::NoGroup`] if the subscription has no name. The next call gets the same event again, unless its
+    /// transaction was committed. [`Subscription::next_within`] can skip it.
+    pub fn next_transactional<E: From<Error>>(
+        &mut self,
+        timeout: Duration,
+        handler: impl FnOnce(&RecordedEvent, &Transaction) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        if !self.is_named {
+            return Err(Error::from(ErrorKind::NoGroup).into());
+        }
+        let Some(event) = self.next_within(timeout)? else { return Ok(false) };
+        // The event counts as not returned until its transaction is committed.
+        self.ready.push_front(event.clone());
+        let txn = self.begin_transaction()?;
+        handler(&event, &txn)?;
+        let (member, next) = (self.consumer.group_metadata()?, event.position() + 1);
+        (self.must_seek, self.handled) = (true, None);
+        txn.commit_offsets_of(&member, [(self.events.name(), 0, next)])?;
+        txn.commit()?;
+        self.must_seek = false;
+        self.ready.pop_front();
+        self.mark_handled();
+        (self.committed, self.committed_at) = (Some(next), self.events.now());
+        Ok(true)
+    }
+
+    fn begin_transaction(&mut self) -> Result<Transaction> {
+        let producer = match self.producer.take() {
+            Some(producer) => producer,
+            None => self.events.inner.store.producer_with(ProducerConfig::default().driven())?,
+        };
+        self.producer.insert(producer).begin()
+    }
+
     /// Returns the subscription in the form that async code awaits.
     pub fn into_async(self) -> AsyncSubscription {
         AsyncSubscription(self)
@@ -209,6 +278,11 @@ impl Subscription {
 
     /// Marks the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
+        if self.must_seek {
+            self.consumer.seek_to_committed()?;
+            self.ready.clear();
+            (self.read_to, self.must_seek) = (None, false);
+        }
         self.mark_handled();
         let is_due = self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL;
         if is_due { self.store_position() } else { Ok(()) }
@@ -269,6 +343,9 @@ impl Subscription {
 
     /// Everything that was returned is handled, and so is what was left out.
     fn mark_handled(&mut self) {
+        if self.must_seek {
+            return;
+        }
         self.handled = self.ready.front().map(RecordedEvent::position).or(self.read_to);
         if let Some(handled) = self.handled {
             self.progress.0.reach(handled);

@@ -34,6 +34,11 @@ impl GroupMetadata {
         &self.cell.id
     }
 
+    /// Commits offsets outside of a transaction. They survive the end of the process, and are not synced yet.
+    pub(crate) fn commit_async(&self, offsets: &[(&str, i32, OffsetAndMetadata)]) -> Result<()> {
+        self.groups.commit(&self.cell, self.by(), offsets, false)
+    }
+
     fn by(&self) -> Committer<'_> {
         self.handle.as_ref().map_or(Committer::Outside, Committer::Member)
     }

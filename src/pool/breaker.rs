@@ -48,6 +48,10 @@ impl CircuitBreaker {
         self.open_until.is_none_or(|until| !self.trying && now >= until)
     }
 
+    pub(super) fn is_closed(&self) -> bool {
+        self.open_until.is_none()
+    }
+
     /// Returns when the next attempt may begin, if only time has to pass for that.
     pub(super) fn due(&self) -> Option<Duration> {
         self.open_until.filter(|_| !self.trying)

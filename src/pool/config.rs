@@ -44,7 +44,18 @@ pub struct PoolConfig {
     pub(super) commit_interval_ms: u64,
     pub(super) buffered_records: usize,
     pub(super) revoke_timeout_ms: u64,
+    pub(super) batch_records: Option<usize>,
+    pub(super) batch_bytes: usize,
+    pub(super) batch_wait: Duration,
+    pub(super) records_per_second: Option<u64>,
+    pub(super) bytes_per_second: Option<u64>,
+    pub(super) waiting_bytes: usize,
+    pub(super) preferred_topics: Vec<String>,
+    crash_limit: Option<u32>,
 }
+
+/// How many records a batch has at most, unless the settings say it.
+pub(super) const BATCH_RECORDS: usize = 500;
 
 impl Default for PoolConfig {
     fn default() -> Self {
@@ -61,6 +72,14 @@ impl Default for PoolConfig {
             commit_interval_ms: 5_000,
             buffered_records: 1_000,
             revoke_timeout_ms: 60_000,
+            batch_records: None,
+            batch_bytes: 1 << 20,
+            batch_wait: Duration::ZERO,
+            records_per_second: None,
+            bytes_per_second: None,
+            waiting_bytes: 64 << 20,
+            preferred_topics: Vec::new(),
+            crash_limit: None,
         }
     }
 }
@@ -147,7 +166,7 @@ impl PoolConfig {
 
     /// About how many records the pool reads ahead of its handlers. They are shared equally among the
     /// partitions, and a partition that holds its share is paused. A partition can exceed its share by the
-    /// records of one poll (`max.poll.records`). Default 1000.
+    /// records of one poll (`max.poll.records`), and its share is at least two batches. Default 1000.
     #[must_use]
     pub fn buffered_records(mut self, records: usize) -> Self {
         self.buffered_records = records;
@@ -160,6 +179,72 @@ impl PoolConfig {
     #[must_use]
     pub fn revoke_timeout_ms(mut self, ms: u64) -> Self {
         self.revoke_timeout_ms = ms;
+        self
+    }
+
+    /// The largest number of records in a batch of [`Group::run_batches`](crate::Group::run_batches), by default 500.
+    /// For [`Group::run_transactional_with`](crate::Group::run_transactional_with) it is the largest number of records
+    /// in a transaction, by default 1.
+    #[must_use]
+    pub fn batch_records(mut self, records: usize) -> Self {
+        self.batch_records = Some(records);
+        self
+    }
+
+    /// The largest size of a batch, counting keys and values. A larger record is a batch of its own. Default 1 MiB.
+    #[must_use]
+    pub fn batch_bytes(mut self, bytes: usize) -> Self {
+        self.batch_bytes = bytes;
+        self
+    }
+
+    /// How long a record waits for more records while its batch is not full. The time counts from when the pool has
+    /// read it. Default zero: a batch has the records that are there.
+    #[must_use]
+    pub fn batch_wait(mut self, wait: Duration) -> Self {
+        self.batch_wait = wait;
+        self
+    }
+
+    /// How many records a second the threads of the pool hand to the handler at most, including retries. Time in which
+    /// the pool was idle or paused is not made up for. A batch has at most the records of one second. Default: no
+    /// limit.
+    #[must_use]
+    pub fn records_per_second(mut self, records: u64) -> Self {
+        self.records_per_second = Some(records);
+        self
+    }
+
+    /// Like [`records_per_second`](PoolConfig::records_per_second), for the bytes of keys and values.
+    #[must_use]
+    pub fn bytes_per_second(mut self, bytes: u64) -> Self {
+        self.bytes_per_second = Some(bytes);
+        self
+    }
+
+    /// With [`OrderBy::Key`]: about how much memory the records may take that wait for a retry, or behind such a
+    /// record. Up to this size they do not count as [`buffered_records`](PoolConfig::buffered_records), so the pool
+    /// reads on for the other keys. Default 64 MiB.
+    #[must_use]
+    pub fn waiting_bytes(mut self, bytes: usize) -> Self {
+        self.waiting_bytes = bytes;
+        self
+    }
+
+    /// Topics whose records are handled first, the most urgent one first. A record of a later topic, or of one that is
+    /// not named, begins only when the pool has no record of an earlier one that could. Default: none.
+    #[must_use]
+    pub fn prefer_topics<'t>(mut self, topics: impl IntoIterator<Item = &'t str>) -> Self {
+        self.preferred_topics = topics.into_iter().map(str::to_owned).collect();
+        self
+    }
+
+    /// A record is given up when the process has ended this often while the handler had it, without the handler
+    /// returning in between. The first crash is not counted, because the pool watches single records only after it. The
+    /// limit is at least 2, or 0 to count nothing. The default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
+    #[must_use]
+    pub fn crash_limit(mut self, crashes: u32) -> Self {
+        self.crash_limit = Some(crashes);
         self
     }
 
@@ -179,6 +264,15 @@ impl PoolConfig {
         };
         positive("threads", self.threads)?;
         positive("buffered_records", self.buffered_records)?;
+        positive("batch_records", self.batch_records.unwrap_or(1))?;
+        positive("batch_bytes", self.batch_bytes)?;
+        positive("records_per_second", usize::from(self.records_per_second != Some(0)))?;
+        positive("bytes_per_second", usize::from(self.bytes_per_second != Some(0)))?;
+        if self.crash_limit == Some(1) {
+            let why =
+                "it must be 0 or at least 2, because one crash does not show which record has caused it";
+            return Err(ErrorKind::InvalidConfig { name: "crash_limit", value: "1".to_owned(), why }.into());
+        }
         let at_most = |name, value: u64, max: u64, why| match value > max {
             true => Err(ErrorKind::InvalidConfig { name, value: value.to_string(), why }),
             false => Ok(()),
@@ -188,6 +282,23 @@ impl PoolConfig {
         let why = "it must be at most breaker_pause_max_ms";
         at_most("breaker_pause_ms", self.breaker_pause_ms, self.breaker_pause_max_ms, why)?;
         Ok(())
+    }
+
+    /// Returns how many crashes are allowed for a record, if they are counted.
+    pub(super) fn crashes_max(&self) -> Option<u32> {
+        let default = matches!(self.on_error, OnError::DeadLetter(_)).then_some(3);
+        self.crash_limit.or(default).filter(|limit| *limit > 0)
+    }
+
+    /// Returns how many records and bytes a thread takes at once at most.
+    pub(super) fn batch_limits(&self) -> (usize, usize) {
+        let within = |limit: usize, rate: Option<u64>| {
+            rate.and_then(|rate| usize::try_from(rate).ok()).map_or(limit, |rate| limit.min(rate))
+        };
+        (
+            within(self.batch_records.unwrap_or(1), self.records_per_second),
+            within(self.batch_bytes, self.bytes_per_second),
+        )
     }
 
     /// Whether a record is tried again after `attempts` failed attempts.
@@ -236,6 +347,11 @@ mod tests {
         for wrong in [
             fine.clone().threads(0),
             fine.clone().buffered_records(0),
+            fine.clone().batch_records(0),
+            fine.clone().batch_bytes(0),
+            fine.clone().records_per_second(0),
+            fine.clone().bytes_per_second(0),
+            fine.clone().crash_limit(1),
             fine.clone().retry_backoff_ms(1_001),
             fine.clone().breaker_pause_ms(60_001),
         ] {

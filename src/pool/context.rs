@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 
 use super::breaker::CircuitBreaker;
 use super::config::PoolConfig;
-use super::exactly_once::ExactlyOnce;
 use super::progress::{InFlight, PartitionProgress, PoolProgress};
-use super::schedule::{Schedule, Task};
+use super::rate::RateLimit;
+use super::schedule::Schedule;
+use super::task::Task;
 use crate::sync::{Condvar, Mutex, MutexGuard};
-use crate::workers::{DeadLetters, StopSignal, Stoppable};
-use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Result, TopicPartition, Waker};
+use crate::workers::{DeadLetters, StopSignal, Stoppable, Turn};
+use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
 
 /// The longest sleep before the store's clock is read again. The clock may be one that is moved by hand.
 pub(super) const CLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -27,8 +28,12 @@ pub(super) struct PoolContext {
     pub(super) config: PoolConfig,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) dead_letters: Option<DeadLetters>,
-    /// Set if each record is processed in a transaction.
-    pub(super) exactly_once: Option<Arc<ExactlyOnce>>,
+    /// Begins the transactions, if the records are processed in transactions.
+    pub(super) exactly_once: Option<Producer>,
+    /// Taken to look up offsets and commit them outside of a transaction, so that none moves back.
+    pub(super) committing: Turn,
+    /// Taken while a record is handled that may have caused a crash. All pools of the store share it.
+    pub(super) suspects: Arc<Turn>,
     /// Wakes the reader's consumer.
     pub(super) waker: Waker,
     signal: StopSignal,
@@ -42,6 +47,7 @@ pub(super) struct PoolContext {
 struct PoolState {
     schedule: Schedule,
     breaker: CircuitBreaker,
+    rate: RateLimit,
     running: Vec<Option<Attempt>>,
     counts: Counts,
     random: u64,
@@ -78,14 +84,20 @@ pub(super) enum Outcome {
 
 pub(super) struct Failure {
     pub(super) text: String,
-    pub(super) permanent: bool,
+    /// The handler has said what to do about the failure, so it works.
+    pub(super) is_expected: bool,
     pub(super) panicked: bool,
     pub(super) next: NextAction,
 }
 
-/// The next step for a record whose attempt failed.
+/// The next step for records whose attempt failed.
 pub(super) enum NextAction {
-    Retry,
+    /// They are tried again, after this time if the handler has named one.
+    Retry(Option<Duration>),
+    /// The halves of the batch are tried, to find the records that fail.
+    Split,
+    /// The record with this number has failed in a transaction with others. It is tried again alone.
+    Isolate(usize),
     Skip,
     DeadLettered,
     /// The pool stops with this error.
@@ -98,11 +110,12 @@ impl PoolContext {
         config: PoolConfig,
         clock: Arc<dyn Clock>,
         dead_letters: Option<DeadLetters>,
-        exactly_once: Option<Arc<ExactlyOnce>>,
+        exactly_once: Option<Producer>,
         waker: Waker,
-    ) -> Self {
+    ) -> Result<Self> {
         let state = PoolState {
-            schedule: Schedule::new(config.order, config.buffered_records),
+            schedule: Schedule::new(&config),
+            rate: RateLimit::new(&config),
             breaker: CircuitBreaker::new(),
             running: (0..config.threads).map(|_| None).collect(),
             counts: Counts::default(),
@@ -111,8 +124,10 @@ impl PoolContext {
             watchers: 0,
             moves: 0,
         };
-        PoolContext {
+        Ok(PoolContext {
             group: group.clone(),
+            committing: Turn::default(),
+            suspects: group.store().attached(0, || Ok(Turn::default()))?,
             config,
             clock,
             dead_letters,
@@ -122,7 +137,7 @@ impl PoolContext {
             state: Mutex::new(state),
             work: Condvar::new(),
             moved: Condvar::new(),
-        }
+        })
     }
 
     // ───────── for the worker threads
@@ -154,15 +169,15 @@ impl PoolContext {
             if self.is_stopping() {
                 return None;
             }
+            let paused_until = state.rate.due().filter(|due| now < *due);
             let allowed = state.breaker.allows(now);
-            if allowed && let Some(task) = state.schedule.take(now) {
-                let decisive = state.breaker.begin();
-                let (partition, offset) =
-                    (state.schedule.name_of(&task).cloned(), task.record.record().offset());
-                state.running[thread] = Some(Attempt { partition, offset, since: now, decisive });
+            if allowed
+                && paused_until.is_none()
+                && let Some(task) = state.take(thread, now)
+            {
                 return Some(task);
             }
-            let due = if allowed { state.schedule.next_due() } else { state.breaker.due() };
+            let due = if allowed { paused_until.or(state.schedule.next_due()) } else { state.breaker.due() };
             self.sleep(&self.work, &mut state, due.map(|due| due.saturating_sub(now)));
             drop(state);
             now = self.clock.monotonic();
@@ -180,17 +195,18 @@ impl PoolContext {
         now: Duration,
     ) -> bool {
         let decisive = state.running[thread].take().is_some_and(|attempt| attempt.decisive);
-        let failed = matches!(outcome, Outcome::Failed(_));
+        // Otherwise only one record can follow, which this thread takes.
+        let frees_others = matches!(outcome, Outcome::Failed(_)) || task.items.len() > 1 || task.is_suspect;
         let wake = match outcome {
             Outcome::Handled => {
-                state.counts.handled += 1;
+                state.counts.handled += task.items.len() as u64;
                 state.breaker.succeeded();
-                state.schedule.finish(&task)
+                state.schedule.finish(task)
             }
             Outcome::Failed(failure) => self.apply_failure(state, task, failure, decisive, now),
         };
-        if decisive || failed {
-            // The breaker changed, a retry was scheduled, or the pool stops.
+        if decisive || frees_others {
+            // The breaker changed, records can be taken or a retry was scheduled, or the pool stops.
             self.work.notify_all();
         }
         state.moved(&self.moved);
@@ -208,23 +224,33 @@ impl PoolContext {
         state.counts.failures += 1;
         state.counts.panics += u64::from(failure.panicked);
         state.last_error = Some(failure.text);
-        match failure.permanent {
-            true => state.breaker.succeeded(),
-            false => state.breaker.failed(decisive, now, &self.config),
+        let is_search = matches!(failure.next, NextAction::Split | NextAction::Isolate(_));
+        if failure.is_expected {
+            state.breaker.succeeded();
+        } else if decisive || !is_search {
+            // The search for one bad record fails many times in a row, which is no sign of an outage.
+            state.breaker.failed(decisive, now, &self.config);
         }
         match failure.next {
-            NextAction::Retry => {
-                let backoff = self.config.backoff(task.failures.saturating_add(1), state.random());
-                state.schedule.retry(task, now + backoff);
+            NextAction::Retry(wait) => {
+                let backoff = self.config.backoff(task.failures().saturating_add(1), state.random());
+                state.schedule.retry(task, now.saturating_add(wait.unwrap_or(backoff)))
+            }
+            NextAction::Split => {
+                state.schedule.split(task);
+                false
+            }
+            NextAction::Isolate(number) => {
+                state.schedule.isolate(task, number);
                 false
             }
             NextAction::Skip => {
                 state.counts.skipped += 1;
-                state.schedule.finish(&task)
+                state.schedule.finish(task)
             }
             NextAction::DeadLettered => {
                 state.counts.dead_lettered += 1;
-                state.schedule.finish(&task)
+                state.schedule.finish(task)
             }
             NextAction::Stop(error) => {
                 state.schedule.put_back(task);
@@ -321,7 +347,7 @@ impl PoolContext {
         }
     }
 
-    fn end_of(&self, name: &TopicPartition) -> Result<Offset> {
+    pub(super) fn end_of(&self, name: &TopicPartition) -> Result<Offset> {
         self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
     }
 
@@ -376,6 +402,20 @@ impl Stoppable for PoolContext {
 }
 
 impl PoolState {
+    /// Begins an attempt, if there are records for it.
+    fn take(&mut self, thread: usize, now: Duration) -> Option<Task> {
+        if !self.breaker.is_closed() {
+            // A few records that always fail must not keep the breaker open for the others.
+            self.schedule.prefer_untried();
+        }
+        let task = self.schedule.take(now)?;
+        self.rate.count(&task, now);
+        let (partition, offset) = (self.schedule.name_of(&task).cloned(), task.first().offset);
+        self.running[thread] =
+            Some(Attempt { partition, offset, since: now, decisive: self.breaker.begin() });
+        Some(task)
+    }
+
     fn moved(&mut self, moved: &Condvar) {
         self.moves += 1;
         if self.watchers > 0 {

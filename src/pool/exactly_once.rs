@@ -1,52 +1,41 @@
 //! Transactions of a pool: what a handler sends is committed together with the offset of its record.
 //!
 //! Invariants:
-//! - Each record has a transaction of its own, which also commits the next offset of its partition. So the
-//!   records of a partition must be handled one after another.
+//! - A transaction also commits the next offset of each of its partitions. So the records of a partition must be
+//!   handled one after another.
 //! - The reader commits offsets only in partitions without a record that is open. Otherwise it could move an
 //!   offset back that a transaction has just committed.
 //! - After a commit whose outcome is not known the pool stops. A retry could do the work twice.
 
-use crate::sync::Mutex;
+use super::context::PoolContext;
+use super::task::Item;
 use crate::workers::HandlerError;
-use crate::{
-    Error, ErrorKind, Group, GroupMetadata, Producer, ProducerConfig, RecordRef, Result, Transaction,
-};
+use crate::{Error, ErrorKind, Producer, Result, Transaction};
 
-/// The producer and the membership with which a pool commits.
-pub(super) struct ExactlyOnce {
-    producer: Producer,
-    member: Mutex<Option<GroupMetadata>>,
-}
-
-impl ExactlyOnce {
-    pub(super) fn new(group: &Group) -> Result<Self> {
-        Ok(ExactlyOnce {
-            producer: group.store().producer_with(ProducerConfig::default().driven())?,
-            member: Mutex::default(),
-        })
-    }
-
-    /// Sets the current membership of the pool's consumer.
-    pub(super) fn set_member(&self, member: GroupMetadata) {
-        *self.member.lock() = Some(member);
-    }
-
-    /// Runs `work` in a transaction that marks the record as processed.
-    pub(super) fn process<E: From<Error>>(
-        &self,
-        record: RecordRef<'_>,
-        work: impl FnOnce(&Transaction) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let txn = self.producer.begin()?;
-        work(&txn)?;
-        let member = self.member.lock().clone().ok_or(ErrorKind::NoGroup).map_err(Error::from)?;
-        txn.commit_offsets_of(&member, [(record.topic(), record.partition(), record.offset() + 1)])?;
-        Ok(txn.commit()?)
-    }
+/// Runs `work` in a transaction that marks the records as processed.
+pub(super) fn process<E: From<Error>>(
+    context: &PoolContext,
+    producer: &Producer,
+    items: &[Item],
+    work: impl FnOnce(&Transaction) -> Result<(), E>,
+) -> Result<(), E> {
+    let txn = producer.begin()?;
+    work(&txn)?;
+    let last_ones = items.chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
+    let (member, offsets) = context.schedule(|schedule| {
+        let next = |item| (item, schedule.offset_after(item));
+        (schedule.member.clone(), Vec::from_iter(last_ones.map(next)))
+    });
+    let offsets = offsets.into_iter().map(|(item, next)| {
+        let record = item.record.record();
+        (record.topic(), record.partition(), next)
+    });
+    txn.commit_offsets_of(&member.ok_or(ErrorKind::NoGroup).map_err(Error::from)?, offsets)?;
+    Ok(txn.commit()?)
 }
 
 /// The reason why an attempt in a transaction has failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
     /// Another member has the partition. Its next owner handles the record.
     Lost,

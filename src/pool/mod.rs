@@ -7,13 +7,20 @@
 // The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls the
 // handler. Then the record is done, is retried, or is given up. `reader` commits the lowest offset that is not done.
 
+mod attempt;
 mod breaker;
 mod config;
 mod context;
+mod crashes;
+mod dead_letters;
 mod exactly_once;
+mod handler;
+mod partition;
 mod progress;
+mod rate;
 mod reader;
 mod schedule;
+mod task;
 #[cfg(test)]
 mod tests;
 mod typed;
@@ -26,17 +33,19 @@ use std::time::Duration;
 
 use crate::workers::{DeadLetters, Stoppable, ThreadGroup};
 use crate::{
-    Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, RecordRef, Result, Transaction,
+    Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, ProducerConfig, RecordRef, Result,
+    Transaction,
 };
 
 pub use crate::workers::{HandlerError, OnError};
+pub use attempt::current_attempt;
 pub use breaker::BreakerState;
 pub use config::{OrderBy, PoolConfig};
 use context::PoolContext;
-use exactly_once::ExactlyOnce;
+pub use dead_letters::{DeadLetter, DeadLetterTopic, Origin, RefusedLetter, SendBackReport};
+use handler::Handler;
 pub use progress::{InFlight, PartitionProgress, PoolProgress};
 use reader::Reader;
-use worker::Handler;
 
 impl Group {
     /// Starts a [`WorkerPool`] whose `n_threads` threads call `handler` for each record of `topics`. The pool
@@ -105,7 +114,54 @@ impl Group {
         H: Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
     {
         config.validate()?;
-        WorkerPool::start(self, consumer, config, Arc::new(handler), type_name::<H>(), None)
+        if let Some(records) = config.batch_records.filter(|records| *records > 1) {
+            let why = "this handler takes one record at a time; use Group::run_batches";
+            return Err(
+                ErrorKind::InvalidConfig { name: "batch_records", value: records.to_string(), why }.into()
+            );
+        }
+        WorkerPool::start(self, consumer, config, Handler::Record(Box::new(handler)), type_name::<H>())
+    }
+
+    /// Like [`Group::run_with`], with a handler that gets several records at once, for example to upload them or to
+    /// insert them into a database. [`PoolConfig::batch_records`], [`PoolConfig::batch_bytes`] and
+    /// [`PoolConfig::batch_wait`] limit a batch. It is never empty, can have records of several partitions, and keeps
+    /// the order of [`OrderBy`].
+    ///
+    /// A batch that fails is tried again as a whole. When its retries are used up, or at once after a
+    /// [permanent](HandlerError::permanent) error, it is split until the records that fail are alone. Only those are
+    /// given up.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::{PoolConfig, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("readings", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all(["21.5", "21.7"].map(|value| Record::to("readings").value(value)))?;
+    ///
+    /// let group = store.group("upload").from_beginning();
+    /// let mut consumer = group.consumer()?;
+    /// consumer.subscribe(["readings"])?;
+    /// let config = PoolConfig::default().batch_records(100).batch_wait(Duration::from_millis(20));
+    /// let pool = group.run_batches(consumer, config, |readings| {
+    ///     println!("{} readings from offset {} on", readings.len(), readings[0].offset());
+    ///     Ok(())
+    /// })?;
+    /// assert!(pool.wait_caught_up(Duration::from_secs(10))?);
+    /// pool.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::run_with`].
+    pub fn run_batches<H>(&self, consumer: Consumer, mut config: PoolConfig, handler: H) -> Result<WorkerPool>
+    where
+        H: Fn(&[RecordRef<'_>]) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        config.validate()?;
+        config.batch_records.get_or_insert(config::BATCH_RECORDS);
+        WorkerPool::start(self, consumer, config, Handler::Batch(Box::new(handler)), type_name::<H>())
     }
 
     /// Starts a [`WorkerPool`] that processes each record exactly once: the handler also gets a
@@ -158,6 +214,9 @@ impl Group {
     /// subscribed: see [`Group::run_with`]. A record that is skipped or sent to the dead-letter topic is
     /// marked as processed in a transaction, too.
     ///
+    /// With [`PoolConfig::batch_records`], several records share a transaction, which is much faster. If the handler
+    /// fails for one of them, the transaction is aborted, and the handler is called again for the records before it.
+    ///
     /// # Errors
     /// Returns the errors of [`Group::run_with`], and [`ErrorKind::InvalidConfig`] with [`OrderBy::Key`]: a
     /// transaction commits the next offset of a partition, so its records must be handled one after another.
@@ -176,11 +235,9 @@ impl Group {
             let why = "a transactional pool handles the records of a partition one after another";
             return Err(ErrorKind::InvalidConfig { name, value, why }.into());
         }
-        let once = Arc::new(ExactlyOnce::new(self)?);
-        let transactions = Arc::clone(&once);
-        let handler: Arc<Handler> =
-            Arc::new(move |record| transactions.process(record, |txn| handler(record, txn)));
-        WorkerPool::start(self, consumer, config, handler, type_name::<H>(), Some(once))
+        let producer = self.store().producer_with(ProducerConfig::default().driven())?;
+        let handler = Handler::Transactional(Box::new(handler), producer);
+        WorkerPool::start(self, consumer, config, handler, type_name::<H>())
     }
 }
 
@@ -201,6 +258,9 @@ impl Group {
 /// a circuit breaker pauses all attempts, so that the records do not use up their retries one after another.
 /// After the pause one record is tried.
 ///
+/// **Crashes.** A pool with a dead-letter topic also gives up a record whose handler ends the process again and again:
+/// see [`PoolConfig::crash_limit`].
+///
 /// **Liveness.** A separate thread polls, independent of the handlers, so a slow handler does not cost the
 /// pool its partitions. [`PoolProgress::in_hand`] shows a handler that hangs. Before a partition moves to
 /// another member, the pool waits for those of its records that are being handled. Neither the membership nor a
@@ -208,7 +268,7 @@ impl Group {
 /// before the pool has read them, it continues at the oldest one and counts them in [`PoolProgress::missed`].
 ///
 /// **Memory.** The pool reads about `buffered_records` ahead. A partition that holds its share of them is
-/// paused.
+/// paused. With [`OrderBy::Key`], records that wait for a retry take up to [`PoolConfig::waiting_bytes`] more.
 ///
 /// A record in a dead-letter topic has the headers that Kafka Connect uses, as text:
 ///
@@ -220,7 +280,7 @@ impl Group {
 /// | `__connect.errors.task.id` | the thread, counted from 0 |
 /// | `__connect.errors.stage` | `TASK_PUT`, as in Connect's sinks |
 /// | `__connect.errors.class.name` | the handler's type |
-/// | `__connect.errors.exception.class.name` | the error's type, or `panic` |
+/// | `__connect.errors.exception.class.name` | the error's type, `panic` or `crash` |
 /// | `__connect.errors.exception.message` | the error's message, at most 1,024 characters |
 /// | `__connect.errors.exception.stacktrace` | the message, then the messages of the errors that caused it |
 /// | `__connect.errors.omitted` | `value`, or `key, value, headers`; present only if something was left out |
@@ -286,9 +346,8 @@ impl WorkerPool {
         group: &Group,
         mut consumer: Consumer,
         config: PoolConfig,
-        handler: Arc<Handler>,
+        handler: Handler,
         name: &'static str,
-        exactly_once: Option<Arc<ExactlyOnce>>,
     ) -> Result<WorkerPool> {
         consumer.check_commits_by_hand(group)?;
         let dead_letters = match &config.on_error {
@@ -301,7 +360,8 @@ impl WorkerPool {
         };
         consumer.drive();
         let (clock, waker) = (group.store().clock(), consumer.waker());
-        let context = Arc::new(PoolContext::new(group, config, clock, dead_letters, exactly_once, waker));
+        let (exactly_once, handler) = (handler.producer().cloned(), Arc::new(handler));
+        let context = Arc::new(PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?);
         let reader = Reader::new(&context, consumer);
         // From here on, an error stops and joins the threads that were started.
         let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
@@ -309,7 +369,7 @@ impl WorkerPool {
         for thread in 0..context.config.threads {
             let handler = Arc::clone(&handler);
             threads.spawn(&format!("logstead-pool-{thread}"), move |context| {
-                worker::run(context, thread, &*handler)
+                worker::run(context, thread, &handler)
             })?;
         }
         Ok(WorkerPool { context, threads })

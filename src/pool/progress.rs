@@ -17,7 +17,7 @@ pub struct PoolProgress {
     pub partitions: Vec<PartitionProgress>,
     /// Records whose handler succeeded.
     pub handled: u64,
-    /// Failed attempts, including those that panicked.
+    /// Failed attempts, including those that panicked. A batch counts as one attempt.
     pub failures: u64,
     /// Attempts that panicked.
     pub panics: u64,
@@ -66,7 +66,7 @@ impl PartitionProgress {
     }
 }
 
-/// A record that a thread is handling.
+/// A record that a thread is handling, or the first one of its batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InFlight {

@@ -16,8 +16,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::{CLOCK_CHECK_INTERVAL, PoolContext};
+use super::crashes::CrashNotes;
+use super::schedule::Commit;
 use crate::workers::Stoppable;
-use crate::{Consumer, ErrorKind, Offset, RebalanceListener, Records, RecordsIter, Result, TopicPartition};
+use crate::{
+    Consumer, ErrorKind, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result, TopicPartition,
+};
 
 /// How long a poll waits while there is nothing to do. The waker ends it earlier.
 const IDLE: Duration = Duration::from_secs(60);
@@ -90,7 +94,8 @@ impl Reader {
     fn adopt_assignment(&mut self) {
         let name = |(topic, partition): (&str, i32)| TopicPartition { topic: topic.into(), partition };
         let names: Vec<TopicPartition> = self.consumer.assignment().map(name).collect();
-        self.context.change(|schedule| names.iter().for_each(|name| schedule.assign(name, None)));
+        // The consumer may have moved on since the committed offsets.
+        assign(&self.context, &self.consumer, &names, false);
         for name in &names {
             // An assigned partition can always be resumed.
             let _ = self.consumer.resume(&name.topic, name.partition);
@@ -99,14 +104,16 @@ impl Reader {
     }
 
     fn enqueue(&mut self, records: &Records) -> Result<()> {
-        if let Some(exactly_once) = &self.context.exactly_once {
-            exactly_once.set_member(self.consumer.group_metadata()?);
-        }
+        let member = self.consumer.group_metadata()?;
+        // The earlier membership is dropped after the lock is released.
+        let _earlier = self.context.schedule(|schedule| schedule.member.replace(member));
         self.commit_starts(records)?;
+        let waits = !self.context.config.batch_wait.is_zero();
+        let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
         let mut read = Vec::new();
         for (topic, partition, records) in records.by_partition() {
             let name = TopicPartition { topic: topic.into(), partition };
-            if !self.context.change(|schedule| schedule.add(&name, records.shared())) {
+            if !self.context.change(|schedule| schedule.add(&name, records.shared(), now)) {
                 // If the pool continued, these records would be lost.
                 return Err(ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into());
             }
@@ -124,7 +131,7 @@ impl Reader {
     fn commit_starts(&mut self, records: &Records) -> Result<()> {
         let first = |(topic, partition, mut records): (&str, i32, RecordsIter<'_>)| {
             let name = TopicPartition { topic: topic.into(), partition };
-            records.next().map(|first| (name, first.offset()))
+            records.next().map(|first| (name, first.offset().into()))
         };
         let mut starts: Vec<_> = records.by_partition().filter_map(first).collect();
         self.context.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
@@ -196,8 +203,13 @@ fn is_topic_gone(kind: &ErrorKind) -> bool {
 
 /// Commits what is done: of the given partitions, or of all if `only` is `None`.
 fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<()> {
-    let only_idle = context.exactly_once.is_some();
-    let mut offsets = context.schedule(|schedule| schedule.to_commit(only_idle));
+    let _turn = context.committing.take();
+    let mut offsets = context.schedule(|schedule| match context.exactly_once {
+        None => schedule.to_commit(Commit::All),
+        // After an error the outcome of a transaction may not be known.
+        Some(_) if context.signal().result().is_err() => schedule.to_commit(Commit::Idle),
+        Some(_) => schedule.to_commit(Commit::IdleOrLeft),
+    });
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
     commit_offsets(context, consumer, &offsets)
 }
@@ -205,18 +217,38 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
 fn commit_offsets(
     context: &PoolContext,
     consumer: &mut Consumer,
-    offsets: &[(TopicPartition, Offset)],
+    offsets: &[(TopicPartition, OffsetAndMetadata)],
 ) -> Result<()> {
     if offsets.is_empty() {
         return Ok(());
     }
-    consumer.commit_offsets(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, *offset)))?;
+    consumer.commit_offsets(
+        offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())),
+    )?;
     context.change(|schedule| {
         for (name, offset) in offsets {
-            schedule.committed(name, *offset);
+            schedule.committed(name, offset.offset);
         }
     });
     Ok(())
+}
+
+/// Adds partitions to the schedule, with what their committed offsets say about crashes. `resumes`: reading begins at
+/// these offsets.
+fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], resumes: bool) {
+    let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
+    // If the offsets cannot be read, the next poll returns the error.
+    let committed = committed.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
+    let starts = Vec::from_iter(partitions.iter().zip(committed).map(|(name, committed)| {
+        let notes = context.config.crashes_max().map(|_| {
+            let metadata = committed.as_ref().map_or("", |committed| &committed.metadata);
+            CrashNotes::read(metadata, || context.end_of(name).ok())
+        });
+        (name, committed.filter(|_| resumes).map(|committed| committed.offset), notes)
+    }));
+    context.change(|schedule| {
+        starts.into_iter().for_each(|(name, offset, notes)| schedule.assign(name, offset, notes))
+    });
 }
 
 struct Listener(Arc<PoolContext>);
@@ -229,15 +261,7 @@ impl RebalanceListener for Listener {
         {
             self.0.fail(super::reads_dead_letters(dead.topic()));
         }
-        let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
-        // If the offsets cannot be read, the next poll returns the error.
-        let committed = committed.unwrap_or_default();
-        self.0.change(|schedule| {
-            for (at, name) in partitions.iter().enumerate() {
-                let committed = committed.get(at).and_then(|committed| committed.as_ref());
-                schedule.assign(name, committed.map(|committed| committed.offset));
-            }
-        });
+        assign(&self.0, consumer, partitions, true);
         // This ends the current poll, so that the reader looks up where reading begins.
         self.0.waker.wake();
         Ok(())
@@ -279,19 +303,20 @@ mod tests {
         let mut consumer = group.consumer().unwrap();
         consumer.subscribe(["t"]).unwrap();
         let config = PoolConfig::default().buffered_records(4);
-        let context =
-            Arc::new(PoolContext::new(&group, config, group.store().clock(), None, None, consumer.waker()));
+        let context = Arc::new(
+            PoolContext::new(&group, config, group.store().clock(), None, None, consumer.waker()).unwrap(),
+        );
         let mut reader = Reader::new(&context, consumer);
         let name = TopicPartition::new("t", 0);
         let records = partition.read(0, 1 << 20).unwrap();
         context.change(|schedule| {
-            schedule.assign(&name, None);
-            assert!(schedule.add(&name, records.iter().shared()));
+            schedule.assign(&name, None, None);
+            assert!(schedule.add(&name, records.iter().shared(), Duration::ZERO));
         });
         assert!(reader.pause_and_resume().is_ok(), "it is to be paused, and the consumer has it no more");
         context.change(|schedule| {
             while let Some(task) = schedule.take(Duration::ZERO) {
-                schedule.finish(&task);
+                schedule.finish(task);
             }
         });
         assert!(reader.pause_and_resume().is_ok(), "and to be read on");

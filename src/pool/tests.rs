@@ -3,8 +3,9 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::config::OrderBy;
-use super::schedule::{Schedule, Task};
+use super::config::{OrderBy, PoolConfig};
+use super::schedule::{Commit, Schedule};
+use super::task::Task;
 use crate::{Acks, Offset, Record, Records, Store, TopicConfig, TopicPartition};
 
 const PARTITIONS: i32 = 3;
@@ -37,11 +38,11 @@ fn name(partition: i32) -> TopicPartition {
 
 fn add(schedule: &mut Schedule, records: &[Records], partition: i32, offsets: std::ops::Range<usize>) {
     let of_partition = records[partition as usize].iter().shared();
-    schedule.add(&name(partition), of_partition.skip(offsets.start).take(offsets.len()));
+    schedule.add(&name(partition), of_partition.skip(offsets.start).take(offsets.len()), Duration::ZERO);
 }
 
 fn offset(task: &Task) -> Offset {
-    task.record.record().offset()
+    task.first().offset
 }
 
 fn done(schedule: &Schedule, partition: i32) -> Option<Offset> {
@@ -63,40 +64,41 @@ fn shared_records_equal_the_records_of_a_plain_iterator() {
 #[test]
 fn done_is_the_lowest_offset_that_is_not_done() {
     let records = written();
-    let mut schedule = Schedule::new(OrderBy::Key, 1_000);
-    schedule.assign(&name(0), Some(0));
+    let mut schedule = Schedule::new(&PoolConfig::default().order_by(OrderBy::Key).buffered_records(1_000));
+    schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
     let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO).unwrap()).collect();
     assert!(schedule.take(Duration::ZERO).is_none());
     let first = tasks.remove(0);
-    for task in tasks.iter().rev() {
+    for task in tasks.into_iter().rev() {
         schedule.finish(task);
         assert_eq!(done(&schedule, 0), Some(0), "the first is in hand");
     }
-    assert_eq!(schedule.to_commit(false), []);
-    schedule.finish(&first);
-    assert_eq!(schedule.to_commit(false), [(name(0), 4)]);
+    assert_eq!(schedule.to_commit(Commit::All), []);
+    schedule.finish(first);
+    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 4.into())]);
     // The log may continue with entries that consumers never see, such as transaction markers.
     schedule.read_up_to(&name(0), 7);
-    assert_eq!(schedule.to_commit(false), [(name(0), 7)]);
+    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 7.into())]);
     schedule.committed(&name(0), 7);
-    assert_eq!(schedule.to_commit(false), []);
+    assert_eq!(schedule.to_commit(Commit::All), []);
 }
 
 #[test]
 fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
     let records = written();
-    let mut schedule = Schedule::new(OrderBy::Partition, 1_000);
-    schedule.assign(&name(0), Some(0));
+    let mut schedule =
+        Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
+    schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
     let task = schedule.take(Duration::ZERO).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
     assert!(schedule.take(Duration::ZERO).is_none(), "it gives out nothing more");
     schedule.forget(&name(0));
     // The partition is assigned again, from its committed offset.
-    schedule.assign(&name(0), Some(0));
-    schedule.finish(&task);
-    assert_eq!((done(&schedule, 0), schedule.to_commit(false)), (Some(0), vec![]));
+    schedule.assign(&name(0), Some(0), None);
+    schedule.finish(task);
+    assert_eq!((done(&schedule, 0), schedule.to_commit(Commit::All)), (Some(0), vec![]));
     add(&mut schedule, &records, 0, 0..4);
     assert_eq!(offset(&schedule.take(Duration::ZERO).unwrap()), 0);
 }
@@ -104,22 +106,24 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
 #[test]
 fn a_record_being_handled_at_a_revocation_counts_until_the_partition_is_forgotten() {
     let records = written();
-    let mut schedule = Schedule::new(OrderBy::Partition, 1_000);
-    schedule.assign(&name(0), Some(0));
+    let mut schedule =
+        Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
+    schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
     let task = schedule.take(Duration::ZERO).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
-    schedule.finish(&task);
+    schedule.finish(task);
     assert_eq!(schedule.leave(&name(0)), 0);
-    assert_eq!(schedule.to_commit(false), [(name(0), 1)]);
+    assert_eq!(schedule.to_commit(Commit::All), [(name(0), 1.into())]);
 }
 
 #[test]
 fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     let records = written();
-    let mut schedule = Schedule::new(OrderBy::Partition, 20);
-    schedule.assign(&name(0), Some(0));
-    schedule.assign(&name(1), Some(0));
+    let mut schedule =
+        Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(20));
+    schedule.assign(&name(0), Some(0), None);
+    schedule.assign(&name(1), Some(0), None);
     add(&mut schedule, &records, 0, 0..9);
     assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
     add(&mut schedule, &records, 0, 9..15);
@@ -127,7 +131,7 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
     for left in (0..15).rev() {
         let task = schedule.take(Duration::ZERO).unwrap();
-        assert_eq!(schedule.finish(&task), left <= 5, "{left} left");
+        assert_eq!(schedule.finish(task), left <= 5, "{left} left");
         if left == 5 {
             assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![name(0)]));
             return;
@@ -143,6 +147,8 @@ enum Event {
     Take,
     Finish(usize),
     Retry(usize, u64),
+    Split(usize),
+    Isolate(usize),
     Pass(u64),
     Leave(i32),
     Assign(i32),
@@ -155,6 +161,8 @@ fn event() -> impl Strategy<Value = Event> {
         8 => Just(Event::Take),
         6 => any::<usize>().prop_map(Event::Finish),
         2 => (any::<usize>(), 0..50_u64).prop_map(|(at, ms)| Event::Retry(at, ms)),
+        1 => any::<usize>().prop_map(Event::Split),
+        1 => any::<usize>().prop_map(Event::Isolate),
         2 => (1..40_u64).prop_map(Event::Pass),
         1 => partition().prop_map(Event::Leave),
         1 => partition().prop_map(Event::Assign),
@@ -178,12 +186,12 @@ fn queue(order: OrderBy, offset: Offset) -> Option<i64> {
 }
 
 impl Model {
-    /// The records that may be taken now.
-    fn may_go(&self, order: OrderBy, now: Duration) -> BTreeSet<(i32, Offset)> {
+    /// The records that may be taken now, by a thread that has just taken `taken`.
+    fn may_go(&self, order: OrderBy, now: Duration, taken: &[(i32, Offset)]) -> BTreeSet<(i32, Offset)> {
         let mut may = BTreeSet::new();
         for (partition, (_, open)) in &self.partitions {
             let mut queues: HashMap<i64, Offset> = HashMap::new();
-            for (offset, due) in open {
+            for (offset, due) in open.iter().filter(|(offset, _)| !taken.contains(&(*partition, **offset))) {
                 let first = match queue(order, *offset) {
                     Some(queue) => *queues.entry(queue).or_insert(*offset),
                     None => *offset,
@@ -197,11 +205,13 @@ impl Model {
     }
 }
 
-fn run(order: OrderBy, records: &[Records], events: &[Event]) {
-    let mut schedule = Schedule::new(order, 1_000);
+fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
+    // The memory for waiting records is enough for some of them.
+    let config = PoolConfig::default().order_by(order).batch_records(batch).waiting_bytes(3_000);
+    let mut schedule = Schedule::new(&config);
     let mut model = Model::default();
-    // Each with its partition and the number of that partition's assignment.
-    let mut tasks: Vec<(i32, u64, Task)> = Vec::new();
+    // Each with its records, and the numbers of the assignments when it was taken.
+    let mut tasks = Vec::new();
     let mut assignments = [0_u64; PARTITIONS as usize];
     let mut now = Duration::ZERO;
     for event in events {
@@ -210,7 +220,7 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
                 assignments[*p as usize] += 1;
                 model.in_flight.retain(|(partition, _)| partition != p);
                 model.partitions.insert(*p, Default::default());
-                schedule.assign(&name(*p), Some(0));
+                schedule.assign(&name(*p), Some(0), None);
             }
             Event::Leave(p) => {
                 assignments[*p as usize] += 1;
@@ -225,36 +235,44 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
                 *next = offsets.end;
                 add(&mut schedule, records, *p, offsets);
             }
-            Event::Take => {
-                let may = model.may_go(order, now);
-                match schedule.take(now) {
-                    None => assert_eq!(may, BTreeSet::new(), "these could go"),
-                    Some(task) => {
-                        let partition = task.record.record().partition();
-                        let taken = (partition, offset(&task));
-                        assert!(may.contains(&taken), "{taken:?} may not go, only {may:?}");
-                        model.in_flight.insert(taken);
-                        tasks.push((partition, assignments[partition as usize], task));
+            Event::Take => match schedule.take(now) {
+                None => assert_eq!(model.may_go(order, now, &[]), BTreeSet::new(), "these could go"),
+                Some(task) => {
+                    let mut taken = Vec::new();
+                    for item in &task.items {
+                        let next = (item.record.record().partition(), item.record.record().offset());
+                        let may = model.may_go(order, now, &taken);
+                        assert!(may.contains(&next), "{next:?} may not go, only {may:?}");
+                        taken.push(next);
                     }
+                    assert!((1..=batch).contains(&taken.len()));
+                    model.in_flight.extend(&taken);
+                    tasks.push((taken, assignments, task));
                 }
+            },
+            Event::Finish(_) | Event::Retry(..) | Event::Split(_) | Event::Isolate(_) if tasks.is_empty() => {
             }
-            Event::Finish(_) | Event::Retry(..) if tasks.is_empty() => {}
-            Event::Finish(at) => {
-                let (partition, assignment, task) = tasks.swap_remove(at % tasks.len());
-                if assignment == assignments[partition as usize] {
-                    model.in_flight.remove(&(partition, offset(&task)));
-                    model.partitions.get_mut(&partition).unwrap().1.remove(&offset(&task));
+            Event::Finish(at) | Event::Retry(at, _) | Event::Split(at) | Event::Isolate(at) => {
+                let (taken, before, task) = tasks.swap_remove(at % tasks.len());
+                let due = match event {
+                    Event::Finish(_) => None,
+                    Event::Retry(_, ms) => Some(now + Duration::from_millis(*ms)),
+                    _ => Some(now),
+                };
+                match (event, due) {
+                    (Event::Split(_), _) => schedule.split(task),
+                    (Event::Isolate(_), _) => schedule.isolate(task, at / 7 % taken.len()),
+                    (_, Some(due)) => drop(schedule.retry(task, due)),
+                    (_, None) => drop(schedule.finish(task)),
                 }
-                schedule.finish(&task);
-            }
-            Event::Retry(at, ms) => {
-                let (partition, assignment, task) = tasks.swap_remove(at % tasks.len());
-                let due = now + Duration::from_millis(*ms);
-                if assignment == assignments[partition as usize] {
-                    model.in_flight.remove(&(partition, offset(&task)));
-                    model.partitions.get_mut(&partition).unwrap().1.insert(offset(&task), due);
+                for (partition, offset) in
+                    taken.into_iter().filter(|(p, _)| before[*p as usize] == assignments[*p as usize])
+                {
+                    model.in_flight.remove(&(partition, offset));
+                    let open = &mut model.partitions.get_mut(&partition).unwrap().1;
+                    open.remove(&offset);
+                    open.extend(due.map(|due| (offset, due)));
                 }
-                schedule.retry(task, due);
             }
             Event::Pass(ms) => now += Duration::from_millis(*ms),
         }
@@ -267,19 +285,27 @@ fn run(order: OrderBy, records: &[Records], events: &[Event]) {
             assert_eq!((view.open, view.in_flight), (open.len(), in_flight));
         }
     }
+    for (.., task) in tasks {
+        schedule.finish(task);
+    }
+    (0..PARTITIONS).for_each(|partition| schedule.forget(&name(partition)));
+    assert_eq!(schedule.aside_bytes(), 0);
 }
 
 proptest! {
     #[test]
-    fn queues_keep_their_order_and_no_record_is_lost(events in proptest::collection::vec(event(), 1..300)) {
+    fn queues_keep_their_order_and_no_record_is_lost(
+        events in proptest::collection::vec(event(), 1..300),
+        batch in prop_oneof![Just(1_usize), 2..9_usize],
+    ) {
         thread_local! {
             static RECORDS_READ: Vec<Records> = written();
         }
         let assigned = (0..PARTITIONS).map(Event::Assign);
         let events: Vec<Event> = assigned.chain(events).collect();
         RECORDS_READ.with(|records| {
-            run(OrderBy::Partition, records, &events);
-            run(OrderBy::Key, records, &events);
+            run(OrderBy::Partition, batch, records, &events);
+            run(OrderBy::Key, batch, records, &events);
         });
     }
 }

@@ -1,26 +1,32 @@
-//! A worker thread of a pool: it takes a record, calls the handler and decides what happens next.
+//! A worker thread of a pool: it takes records, calls the handler and decides what happens next.
 //!
 //! Invariants:
 //! - Every record that was taken gets an outcome, even if code of the user's panics. So no thread waits for
 //!   it forever.
+//! - Only a record that has failed alone is given up.
+//! - In a transactional pool, a note about crashes is committed only by the thread that has the records of its
+//!   partition, and only when it is known that their transaction is not committed. So it never moves an offset back.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
-use super::context::{Failure, NextAction, Outcome, PoolContext};
+use super::context::{CLOCK_CHECK_INTERVAL, Failure, NextAction, Outcome, PoolContext};
 use super::exactly_once::{self, FailureKind};
-use super::schedule::Task;
-use crate::workers::{FailureReport, HandlerError, OnError};
-use crate::{Error, ErrorKind, RecordRef, Result};
+use super::handler::{Failed, Handler};
+use super::schedule::Schedule;
+use super::task::Task;
+use crate::workers::{FailureReport, HandlerError, OnError, Stoppable, TurnGuard};
+use crate::{Error, ErrorKind, OffsetAndMetadata, Result, TopicPartition};
 
-/// The type of a pool's handler.
-pub(super) type Handler = dyn Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync;
+/// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
+const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
     let mut last = None;
-    while let Some(task) = context.next(thread, last.take()) {
+    while let Some(mut task) = context.next(thread, last.take()) {
         // The user's error types may panic too, in `Display` or in `Drop`.
-        let work = AssertUnwindSafe(|| handle(context, thread, &task, handler));
+        let work = AssertUnwindSafe(|| handle(context, thread, &mut task, handler));
         let outcome = catch_unwind(work).unwrap_or_else(|payload| stop(context, &task, payload));
         last = Some((task, outcome));
     }
@@ -33,50 +39,100 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
     // Dropping the payload could run the user's code and panic again.
     std::mem::forget(payload);
     let why = format!("the handler's error panicked: {text}");
-    let attempts = task.failures.saturating_add(1);
-    let next = NextAction::Stop(failed(context, task.record.record(), attempts, why.clone()));
-    Outcome::Failed(Failure { text: why, permanent: false, panicked: true, next })
+    let next = NextAction::Stop(failed(context, task, why.clone()));
+    Outcome::Failed(Failure { text: why, is_expected: false, panicked: true, next })
 }
 
-fn handle(context: &PoolContext, thread: usize, task: &Task, handler: &Handler) -> Outcome {
-    let record = task.record.record();
-    // Unwind safety is the handler's responsibility: after a panic it is called again, for this record or for
-    // others.
-    let error = match catch_unwind(AssertUnwindSafe(|| handler(record))) {
-        Ok(Ok(())) => return Outcome::Handled,
-        Ok(Err(error)) => error,
-        Err(payload) => HandlerError::panicked(&*payload),
-    };
-    let attempts = task.failures.saturating_add(1);
-    let kind = match context.exactly_once {
-        Some(_) => exactly_once::classify(&error),
-        None => FailureKind::Failed,
-    };
-    let next = match kind {
-        FailureKind::Lost => NextAction::Retry,
-        FailureKind::Failed | FailureKind::Full
-            if !error.is_permanent() && context.config.tries_again(attempts) =>
-        {
-            NextAction::Retry
+fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
+    let crashes = task.first().crashes;
+    let (Failed { error, record }, kind) =
+        if context.config.crashes_max().is_some_and(|limit| crashes >= limit) {
+            if context.config.on_error == OnError::Stop {
+                // The next pool tries the record again, as after any other failure.
+                context.schedule(|schedule| schedule.note_begin(thread, task));
+                commit_notes(context, |schedule| schedule.note_end(thread, task));
+            }
+            (Failed { error: HandlerError::crashed(crashes), record: None }, FailureKind::Failed)
+        } else {
+            let Err(failure) = attempt(context, thread, task, handler) else { return Outcome::Handled };
+            failure
+        };
+    let is_batch = task.items.len() > 1;
+    let tries_again = !error.is_permanent() && context.config.tries_again(task.failures().saturating_add(1));
+    let next = match (kind, record) {
+        (FailureKind::Lost, _) => NextAction::Retry(None),
+        (FailureKind::Full, _) if tries_again => NextAction::Retry(None),
+        (FailureKind::InDoubt | FailureKind::Full, _) => {
+            NextAction::Stop(failed(context, task, error.to_string()))
         }
-        FailureKind::InDoubt | FailureKind::Full => {
-            NextAction::Stop(failed(context, record, attempts, error.to_string()))
-        }
-        FailureKind::Failed => give_up(context, thread, record, attempts, &error),
+        (FailureKind::Failed, Some(number)) if is_batch => NextAction::Isolate(number),
+        // The whole batch has had its retries, and each record that fails alone gets its own.
+        _ if is_batch && task.first().is_split && error.retry_wait().is_none() => NextAction::Split,
+        _ if tries_again => NextAction::Retry(error.retry_wait()),
+        _ if is_batch => NextAction::Split,
+        _ => give_up(context, thread, task, &error),
     };
-    let (text, permanent, panicked) = (error.to_string(), error.is_permanent(), error.is_panic());
-    Outcome::Failed(Failure { text, permanent, panicked, next })
+    let is_expected = error.is_permanent() || error.retry_wait().is_some();
+    Outcome::Failed(Failure { text: error.to_string(), is_expected, panicked: error.is_panic(), next })
 }
 
-fn give_up(
+/// Calls the handler, with the notes about crashes before and after it.
+fn attempt(
     context: &PoolContext,
-    worker: usize,
-    record: RecordRef<'_>,
-    attempts: u32,
-    error: &HandlerError,
-) -> NextAction {
+    thread: usize,
+    task: &mut Task,
+    handler: &Handler,
+) -> Result<(), (Failed, FailureKind)> {
+    let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
+    if task.needs_note {
+        commit_notes(context, |schedule| schedule.note_begin(thread, task));
+    }
+    let called = handler.call(context, &mut task.items).map_err(|failed| {
+        let kind = handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
+        (failed, kind)
+    });
+    // A transaction has committed a note without these records.
+    let may_be_committed =
+        handler.producer().is_some() && matches!(called, Ok(()) | Err((_, FailureKind::InDoubt)));
+    if task.needs_note && may_be_committed {
+        context.schedule(|schedule| schedule.note_end(thread, task));
+    } else if task.needs_note {
+        commit_notes(context, |schedule| schedule.note_end(thread, task));
+    }
+    called
+}
+
+/// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.
+fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
+    let given_up = Instant::now() + SUSPECT_WAIT_MAX;
+    loop {
+        let turn = context.suspects.take_until(Instant::now() + CLOCK_CHECK_INTERVAL);
+        if turn.is_some() || context.is_stopping() || Instant::now() >= given_up {
+            return turn;
+        }
+    }
+}
+
+/// Commits the offsets that `note` returns. Without them a crash is not counted, which is no reason to stop.
+fn commit_notes(
+    context: &PoolContext,
+    note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
+) {
+    let _turn = context.committing.take();
+    let (offsets, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
+    let offsets =
+        Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
+    if let Some(Err(error)) =
+        member.filter(|_| !offsets.is_empty()).map(|member| member.commit_async(&offsets))
+    {
+        context.set_last_error(&error);
+    }
+}
+
+fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerError) -> NextAction {
+    let record = task.first().record.record();
     match (&context.config.on_error, &context.dead_letters) {
-        (OnError::Skip, _) => match skip(context, record) {
+        (OnError::Skip, _) => match skip(context, task) {
             Ok(()) => NextAction::Skip,
             Err(error) => NextAction::Stop(error),
         },
@@ -85,8 +141,8 @@ fn give_up(
             let failure = FailureReport { error, worker };
             let sent = match &context.exactly_once {
                 // The dead letter and the offset of the record are committed together.
-                Some(once) => dead.send_by(record, &failure, &|letter| {
-                    once.process(record, |txn| txn.send(letter).map(drop))
+                Some(producer) => dead.send_by(record, &failure, &|letter| {
+                    exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(drop))
                 }),
                 None => dead.send(record, &failure, None),
             };
@@ -95,16 +151,18 @@ fn give_up(
                 Err(error) => NextAction::Stop(error),
             }
         }
-        _ => NextAction::Stop(failed(context, record, attempts, error.to_string())),
+        _ => NextAction::Stop(failed(context, task, error.to_string())),
     }
 }
 
 /// In a transactional pool, commits the offset of a record that is skipped.
-fn skip(context: &PoolContext, record: RecordRef<'_>) -> Result<()> {
-    context.exactly_once.as_ref().map_or(Ok(()), |once| once.process(record, |_| Ok(())))
+fn skip(context: &PoolContext, task: &Task) -> Result<()> {
+    let Some(producer) = &context.exactly_once else { return Ok(()) };
+    exactly_once::process(context, producer, &task.items, |_| Ok(()))
 }
 
-fn failed(context: &PoolContext, record: RecordRef<'_>, attempts: u32, why: String) -> Error {
+fn failed(context: &PoolContext, task: &Task, why: String) -> Error {
+    let (record, attempts) = (task.first().record.record(), task.first().attempts);
     ErrorKind::HandlerFailed {
         group: context.group.id().to_owned(),
         topic: record.topic().to_owned(),

@@ -15,6 +15,7 @@ mod resume;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
 mod session;
+mod storable;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -46,6 +47,7 @@ pub use delivery::{Delivery, Receipt};
 pub(crate) use lingering::Lingering;
 pub(crate) use resume::{FILE_NAME as PARTITION_COUNTS, read_partition_counts, save_partition_counts};
 pub(crate) use session::Session;
+pub(crate) use storable::check_storable;
 pub use writer::Writer;
 
 /// The state that a producer's queues and handles share.

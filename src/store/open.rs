@@ -132,7 +132,11 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
 }
 
 /// Takes the lock of the directory. The system's locks cannot wait with a timeout, so this tries again and again.
-pub(super) fn lock_within(storage: &dyn Storage, path: &Path, timeout: Duration) -> Result<Box<dyn LockGuard>> {
+pub(super) fn lock_within(
+    storage: &dyn Storage,
+    path: &Path,
+    timeout: Duration,
+) -> Result<Box<dyn LockGuard>> {
     const PAUSE: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {

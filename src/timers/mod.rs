@@ -1,1 +1,294 @@
-//! Records that are sent at a later time.
+//! Timers: records that are sent at a later time, exactly once, unless they are cancelled before.
+//!
+//! [`Store::timers`] opens the [`Timers`] of a name. See [`guide::timers`](crate::guide::timers).
+
+// A timer is a record in a compacted topic (`timer`). `shared` reads that topic into an `index`, which has only the due
+// time, the offset and a hash of the id of each timer. `firing` reads the due records again and sends them.
+
+mod due;
+mod firing;
+mod index;
+mod queue;
+mod shared;
+mod thread;
+mod timer;
+mod transaction;
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::producer::check_storable;
+use crate::sync::{Arc, callback};
+use crate::{Acks, CleanupPolicy, Error, ErrorKind, Offset, Record, Result, Store, TopicConfig, Transaction};
+pub use due::DueTime;
+use shared::{Hold, SharedTimers};
+use thread::FiringThread;
+use timer::Change;
+pub use timer::Timer;
+pub use transaction::TransactionTimers;
+
+/// The end of the name of a topic with timers.
+const SUFFIX: &str = ".timers";
+
+impl Store {
+    /// Opens the timers with this name, and creates their topic `<name>.timers` if it does not exist. They fire from
+    /// now on, beginning with those that are overdue, **until the last handle is dropped**.
+    ///
+    /// All handles with one name share the timers and their thread. With
+    /// [`Maintenance::Manual`](crate::admin::Maintenance::Manual) there is no thread, and [`Store::maintain`] fires
+    /// them. A read-only store can only list them.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("cancellations", TopicConfig::keep_all())?;
+    /// let timers = store.timers("deadlines")?;
+    /// timers.send_after("order-7", Duration::from_secs(900), Record::to("cancellations").key("order-7"))?;
+    /// assert!(timers.cancel("order-7")?); // the order was paid
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_topic`] and of reading the topic, and [`ErrorKind::InvalidTopic`] if it has
+    /// several partitions or another `cleanup.policy` than `compact`. Damaged records are no error here: see
+    /// [`TimersStatus::damage`].
+    pub fn timers(&self, name: &str) -> Result<Timers> {
+        self.timers_with(name, TopicConfig::default())
+    }
+
+    /// Like [`Store::timers`], with settings for the topic. Timers whose records go to an encrypted topic need
+    /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::timers`].
+    pub fn timers_with(&self, name: &str, config: TopicConfig) -> Result<Timers> {
+        let name = format!("{name}{SUFFIX}");
+        match self.topic(&name) {
+            Ok(topic) if !has_timers(&topic) => {
+                let why =
+                    "timers need a topic with one partition and cleanup.policy=compact; choose another name";
+                return Err(ErrorKind::InvalidTopic { topic: name, why }.into());
+            }
+            Err(error) if self.is_read_only() => return Err(error),
+            _ => {}
+        }
+        let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;
+        let key = Arc::as_ptr(&topic.inner).addr();
+        let shared = self.attached(key, || SharedTimers::new(self, &topic))?;
+        shared.catch_up()?;
+        let needs_thread = self.has_threads() && shared.producer.is_ok();
+        let thread = needs_thread.then(|| self.attached(key, || FiringThread::start(&shared))).transpose()?;
+        Ok(Timers { _thread: thread, shared })
+    }
+
+    /// Returns the names that [`Store::timers`] has created topics for, sorted.
+    pub fn timer_names(&self) -> Vec<String> {
+        let topics = self.topics().into_iter().filter(has_timers);
+        let mut names =
+            Vec::from_iter(topics.filter_map(|topic| Some(topic.name().strip_suffix(SUFFIX)?.to_owned())));
+        names.sort();
+        names
+    }
+}
+
+fn has_timers(topic: &crate::Topic) -> bool {
+    topic.partitions() == 1 && topic.config().get_cleanup_policy() == CleanupPolicy::COMPACT
+}
+
+/// Records that wait for their time. Created by [`Store::timers`].
+///
+/// When a timer is due, one transaction sends its record and deletes the timer. So consumers with
+/// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) get the record exactly once.
+///
+/// The handle is cheap to clone, and keeps the store open.
+#[derive(Clone)]
+#[must_use = "timers fire only while they have a handle"]
+pub struct Timers {
+    _thread: Option<Arc<FiringThread>>,
+    shared: Arc<SharedTimers>,
+}
+
+/// What [`Timers::status`] returns.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct TimersStatus {
+    /// The timers that have not fired, including the failing ones.
+    pub waiting: usize,
+    /// The timers that are due and could not fire. They are tried again, and [`Timer::problem`] has the reasons.
+    pub failing: usize,
+    /// The timers that have fired since the first of the current handles was opened.
+    pub fired: u64,
+    /// When the next timer is due that is not failing, in milliseconds since 1970.
+    pub next_due_ms: Option<i64>,
+    /// The last error of firing, also if firing has succeeded since.
+    pub last_error: Option<Error>,
+    /// The error for records of the topic that cannot be read. Timers among them are lost. Timers that were set before
+    /// them do not fire, because these records may have deleted them.
+    pub damage: Option<Error>,
+}
+
+impl Timers {
+    /// Sets a timer that sends `record` at `due`, or at once if that has passed. It replaces a waiting timer with the
+    /// same id. The timer is committed when this returns.
+    ///
+    /// A record without a timestamp gets the time of firing. One without a key and a partition goes to the partition
+    /// of the id.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::append`](crate::Partition::append), also if the record's topic would refuse
+    /// it now. [`ErrorKind::InvalidTopic`] means that this topic is an event store, or that it is encrypted and the
+    /// timers are not.
+    pub fn send_at(&self, id: &str, due: impl Into<DueTime>, record: Record<'_>) -> Result<()> {
+        let shared = self.writable("Timers::send_at")?;
+        let change = Change::set(&shared.store, &shared.topic, id, due.into(), record)?;
+        let _hold = Hold::begin(shared, vec![shared.hash(id.as_bytes())], false);
+        self.append(&change)
+    }
+
+    /// Like [`Timers::send_at`], with a time that is `delay` from now.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Timers::send_at`].
+    pub fn send_after(&self, id: &str, delay: Duration, record: Record<'_>) -> Result<()> {
+        self.send_at(id, self.shared.after(delay), record)
+    }
+
+    /// Cancels a timer. Returns `true` if it was waiting, and then it never fires. Returns `false` if it has fired
+    /// already, or if there was none.
+    ///
+    /// # Errors
+    /// Returns the errors of reading the topic and of [`Partition::append`](crate::Partition::append).
+    pub fn cancel(&self, id: &str) -> Result<bool> {
+        let shared = self.writable("Timers::cancel")?;
+        let hash = shared.hash(id.as_bytes());
+        let _hold = Hold::begin(shared, vec![hash], false);
+        let is_complete = shared.catch_up_fully()?;
+        let (was_waiting, is_damaged) = {
+            let index = &shared.state().index;
+            (index.get(hash).is_some(), index.damage.is_some())
+        };
+        // The timer may also be among the records that could not be read.
+        if was_waiting || is_damaged || !is_complete {
+            self.append(&Change::cancel(id))?;
+        }
+        Ok(was_waiting)
+    }
+
+    /// Returns a handle that sets and cancels these timers as a part of a transaction.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # for topic in ["orders", "cancellations"] { store.create_topic(topic, TopicConfig::keep_all())?; }
+    /// let timers = store.timers("deadlines")?;
+    /// let txn = store.producer()?.begin()?;
+    /// txn.send(Record::to("orders").key("order-7").value("2 apples"))?;
+    /// let cancellation = Record::to("cancellations").key("order-7");
+    /// timers.within(&txn).send_after("order-7", Duration::from_secs(900), cancellation)?;
+    /// txn.commit()?;
+    /// assert!(timers.get("order-7")?.is_some());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn within<'t>(&'t self, transaction: &'t Transaction) -> TransactionTimers<'t> {
+        TransactionTimers { shared: &self.shared, transaction }
+    }
+
+    /// Returns the waiting timer with this id.
+    ///
+    /// # Errors
+    /// Returns the errors of reading the topic, and [`ErrorKind::Undecodable`] if the record is not a timer.
+    pub fn get(&self, id: &str) -> Result<Option<Timer>> {
+        let mut missed = None;
+        loop {
+            self.shared.catch_up_fully()?;
+            let entry = self.shared.state().index.get(self.shared.hash(id.as_bytes()));
+            let Some(entry) = entry.filter(|entry| missed != Some(entry.offset)) else { return Ok(None) };
+            if let Some(timer) = self.read(entry.offset)? {
+                return Ok(Some(timer));
+            }
+            // A compaction has removed the record, so there may be a newer one.
+            missed = Some(entry.offset);
+        }
+    }
+
+    /// Returns the timers that are waiting now, in the order in which they fire. Their records are read one by one. An
+    /// item is an error if records cannot be read, and the others follow.
+    ///
+    /// # Errors
+    /// Returns the errors of reading the topic.
+    pub fn list(&self) -> Result<impl Iterator<Item = Result<Timer>> + use<>> {
+        self.shared.catch_up_fully()?;
+        let (mut places, damage) = {
+            let index = &self.shared.state().index;
+            (Vec::from_iter(index.entries().map(|entry| (entry.due_ms, entry.offset))), index.damage.clone())
+        };
+        places.sort_unstable();
+        let timers = self.clone();
+        let readable = places.into_iter().filter_map(move |(_, offset)| timers.read(offset).transpose());
+        Ok(damage.map(|(_, error)| Err(error)).into_iter().chain(readable))
+    }
+
+    /// Returns how many timers wait and how many cannot fire, and the last error.
+    ///
+    /// # Errors
+    /// Returns the errors of reading the topic. No timer fires while they last.
+    pub fn status(&self) -> Result<TimersStatus> {
+        self.shared.catch_up_fully()?;
+        let state = self.shared.state();
+        Ok(TimersStatus {
+            waiting: state.index.len(),
+            failing: state.index.failing(),
+            fired: state.fired,
+            next_due_ms: state.index.next_due_ms(),
+            last_error: state.last_error.clone(),
+            damage: state.index.damage.as_ref().map(|(_, error)| error.clone()),
+        })
+    }
+
+    /// Fires the timers that are due on the calling thread, and tries the failing ones again. Returns how many this
+    /// call has fired. A test calls this after it has moved its [`ManualClock`](crate::clock::ManualClock), and need
+    /// not wait.
+    ///
+    /// # Errors
+    /// Returns an error that keeps all timers from firing, such as [`ErrorKind::Full`] or [`ErrorKind::ReadOnly`].
+    pub fn fire_due(&self) -> Result<usize> {
+        let shared = self.writable("Timers::fire_due")?;
+        shared.catch_up_fully()?;
+        shared.fire(true, &|| false)
+    }
+
+    fn writable(&self, call: &'static str) -> Result<&Arc<SharedTimers>> {
+        callback::check_outside(call)?;
+        self.shared.producer.as_ref().map(|_| &self.shared).map_err(Error::clone)
+    }
+
+    fn append(&self, change: &Change) -> Result<()> {
+        self.shared.partition.append([change.record(&self.shared.topic)], None, Acks::All).map(drop)
+    }
+
+    /// Reads a timer, and finds out whether it could fire.
+    fn read(&self, offset: Offset) -> Result<Option<Timer>> {
+        let Some(mut timer) = self.shared.read(offset)? else { return Ok(None) };
+        let damage = self.shared.state().index.damage_after(offset);
+        timer.problem = damage.or_else(|| self.check(&timer).err());
+        Ok(Some(timer))
+    }
+
+    fn check(&self, timer: &Timer) -> Result<()> {
+        let mut record = timer.record();
+        let topic = timer::destination(&self.shared.store, &record)?;
+        let partition = timer::partition_of(&topic, timer.id(), &record);
+        record.timestamp_ms.take_if(|_| timer.due_ms() > self.shared.now_ms());
+        check_storable(&topic, partition, &record)?;
+        topic.inner.log(partition)?.failure().cloned().map_or(Ok(()), Err)
+    }
+}
+
+impl fmt::Debug for Timers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Timers").field("topic", &self.shared.topic.name()).finish_non_exhaustive()
+    }
+}

@@ -3,6 +3,7 @@
 use std::any::{Any, type_name};
 use std::error::Error;
 use std::fmt;
+use std::time::Duration;
 
 /// The error of a handler that could not process a record.
 ///
@@ -26,6 +27,7 @@ pub struct HandlerError {
     error: Box<dyn Error + Send + Sync>,
     kind: &'static str,
     permanent: bool,
+    wait: Option<Duration>,
 }
 
 impl HandlerError {
@@ -33,6 +35,24 @@ impl HandlerError {
     /// retries, and the circuit breaker does not count the failure.
     pub fn permanent<E: Into<Box<dyn Error + Send + Sync>>>(error: E) -> Self {
         HandlerError { permanent: true, ..HandlerError::from(error) }
+    }
+
+    /// Creates an error for a failure that will last for `wait`, such as an HTTP answer with `Retry-After`. A worker
+    /// pool tries the record again after this time instead of its own pause. That uses up one of the record's retries,
+    /// but the circuit breaker does not count the failure.
+    pub fn retry_after<E: Into<Box<dyn Error + Send + Sync>>>(wait: Duration, error: E) -> Self {
+        HandlerError { wait: Some(wait), ..HandlerError::from(error) }
+    }
+
+    /// Returns the time that was passed to [`HandlerError::retry_after`].
+    pub fn retry_wait(&self) -> Option<Duration> {
+        self.wait
+    }
+
+    /// The error for a record that is given up without a call of the handler.
+    pub(crate) fn crashed(crashes: u32) -> Self {
+        let error = format!("the process ended {crashes} times while the handler had this record").into();
+        HandlerError { error, kind: "crash", permanent: true, wait: None }
     }
 
     /// Returns `true` if retries are pointless.
@@ -44,7 +64,7 @@ impl HandlerError {
         let text = payload.downcast_ref::<&str>().copied();
         let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
         let error = text.unwrap_or("a panic without a message").into();
-        HandlerError { error, kind: PANIC, permanent: false }
+        HandlerError { error, kind: PANIC, permanent: false, wait: None }
     }
 
     pub(crate) fn is_panic(&self) -> bool {
@@ -71,7 +91,7 @@ const PANIC: &str = "panic";
 
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
     fn from(error: E) -> Self {
-        HandlerError { error: error.into(), kind: type_name::<E>(), permanent: false }
+        HandlerError { error: error.into(), kind: type_name::<E>(), permanent: false, wait: None }
     }
 }
 
@@ -87,6 +107,7 @@ impl fmt::Debug for HandlerError {
             .field("error", &self.error)
             .field("kind", &self.kind)
             .field("permanent", &self.permanent)
+            .field("wait", &self.wait)
             .finish()
     }
 }

@@ -1,12 +1,18 @@
-//! The parts that worker pools and stream applications have in common: their threads, the errors of the user's
+//! The parts that worker pools, timers and stream applications have in common: their threads, the errors of the user's
 //! functions, and dead letters.
 
 mod dead_letter;
+mod destination;
 mod handler_error;
 mod on_error;
+mod owned_headers;
 mod thread_group;
+mod turn;
 
 pub(crate) use dead_letter::{DeadLetters, FailureReport};
+pub(crate) use destination::check_destination;
 pub use handler_error::HandlerError;
 pub use on_error::OnError;
+pub(crate) use owned_headers::OwnedHeaders;
 pub(crate) use thread_group::{StopSignal, Stoppable, ThreadGroup};
+pub(crate) use turn::{Turn, TurnGuard};

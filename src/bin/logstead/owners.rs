@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use logstead::{IsolationLevel, Store, Topic};
 use serde_json::Value;
 
-use crate::dead_letters::JOURNAL;
 use crate::settings::Settings;
 use crate::write::POSITION;
 
 const PROGRESS: &str = "-stream-progress";
+/// The topic with this end says which records of a dead-letter topic were sent back.
+const JOURNAL: &str = ".sent-back";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {

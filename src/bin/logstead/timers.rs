@@ -1,13 +1,127 @@
-//! The commands for timers.
+//! The command `timers`, which lists the waiting timers, and cancels them.
+
+use logstead::timers::{Timer, Timers};
+use logstead::{Maintenance, Store};
+use serde_json::{Value, json};
 
 use crate::Common;
-use crate::failure::Done;
+use crate::failure::{Done, Failure, Problems};
+use crate::output::{self, count, or_dash, short, text};
+use crate::when::Times;
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum TimersCommand {}
+pub(crate) enum TimersCommand {
+    Timers(TimersArguments),
+}
 
 impl TimersCommand {
-    pub(crate) fn run(&self, _: &Common) -> Done {
-        match *self {}
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let TimersCommand::Timers(arguments) = self;
+        arguments.run(common)
     }
+}
+
+/// List the timers that wait, or cancel one
+///
+/// Without a name it counts the timers of each name. The command fires no timers: those that are overdue fire when
+/// their program opens them again.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data timers
+  logstead -d data timers deadlines
+  logstead -d data timers deadlines --cancel order-7")]
+pub(crate) struct TimersArguments {
+    /// The name that the program passes to Store::timers
+    name: Option<String>,
+    /// Only the first timers, which fire next
+    #[arg(short = 'n', long, value_name = "N", requires = "name", conflicts_with = "cancel")]
+    count: Option<usize>,
+    /// Cancel the timer with this id
+    #[arg(long, value_name = "ID", requires = "name")]
+    cancel: Option<String>,
+}
+
+impl TimersArguments {
+    fn run(&self, common: &Common) -> Done {
+        let store = common.open_read_only()?;
+        let Some(name) = &self.name else { return overview(&store, common) };
+        if !store.timer_names().contains(name) {
+            return Err(Failure::Usage(format!(
+                "there are no timers named {name:?}; \"logstead timers\" lists the names"
+            )));
+        }
+        match &self.cancel {
+            Some(id) => cancel(common, name, id),
+            None => list(&store.timers(name)?, self.count.unwrap_or(usize::MAX), common),
+        }
+    }
+}
+
+fn overview(store: &Store, common: &Common) -> Done {
+    let (mut problems, times) = (Problems::default(), Times::local());
+    let mut all = Vec::new();
+    for name in store.timer_names() {
+        let Some(status) = problems.ok(store.timers(&name).and_then(|timers| timers.status())) else {
+            continue;
+        };
+        status.damage.into_iter().for_each(|error| problems.tell(error));
+        all.push((name, status.waiting, status.next_due_ms));
+    }
+    if common.json {
+        let object = |(name, waiting, next)| json!({ "name": name, "waiting": waiting, "next_due": next });
+        output::json(&all.into_iter().map(object).collect())?;
+    } else {
+        let row = |(name, waiting, next): (String, usize, Option<i64>)| {
+            [name, count(waiting), or_dash(next.map(|ms| times.show_seconds(ms)))]
+        };
+        output::table(["NAME", ">WAITING", "NEXT DUE"], all.into_iter().map(row))?;
+    }
+    problems.end()
+}
+
+fn list(timers: &Timers, count: usize, common: &Common) -> Done {
+    let (mut problems, times) = (Problems::default(), Times::local());
+    let listed = timers.list()?.filter_map(|timer| problems.ok(timer)).take(count);
+    if common.json {
+        output::json(&listed.map(|timer| timer_json(&timer)).collect())?;
+    } else {
+        let shown = |bytes: Option<&[u8]>| or_dash(bytes.map(|bytes| short(&text(bytes)).into_owned()));
+        let row = |timer: Timer| {
+            let (id, due) = (text(timer.id().as_bytes()).into_owned(), times.show_seconds(timer.due_ms()));
+            [
+                id,
+                due,
+                timer.topic().to_owned(),
+                shown(timer.key()),
+                shown(timer.value()),
+                or_dash(problem(&timer)),
+            ]
+        };
+        output::table(["ID", "DUE", "TOPIC", "KEY", "VALUE", "PROBLEM"], listed.map(row))?;
+    }
+    problems.end()
+}
+
+fn problem(timer: &Timer) -> Option<String> {
+    timer.problem().map(|error| Failure::from(error.clone()).to_string())
+}
+
+fn timer_json(timer: &Timer) -> Value {
+    json!({
+        "id": timer.id(), "due": timer.due_ms(), "topic": timer.topic(), "key": timer.key().map(text),
+        "value": timer.value().map(text), "problem": problem(timer),
+    })
+}
+
+fn cancel(common: &Common, name: &str, id: &str) -> Done {
+    // Without threads no timer fires.
+    let store = common.options()?.maintenance(Maintenance::Manual).open(&common.dir)?;
+    let was_waiting = store.timers(name)?.cancel(id)?;
+    store.close()?;
+    if !was_waiting {
+        return Err(Failure::Usage(format!(
+            "no timer {id:?} is waiting; \"logstead timers {name}\" lists them"
+        )));
+    }
+    output::said(common.json, format!("cancelled {id}"), &json!({ "cancelled": id }))
 }

@@ -1,1 +1,98 @@
-//! Tests of jobs.
+//! Timers, and worker pools for uploads and jobs.
+
+mod batches;
+mod crashes;
+mod dead_letters;
+mod pacing;
+mod timer_faults;
+mod timers;
+
+use std::time::{Duration, Instant};
+
+use logstead::{
+    Clock, Consumer, Group, IsolationLevel, ManualClock, Record, RecordRef, SimDisk, Store, TopicConfig,
+};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+const SECOND: Duration = Duration::from_secs(1);
+const DIR: &str = "/data";
+
+/// A store without threads, whose clock only the test moves, with the topics `t` and `dead`.
+struct World {
+    clock: ManualClock,
+    disk: SimDisk,
+    store: Store,
+}
+
+impl World {
+    fn new() -> World {
+        World::on(SimDisk::new(1), ManualClock::new(1_800_000_000_000))
+    }
+
+    fn on(disk: SimDisk, clock: ManualClock) -> World {
+        let store = crate::common::manual(&clock).disk(&disk).open(DIR).unwrap();
+        for topic in ["t", "dead"] {
+            store.open_topic(topic, TopicConfig::keep_all()).unwrap();
+        }
+        World { clock, disk, store }
+    }
+
+    /// Returns what the next start finds if the process ends now.
+    fn killed(&self) -> World {
+        World::on(self.disk.kill(), self.clock.clone())
+    }
+
+    /// Returns the time that is so many milliseconds from now.
+    fn at(&self, ms: i64) -> i64 {
+        self.clock.now_ms() + ms
+    }
+
+    /// Sends records whose keys and values are these numbers.
+    fn send(&self, topic: &str, numbers: impl IntoIterator<Item = u32>) {
+        let texts = Vec::from_iter(numbers.into_iter().map(|number| number.to_string()));
+        let records = texts.iter().map(|text| Record::to(topic).key(text).value(text));
+        self.store.producer().unwrap().send_all(records).unwrap();
+    }
+
+    fn member(&self, group: &str, topics: &[&str]) -> (Group, Consumer) {
+        let group = self.store.group(group).from_beginning();
+        let mut consumer = group.consumer().unwrap();
+        consumer.subscribe(topics.iter().copied()).unwrap();
+        (group, consumer)
+    }
+
+    fn numbers(&self, topic: &str) -> Vec<u32> {
+        committed(&self.store, topic, number)
+    }
+
+    /// Lets time pass until `is_so` returns `true`.
+    #[track_caller]
+    fn run_until(&self, is_so: impl Fn() -> bool) {
+        until(|| {
+            self.clock.advance(SECOND);
+            is_so()
+        });
+    }
+}
+
+fn number(record: RecordRef<'_>) -> u32 {
+    std::str::from_utf8(record.value().unwrap()).unwrap().parse().unwrap()
+}
+
+/// Returns what `of` makes of the committed records, partition by partition.
+fn committed<T>(store: &Store, topic: &str, of: impl Fn(RecordRef<'_>) -> T) -> Vec<T> {
+    let topic = store.topic(topic).unwrap();
+    let scan =
+        |number| topic.partition(number).unwrap().isolation_level(IsolationLevel::ReadCommitted).scan(0);
+    let reads = (0..topic.partitions() as i32).flat_map(scan);
+    reads.flat_map(|records| Vec::from_iter(records.unwrap().iter().map(&of))).collect()
+}
+
+#[track_caller]
+fn until(is_so: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !is_so() {
+        assert!(Instant::now() < deadline, "it did not happen");
+        std::thread::park_timeout(Duration::from_micros(200));
+    }
+}

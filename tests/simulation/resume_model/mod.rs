@@ -1,12 +1,14 @@
 //! An interrupted run gives the results of an uninterrupted one.
 //!
-//! A random topology, two worker pools, a subscription and a view run on the simulated disk, with their own threads.
-//! They are stopped, killed, lose power, run out of space, are slow and pause for weeks, while retention and compaction
-//! run at random moments. The reference is the same topology, which gets all records in one run with one thread.
+//! A random topology, three worker pools, subscriptions, a view and timers run on the simulated disk, with their own
+//! threads. They are stopped, killed, lose power, run out of space, are slow and pause for weeks, while retention and
+//! compaction run at random moments. The reference is the same topology, which gets all records in one run with one
+//! thread.
 //!
 //! The seed decides the topology, the input and the interruptions. How far the threads have got at an interruption
 //! differs from run to run.
 
+mod deadlines;
 mod programs;
 mod topology;
 
@@ -17,7 +19,8 @@ use std::time::{Duration, Instant};
 use logstead::events::{Aggregate, Event, Events, RecordedEvent};
 use logstead::stream::AppConfig;
 use logstead::{
-    Acks, IsolationLevel, Maintenance, ManualClock, Record, Result, SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, IsolationLevel, Maintenance, ManualClock, Record, Result, SimDisk, Store, StoreOptions,
+    TimestampType, TopicConfig,
 };
 
 use crate::common::{Random, cases, in_parallel, seed, soak, telling, used};
@@ -67,8 +70,8 @@ impl Aggregate for Counter {
     }
 }
 
-/// Returns records with different timestamps from 1970, some of them late. They are in the order in which an application
-/// merges their partitions, so it makes no difference how many of them have arrived when it reads.
+/// Returns records with different timestamps from 1970, some of them late. They are in the order in which an
+/// application merges their partitions, so it makes no difference how many of them have arrived when it reads.
 fn input(random: &mut Random, store: &Store) -> Vec<Input> {
     let mut partitions: BTreeMap<_, VecDeque<Input>> = BTreeMap::new();
     for value in 0..20 + random.below(30) as i64 {
@@ -85,12 +88,16 @@ fn input(random: &mut Random, store: &Store) -> Vec<Input> {
 fn create_topics(store: &Store, partitions: u32) {
     for topic in INPUTS {
         // The records are older than the retention, so only the groups keep them.
-        let groups: &[&str] = if topic == INPUTS[0] { &["app", "acting", "copying"] } else { &["app"] };
+        let groups: &[&str] =
+            if topic == INPUTS[0] { &["app", "acting", "batching", "copying"] } else { &["app"] };
         let config = TopicConfig::default().partitions(partitions).segment_bytes(300);
         store.create_topic(topic, config.hold_for(groups.iter().copied()).hold_max_bytes(1 << 30)).unwrap();
     }
     store.create_topic("results", TopicConfig::keep_all().partitions(partitions)).unwrap();
     store.create_topic("copies", TopicConfig::keep_all()).unwrap();
+    store
+        .create_topic(deadlines::FIRED, TopicConfig::keep_all().timestamp_type(TimestampType::LogAppendTime))
+        .unwrap();
 }
 
 fn append(store: &Store, input: &Input) {
@@ -305,6 +312,7 @@ fn schedule(seed: u64, history: &Arc<Mutex<Vec<String>>>) -> usize {
     world.run(&programs, u64::MAX).unwrap();
     assert_eq!(programs.rows(), (expected_rows, view));
     assert_eq!((programs.app.dropped().failed, programs.app.dropped().missed), (0, 0));
+    programs.deadlines.check(&world.store, &world.clock, inputs.len() as i64);
     programs.stop().unwrap();
     let found = results(&world.store);
     if exactly_once {
@@ -320,6 +328,7 @@ fn schedule(seed: u64, history: &Arc<Mutex<Vec<String>>>) -> usize {
     assert_eq!(copies, Vec::from_iter(pooled.iter().copied()), "the transactional pool");
     let effects = world.effects.lock().unwrap();
     assert_eq!(effects.records, pooled, "the other pool");
+    assert_eq!(effects.batched, pooled, "the pool with batches");
     assert_eq!(effects.events, inputs.iter().map(|input| input.value).collect(), "the subscription");
     expected.concat().len()
 }

@@ -1,4 +1,4 @@
-//! What runs on the store: a stream application, two worker pools, a subscription and a view.
+//! What runs on the store: a stream application, worker pools, a subscription, a view and timers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use logstead::events::{Events, Query, RecordedEvent, View};
 use logstead::stream::{AppConfig, Running, Windowed};
-use logstead::{ManualClock, Record, RecordRef, Result, Store, WorkerPool};
+use logstead::{ManualClock, PoolConfig, Record, RecordRef, Result, Store, WorkerPool};
 
+use super::deadlines::Deadlines;
 use super::topology::{self, Tables};
 use super::{INPUTS, be_slow};
 use crate::tasks::poll_and_drop;
@@ -20,13 +21,15 @@ pub(super) struct Effects {
     /// The number of the run. Threads of a run that was killed go on for a while, and must have no effect.
     pub(super) run: u64,
     pub(super) records: BTreeSet<i64>,
+    pub(super) batched: BTreeSet<i64>,
     pub(super) events: BTreeSet<i64>,
 }
 
 pub(super) struct Programs {
     pub(super) app: Running,
     tables: Tables,
-    pools: [WorkerPool; 2],
+    pools: [WorkerPool; 3],
+    pub(super) deadlines: Deadlines,
     view: View,
     /// Reads the subscription and the view to their ends.
     reader: JoinHandle<Result<()>>,
@@ -77,15 +80,33 @@ impl Programs {
             act_on_record(number(record.value()));
             Ok(())
         })?;
-        let slow = clock.clone();
-        let copying = store.group("copying").from_beginning();
-        let copying = copying.run_transactional([INPUTS[0]], 2, move |record: RecordRef<'_>, txn| {
-            txn.send(Record::to("copies").value(record.value().unwrap()))?;
-            be_slow(&slow, number(record.value()) + 2);
+        let member = |name: &str| {
+            let group = store.group(name).from_beginning();
+            let mut consumer = group.consumer()?;
+            consumer.subscribe([INPUTS[0]]).map(|()| (group, consumer))
+        };
+        let (act_on_batch, (batching, consumer)) = (act(|effects| &mut effects.batched), member("batching")?);
+        // The pool also writes notes about crashes. Its limit is never reached, because any record can be hit by many.
+        let config = PoolConfig::default().threads(2).crash_limit(1_000);
+        let batches = config.clone().batch_records(4).batch_wait(Duration::from_millis(10));
+        let batching = batching.run_batches(consumer, batches, move |records| {
+            if records.len() > 1 && records.iter().any(|record| number(record.value()) % 7 == 0) {
+                return Err(logstead::HandlerError::permanent("this one must come alone"));
+            }
+            records.iter().for_each(|record| act_on_batch(number(record.value())));
             Ok(())
         })?;
+        let (slow, (copying, consumer)) = (clock.clone(), member("copying")?);
+        let config = if seed % 4 < 2 { config.batch_records(5) } else { PoolConfig::default().threads(2) };
+        let copying =
+            copying.run_transactional_with(consumer, config, move |record: RecordRef<'_>, txn| {
+                txn.send(Record::to("copies").value(record.value().unwrap()))?;
+                be_slow(&slow, number(record.value()) + 2);
+                Ok(())
+            })?;
 
         let events = Events::open(store, "events")?;
+        let deadlines = Deadlines::start(store, &events, clock)?;
         let view = events.view("history", Query::all(), |event, rows| {
             let before = rows.get(event.stream())?.unwrap_or_default();
             let after = [before, event.data()].concat();
@@ -112,13 +133,15 @@ impl Programs {
             }
             Ok(())
         });
-        Ok(Programs { app, tables, pools: [acting, copying], view, reader, stop })
+        Ok(Programs { app, tables, pools: [acting, batching, copying], deadlines, view, reader, stop })
     }
 
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
-        let [acting, copying] = &self.pools;
+        let [acting, batching, copying] = &self.pools;
         Ok(self.app.wait_caught_up(timeout)?
             && acting.wait_caught_up(timeout)?
+            && batching.wait_caught_up(timeout)?
+            && self.deadlines.is_caught_up()
             && copying.wait_caught_up(timeout)?
             && self.reader.is_finished())
     }
@@ -130,7 +153,8 @@ impl Programs {
     /// Stops all of them, and returns the first error.
     pub(super) fn stop(self) -> Result<()> {
         self.stop.store(true, Ordering::SeqCst);
-        let [acting, copying] = self.pools.map(WorkerPool::stop);
-        self.app.stop().and(acting).and(copying).and(self.reader.join().unwrap())
+        let ([acting, batching, copying], deadlines) =
+            (self.pools.map(WorkerPool::stop), self.deadlines.stop());
+        self.app.stop().and(acting).and(batching).and(copying).and(deadlines).and(self.reader.join().unwrap())
     }
 }

@@ -1,0 +1,144 @@
+//! The command `dead-letters`, which lists the records that a worker pool or an application has given up, and sends
+//! them back.
+
+use logstead::Store;
+use logstead::pool::{DeadLetter, DeadLetterTopic, Origin};
+use serde_json::json;
+
+use crate::Common;
+use crate::failure::{Done, Failure, Problems, lacks_key};
+use crate::output::{self, count, or_dash, short};
+use crate::when::Times;
+
+/// List the records of a dead-letter topic with their causes, or send them back
+///
+/// --send-back stores each record again in the partition from which it came, where all groups read it. Each is sent
+/// once, also if the command is repeated or interrupted. The dead letters stay, and are listed as sent.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data dead-letters orders.dead
+  logstead -d data dead-letters orders.dead --cause 'timed out' --send-back")]
+pub(crate) struct DeadLetters {
+    /// The dead-letter topic
+    topic: String,
+    /// Only the letters whose cause contains this text
+    #[arg(long, value_name = "TEXT")]
+    cause: Option<String>,
+    /// Only the letters in these partitions of the dead-letter topic
+    #[arg(short, long, value_name = "N", value_delimiter = ',')]
+    partition: Vec<i32>,
+    /// Only the letters at these offsets of the dead-letter topic
+    #[arg(long, value_name = "N", value_delimiter = ',')]
+    offset: Vec<i64>,
+    /// Store the records again in the topics from which they came
+    #[arg(long)]
+    send_back: bool,
+}
+
+impl DeadLetters {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let (mut problems, mut others) = (Problems::default(), 0);
+        let is_chosen = |letter: &DeadLetter| {
+            let is_taken = self.takes(letter);
+            others += usize::from(is_taken && letter.origin().is_none());
+            is_taken && letter.origin().is_some()
+        };
+        if self.send_back {
+            self.send(common, is_chosen, &mut problems)?;
+        } else {
+            self.list(common, is_chosen, &mut problems)?;
+        }
+        if others > 0 {
+            let why = format!("records of {} that do not say from where they came: {others}", self.topic);
+            problems.tell(Failure::Data(format!("{why}; is it a dead-letter topic?")));
+        }
+        problems.end()
+    }
+
+    fn letters(&self, store: &Store) -> logstead::Result<DeadLetterTopic> {
+        let letters = store.dead_letters(&self.topic)?;
+        if self.partition.is_empty() {
+            Ok(letters)
+        } else {
+            letters.only_partitions(self.partition.iter().copied())
+        }
+    }
+
+    fn takes(&self, letter: &DeadLetter) -> bool {
+        let has = |text: &String| {
+            [letter.cause(), letter.detail("exception.stacktrace")]
+                .iter()
+                .flatten()
+                .any(|cause| cause.contains(text))
+        };
+        (self.offset.is_empty() || self.offset.contains(&letter.record().offset()))
+            && self.cause.as_ref().is_none_or(has)
+    }
+
+    fn list(
+        &self,
+        common: &Common,
+        mut is_chosen: impl FnMut(&DeadLetter) -> bool,
+        problems: &mut Problems,
+    ) -> Done {
+        let (mut rows, mut objects, times) = (Vec::new(), Vec::new(), Times::local());
+        for letter in self.letters(&common.open_read_only()?)?.list()? {
+            let letter = match letter {
+                Err(error) if lacks_key(&error) => return Err(error.into()),
+                letter => problems.ok(letter).filter(&mut is_chosen),
+            };
+            let Some((letter, origin)) = letter.as_ref().and_then(|letter| Some((letter, letter.origin()?)))
+            else {
+                continue;
+            };
+            let (record, Origin { topic, partition, offset, timestamp_ms, .. }) = (letter.record(), origin);
+            let (group, cause, state) = (letter.group(), letter.cause(), letter.is_sent_back());
+            if common.json {
+                objects.push(json!({
+                    "partition": record.partition(), "offset": record.offset(), "group": group, "cause": cause,
+                    "from": { "topic": topic, "partition": partition, "offset": offset, "timestamp": timestamp_ms },
+                    "trace": letter.detail("exception.stacktrace"), "omitted": letter.detail("omitted"),
+                    "sent_back": state,
+                }));
+            } else {
+                rows.push([
+                    record.partition().to_string(),
+                    record.offset().to_string(),
+                    format!("{topic}-{partition} at {offset}"),
+                    times.show_seconds(*timestamp_ms),
+                    or_dash(group),
+                    state.map_or("maybe", |is_sent| if is_sent { "yes" } else { "no" }).to_owned(),
+                    or_dash(cause.as_deref().map(short)),
+                ]);
+            }
+        }
+        if common.json {
+            return output::json(&objects.into());
+        }
+        output::table([">PARTITION", ">OFFSET", "FROM", "TIME", "GROUP", "SENT BACK", "CAUSE"], rows)
+    }
+
+    fn send(
+        &self,
+        common: &Common,
+        is_chosen: impl FnMut(&DeadLetter) -> bool,
+        problems: &mut Problems,
+    ) -> Done {
+        let store = common.open_existing()?;
+        let report = self.letters(&store)?.send_back_if(is_chosen)?;
+        store.close()?;
+        report.unreadable.into_iter().for_each(|error| problems.tell(error));
+        for letter in report.refused {
+            let (place, why) = (
+                format!("{}-{} at {}", self.topic, letter.partition, letter.offset),
+                Failure::from(letter.error),
+            );
+            problems.tell(Failure::Data(format!("{place} is not sent back: {why}")));
+        }
+        let (sent, before) = (report.sent, report.sent_before);
+        let earlier =
+            if before > 0 { format!("; {} were sent before", count(before)) } else { String::new() };
+        let text = format!("sent back {} records{earlier}", count(sent));
+        output::said(common.json, text, &json!({ "sent": sent, "sent_before": before }))
+    }
+}

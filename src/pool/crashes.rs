@@ -1,0 +1,177 @@
+//! Finds the record that ends the process, with notes in the metadata of a partition's committed offset.
+//!
+//! A note says what is true if the process ends now, such as `logstead-attempts 12000 57-60:1 71:2`:
+//!
+//! 1. The first number is an offset below which all records are that the handler has got. It is written once for many
+//!    records, and removed when the pool stops.
+//! 2. A pool that finds this number *watches* the records below it: it writes their offsets before each call of the
+//!    handler, with the number of their crashes plus one, and removes them afterwards.
+//! 3. Records that have such a number are *suspects*, and are handled alone. So only the first crash can be shared by
+//!    several records, and a number above 1 belongs to one record.
+//!
+//! Notes are not synced. They survive the end of the process, and a power cut is no fault of a record.
+
+use std::fmt::Write;
+
+use crate::Offset;
+
+const PREFIX: &str = "logstead-attempts ";
+
+/// For how many offsets the first number is written in advance.
+const OFFSETS_AHEAD: Offset = 10_000;
+
+/// With this many ranges a note is below the limit for metadata.
+const RANGES_MAX: usize = 64;
+
+/// The records from `first` to `last` had this many crashes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Suspects {
+    pub(super) first: Offset,
+    pub(super) last: Offset,
+    pub(super) crashes: u32,
+}
+
+/// What a pool knows about the crashes in one partition.
+#[derive(Debug, Default)]
+pub(super) struct CrashNotes {
+    /// The handler has got no record from this offset on.
+    handed_to: Offset,
+    watched_to: Offset,
+    suspects: Vec<Suspects>,
+    /// The watched records that the handler has now, with its thread.
+    running: Vec<(usize, Suspects)>,
+    /// The group has a note, or may have one.
+    is_written: bool,
+}
+
+impl CrashNotes {
+    /// Reads the note of the last pool. Other metadata counts as no note. `end` returns the end of the partition.
+    pub(super) fn read(metadata: &str, end: impl FnOnce() -> Option<Offset>) -> CrashNotes {
+        let range = |word: &str| {
+            let (offsets, crashes) = word.split_once(':')?;
+            let (first, last) = offsets.split_once('-').unwrap_or((offsets, offsets));
+            Some(Suspects {
+                first: first.parse().ok()?,
+                last: last.parse().ok()?,
+                crashes: crashes.parse().ok()?,
+            })
+        };
+        let mut words = metadata.strip_prefix(PREFIX).unwrap_or_default().split(' ');
+        let Some(handed_to) = words.next().and_then(|word| word.parse::<Offset>().ok()) else {
+            return CrashNotes::default();
+        };
+        let watched_to = end().map_or(handed_to, |end| end.min(handed_to));
+        let suspects = words.filter_map(range).filter(|suspects| suspects.first < watched_to).collect();
+        CrashNotes { handed_to: 0, watched_to, suspects, running: Vec::new(), is_written: true }
+    }
+
+    pub(super) fn is_written(&self) -> bool {
+        self.is_written
+    }
+
+    pub(super) fn crashes_of(&self, offset: Offset) -> u32 {
+        let having =
+            self.suspects.iter().filter(|suspects| (suspects.first..=suspects.last).contains(&offset));
+        having.map(|suspects| suspects.crashes).max().unwrap_or(0)
+    }
+
+    /// Returns `true` if a note must be written before the handler gets this record.
+    pub(super) fn is_needed_for(&self, offset: Offset) -> bool {
+        offset < self.watched_to || offset >= self.handed_to
+    }
+
+    /// Notes that a thread hands a record with earlier `crashes` to the handler.
+    pub(super) fn begin(&mut self, thread: usize, offset: Offset, crashes: u32) {
+        self.is_written = true;
+        if offset >= self.handed_to {
+            self.handed_to = offset.saturating_add(OFFSETS_AHEAD);
+        }
+        if offset >= self.watched_to {
+            return;
+        }
+        match self.running.iter_mut().find(|(other, _)| *other == thread) {
+            Some((_, range)) => (range.first, range.last) = (range.first.min(offset), range.last.max(offset)),
+            None => self
+                .running
+                .push((thread, Suspects { first: offset, last: offset, crashes: crashes.saturating_add(1) })),
+        }
+    }
+
+    /// Notes that the handler has returned on a thread. Returns `true` if that changes the note.
+    pub(super) fn end(&mut self, thread: usize) -> bool {
+        let Some(at) = self.running.iter().position(|(other, _)| *other == thread) else { return false };
+        let (_, ended) = self.running.swap_remove(at);
+        if ended.crashes > 1 {
+            self.suspects.retain(|suspects| (suspects.first, suspects.last) != (ended.first, ended.last));
+        }
+        true
+    }
+
+    /// Returns the note for the committed offset `done`. `is_last`: the pool gives the partition back, so it has not
+    /// crashed.
+    pub(super) fn text(&self, done: Offset, is_last: bool) -> String {
+        let to = if is_last { self.watched_to } else { self.watched_to.max(self.handed_to) };
+        if to <= done {
+            return String::new();
+        }
+        let running = self.running.iter().filter(|_| !is_last).map(|(_, range)| range);
+        let mut ranges =
+            Vec::from_iter(self.suspects.iter().chain(running).filter(|range| range.last >= done).copied());
+        if ranges.len() > RANGES_MAX {
+            // One range for all records with the fewest crashes only makes more of them run alone.
+            ranges.sort_by_key(|range| std::cmp::Reverse(range.crashes));
+            let join = |a: Suspects, b: Suspects| Suspects {
+                first: a.first.min(b.first),
+                last: a.last.max(b.last),
+                crashes: 1,
+            };
+            let joined = ranges.drain(RANGES_MAX - 1..).reduce(join);
+            ranges.extend(joined);
+        }
+        let mut text = format!("{PREFIX}{to}");
+        for Suspects { first, last, crashes } in ranges {
+            // Writing to a string cannot fail.
+            let _ = if first == last {
+                write!(text, " {first}:{crashes}")
+            } else {
+                write!(text, " {first}-{last}:{crashes}")
+            };
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::OFFSET_METADATA_BYTES_MAX;
+
+    #[test]
+    fn other_metadata_makes_no_suspects() {
+        for metadata in [
+            "",
+            "host a",
+            "7 1:3",
+            "logstead-attempts ",
+            "logstead-attempts x 1:3",
+            "logstead-attempts 9 1:x :",
+        ] {
+            assert_eq!(CrashNotes::read(metadata, || Some(100)).crashes_of(1), 0, "{metadata:?}");
+        }
+    }
+
+    #[test]
+    fn a_note_fits_into_the_metadata_and_keeps_every_suspect() {
+        let base = Offset::MAX - 100_000;
+        let mut notes = CrashNotes::read(&format!("{PREFIX}{} {base}:2", base + 9_000), || None);
+        for thread in 1..1_000 {
+            notes.begin(thread, base + 3 * thread as Offset, 0);
+            notes.begin(thread, base + 3 * thread as Offset + 1, 0);
+        }
+        let text = notes.text(0, false);
+        assert!(text.len() <= OFFSET_METADATA_BYTES_MAX);
+        let next = CrashNotes::read(&text, || None);
+        assert_eq!(next.crashes_of(base), 2);
+        assert!((1..1_000).all(|thread| next.crashes_of(base + 3 * thread) == 1));
+    }
+}

@@ -1,0 +1,160 @@
+//! The topic that says which dead letters were sent back.
+//!
+//! Before some records are sent to a partition, an entry names them, the end of that partition, and the producer's next
+//! sequence number there. The next entry says how many of them were stored. If it is missing, the last sequence number
+//! of the named producer tells that. So nothing is sent twice, also not as part of an aborted transaction, which a
+//! worker pool with the default settings would read.
+//!
+//! ```text
+//! {"end":40,"partition":1,"records":[[7,1700000000000],[9,1700000000350]],"sequence":0,"topic":"orders"}
+//! {"stored":2}
+//! ```
+//! A record is named by its offset and its timestamp. Earlier versions wrote no `sequence`. They had the store for
+//! themselves, so the offsets after `end` tell the number.
+
+use std::collections::HashSet;
+use std::str::FromStr;
+
+use super::letter::Origin;
+use crate::{Acks, Error, ErrorKind, Offset, Partition, Producer, Record, Result, Store, TopicConfig};
+
+/// Records that are being sent to one partition.
+struct Pending {
+    origins: Vec<Origin>,
+    end: Offset,
+    sequence: Option<i32>,
+}
+
+pub(super) struct Journal {
+    name: String,
+    sent: HashSet<Origin>,
+    pending: Option<Pending>,
+}
+
+impl Journal {
+    pub(super) fn read(store: &Store, letters: &str) -> Result<Journal> {
+        let mut journal =
+            Journal { name: format!("{letters:.230}.sent-back"), sent: HashSet::new(), pending: None };
+        let partition = match store.topic(&journal.name) {
+            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => return Ok(journal),
+            topic => topic?.partition(0)?,
+        };
+        for records in partition.scan(partition.try_log_start_offset()?) {
+            for record in &records? {
+                let entry = std::str::from_utf8(record.value().unwrap_or_default()).unwrap_or_default();
+                if journal.apply(entry).is_none() {
+                    let (offset, why) =
+                        (record.offset(), "it does not say which dead letters were sent".to_owned());
+                    return Err(
+                        ErrorKind::Undecodable { topic: journal.name, partition: 0, offset, why }.into()
+                    );
+                }
+            }
+        }
+        Ok(journal)
+    }
+
+    fn apply(&mut self, entry: &str) -> Option<()> {
+        if let Some(stored) = number(entry, "stored") {
+            self.sent.extend(self.pending.take()?.origins.into_iter().take(stored));
+            return Some(());
+        }
+        // The names of topics have no characters that JSON escapes.
+        let topic = field(entry, "topic")?.strip_prefix('"')?.split_once('"')?.0;
+        let partition = number(entry, "partition")?;
+        let origin = |pair: &str| {
+            let (offset, time) = pair.split_once(',')?;
+            Some(Origin {
+                topic: topic.to_owned(),
+                partition,
+                offset: offset.parse().ok()?,
+                timestamp_ms: time.parse().ok()?,
+            })
+        };
+        let pairs = field(entry, "records")?.strip_prefix("[[")?.split_once("]]")?.0;
+        let origins = pairs.split("],[").map(origin).collect::<Option<_>>()?;
+        self.pending =
+            Some(Pending { origins, end: number(entry, "end")?, sequence: number(entry, "sequence") });
+        Some(())
+    }
+
+    /// The name of the topic, which is also that of the producer.
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns whether a record was sent back, or `None` if an interrupted run may have sent it.
+    pub(super) fn state(&self, origin: &Origin) -> Option<bool> {
+        let is_pending = self.pending.as_ref().is_some_and(|pending| pending.origins.contains(origin));
+        (!is_pending).then(|| self.sent.contains(origin))
+    }
+
+    fn append(&mut self, store: &Store, entry: &str) -> Result<()> {
+        let topic = store.open_topic(&self.name, TopicConfig::keep_all())?;
+        topic.partition(0)?.append([Record::to(&topic).value(entry)], None, Acks::All)?;
+        self.apply(entry);
+        Ok(())
+    }
+
+    /// Notes that `producer` sends these records to a partition next.
+    pub(super) fn begin(
+        &mut self,
+        store: &Store,
+        producer: &Producer,
+        to: &Partition,
+        origins: &[&Origin],
+    ) -> Result<()> {
+        let pairs = Vec::from_iter(
+            origins.iter().map(|origin| format!("[{},{}]", origin.offset, origin.timestamp_ms)),
+        );
+        let (topic, partition, records) = (to.topic().name(), to.number(), pairs.join(","));
+        let identity = producer.origin().1.ok_or_else(|| Error::from(ErrorKind::Closed))?;
+        let (end, sequence) =
+            (to.try_log_end_offset()?, to.log()?.producers.next_sequence(identity.id, identity.epoch)?);
+        let entry = format!(
+            r#"{{"end":{end},"partition":{partition},"records":[{records}],"sequence":{sequence},"topic":"{topic}"}}"#
+        );
+        self.append(store, &entry)
+    }
+
+    /// Notes how many of the records that were sent last are stored.
+    pub(super) fn settle(&mut self, store: &Store, producer: &Producer) -> Result<()> {
+        let Some(pending) = &self.pending else { return Ok(()) };
+        let stored = match pending.stored(store, producer) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::UnknownTopic { .. } | ErrorKind::UnknownPartition { .. }
+                ) =>
+            {
+                0
+            }
+            stored => stored?,
+        };
+        self.append(store, &format!(r#"{{"stored":{stored}}}"#))
+    }
+}
+
+impl Pending {
+    /// Returns how many of the records were stored. It does not matter whether they still exist.
+    fn stored(&self, store: &Store, producer: &Producer) -> Result<i64> {
+        let Some(Origin { topic, partition, .. }) = self.origins.first() else { return Ok(0) };
+        let Some(last) = producer.last_offset(topic, *partition)?.filter(|last| *last >= self.end) else {
+            return Ok(0);
+        };
+        let producers = store.describe_producers(topic, *partition)?;
+        Ok(match self.sequence.zip(producers.iter().find(|producer| producer.last_offset == last)) {
+            Some((first, producer)) => (i64::from(producer.last_sequence) - i64::from(first) + 1).max(0),
+            None => last - self.end + 1,
+        })
+    }
+}
+
+/// Returns the text from the value of a field on.
+fn field<'e>(entry: &'e str, name: &str) -> Option<&'e str> {
+    Some(entry.split_once(&format!("\"{name}\":"))?.1)
+}
+
+fn number<T: FromStr>(entry: &str, name: &str) -> Option<T> {
+    field(entry, name)?.split([',', '}']).next()?.parse().ok()
+}

@@ -1,0 +1,141 @@
+//! Lists the records of a dead-letter topic, and sends them back.
+
+mod journal;
+mod letter;
+mod send_back;
+
+use std::sync::Arc;
+
+use crate::workers::Turn;
+use crate::{ErrorKind, IsolationLevel, Partition, Result, Store, Topic};
+use journal::Journal;
+pub use letter::{DeadLetter, Origin};
+use send_back::Sender;
+pub use send_back::{RefusedLetter, SendBackReport};
+
+impl Store {
+    /// Returns a topic to which worker pools or stream applications send the records that they give up.
+    ///
+    /// ```
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders.dead", TopicConfig::keep_all())?;
+    /// let report = store.dead_letters("orders.dead")?.send_back()?;
+    /// println!("{} sent back, {} refused", report.sent, report.refused.len());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::topic`].
+    pub fn dead_letters(&self, topic: &str) -> Result<DeadLetterTopic> {
+        Ok(DeadLetterTopic { store: self.clone(), topic: self.topic(topic)?, partitions: None })
+    }
+}
+
+/// A topic with dead letters. Created by [`Store::dead_letters`].
+#[derive(Clone, Debug)]
+pub struct DeadLetterTopic {
+    store: Store,
+    topic: Topic,
+    partitions: Option<Vec<Partition>>,
+}
+
+impl DeadLetterTopic {
+    /// Leaves out the other partitions of the dead-letter topic.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Topic::partition`].
+    pub fn only_partitions(self, numbers: impl IntoIterator<Item = i32>) -> Result<Self> {
+        let partitions =
+            numbers.into_iter().map(|number| self.topic.partition(number)).collect::<Result<_>>()?;
+        Ok(DeadLetterTopic { partitions: Some(partitions), ..self })
+    }
+
+    /// Returns the committed letters that exist now, also those that were sent back. An item is an error if records
+    /// cannot be read, and the others follow.
+    ///
+    /// # Errors
+    /// Returns an error if it cannot be read which letters were sent back.
+    pub fn list(&self) -> Result<impl Iterator<Item = Result<DeadLetter>> + use<>> {
+        let journal = Journal::read(&self.store, self.topic.name())?;
+        Ok(self.letters().map(move |letter| letter.map(|letter| with_state(letter, &journal))))
+    }
+
+    /// Stores the record of each letter again in the partition from which it came, where all groups read it. The record
+    /// has its own headers, and none of those that describe the failure.
+    ///
+    /// Each record is sent once, also if it has several letters, or if the call is repeated or interrupted. The topic
+    /// `<name>.sent-back` remembers them, and the letters stay. A record that fails again becomes a new letter, which
+    /// the next call sends. A record keeps its timestamp, unless its topic would refuse it or delete it at once for
+    /// that.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::flush`](crate::Producer::flush), and an error if the keys of an encrypted
+    /// dead-letter topic are missing. The report has the errors of single letters.
+    pub fn send_back(&self) -> Result<SendBackReport> {
+        self.send_back_if(|_| true)
+    }
+
+    /// Like [`DeadLetterTopic::send_back`], for the letters for which `is_chosen` returns `true`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`DeadLetterTopic::send_back`].
+    pub fn send_back_if(&self, mut is_chosen: impl FnMut(&DeadLetter) -> bool) -> Result<SendBackReport> {
+        let turn = self.store.attached(Arc::as_ptr(&self.topic.inner).addr(), || Ok(Turn::default()))?;
+        let _turn = turn.take();
+        let mut sender = Sender::begin(&self.store, self.topic.name())?;
+        for letter in self.letters() {
+            match letter.map(|letter| with_state(letter, &sender.journal)) {
+                Ok(letter) if is_chosen(&letter) => sender.add(&letter)?,
+                Ok(_) => {}
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. }
+                    ) =>
+                {
+                    return Err(error);
+                }
+                Err(error) => sender.report.unreadable.push(error),
+            }
+        }
+        sender.send()?;
+        Ok(sender.report)
+    }
+
+    /// The ends of all partitions are noted first, so that records that fail again are not among the letters.
+    fn letters(&self) -> impl Iterator<Item = Result<DeadLetter>> + use<> {
+        let partitions = match &self.partitions {
+            Some(chosen) => Vec::from_iter(chosen.iter().cloned().map(Ok)),
+            None => {
+                Vec::from_iter((0..self.topic.partitions() as i32).map(|number| self.topic.partition(number)))
+            }
+        };
+        // The directory of a broker need not have all partitions.
+        let is_absent = |error: &crate::Error| matches!(error.kind(), ErrorKind::UnknownPartition { .. });
+        let (mut scans, mut errors) = (Vec::new(), Vec::new());
+        for partition in partitions {
+            let scan = partition.and_then(|partition| {
+                let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
+                Ok((partition.last_stable_offset()?, partition.scan(partition.try_log_start_offset()?)))
+            });
+            match scan {
+                Ok(scan) => scans.push(scan),
+                Err(error) => errors.extend((!is_absent(&error)).then_some(Err(error))),
+            }
+        }
+        let reads = scans.into_iter().flat_map(|(end, scan)| scan.map(move |records| (end, records)));
+        errors.into_iter().chain(reads.flat_map(|(end, records)| match records {
+            Ok(records) => {
+                let records = records.iter().shared().take_while(|record| record.record().offset() < end);
+                Vec::from_iter(records.map(|record| Ok(DeadLetter::new(record))))
+            }
+            Err(error) => vec![Err(error)],
+        }))
+    }
+}
+
+fn with_state(mut letter: DeadLetter, journal: &Journal) -> DeadLetter {
+    letter.is_sent_back = letter.origin().map_or(Some(false), |origin| journal.state(origin));
+    letter
+}

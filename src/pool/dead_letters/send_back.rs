@@ -1,0 +1,175 @@
+//! Makes the original records from dead letters, and stores them again.
+
+use std::collections::{BTreeMap, HashSet};
+
+use super::journal::Journal;
+use super::letter::{DeadLetter, ERRORS, Origin};
+use crate::producer::check_storable;
+use crate::workers::{OwnedHeaders, check_destination};
+use crate::{
+    Compression, Error, ErrorKind, Producer, ProducerConfig, Record, Result, SharedRecord, Store, Topic,
+};
+
+/// Records are sent when this many of them wait, or when they have this many bytes.
+const WAITING_MAX: usize = 1_000;
+const WAITING_BYTES_MAX: usize = 16 << 20;
+
+/// What [`DeadLetterTopic::send_back`](super::DeadLetterTopic::send_back) has done.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+#[must_use = "some letters may not have been sent"]
+pub struct SendBackReport {
+    /// The records that were stored again.
+    pub sent: u64,
+    /// The letters whose records were sent back before, also for another letter.
+    pub sent_before: u64,
+    /// The letters that cannot be sent back. The next call tries them again.
+    pub refused: Vec<RefusedLetter>,
+    /// The errors for parts of the dead-letter topic that cannot be read.
+    pub unreadable: Vec<Error>,
+}
+
+/// A dead letter that was not sent back.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct RefusedLetter {
+    /// Its partition in the dead-letter topic.
+    pub partition: i32,
+    /// Its offset there.
+    pub offset: crate::Offset,
+    /// The reason, such as a deleted topic.
+    pub error: Error,
+}
+
+/// A record as it was before it failed.
+struct Original {
+    origin: Origin,
+    topic: Topic,
+    whole: SharedRecord,
+    has_key: bool,
+    headers: OwnedHeaders,
+    /// `None` if it gets the current time.
+    timestamp_ms: Option<i64>,
+}
+
+impl Original {
+    fn of(letter: &DeadLetter, store: &Store) -> Result<Original> {
+        let refuse = |why| Error::from(ErrorKind::InvalidRecord { why });
+        let origin = letter.origin().ok_or_else(|| refuse("it does not say from where it came"))?.clone();
+        let topic = store.topic(&origin.topic)?;
+        check_destination(&topic)?;
+        let (partition, config) = (topic.partition(origin.partition)?, topic.config());
+        let whole = match letter.detail("omitted") {
+            None => letter.record.clone(),
+            Some(_) => {
+                let kept = partition.try_log_start_offset()?..partition.try_high_watermark()?;
+                let found = if kept.contains(&origin.offset) { partition.get(origin.offset)? } else { None };
+                let found = found.filter(|found| found.record().timestamp_ms() == origin.timestamp_ms);
+                found.ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?
+            }
+        };
+        let record = whole.record();
+        // A compacted dead-letter topic gives this key to a record that has none.
+        let place = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
+        let (time, now) = (origin.timestamp_ms, store.clock().now_ms());
+        // Retention could delete a record with an old time before it is read.
+        let kept_for = config.get_retention().filter(|_| config.get_cleanup_policy().delete);
+        let has_expired = kept_for
+            .is_some_and(|kept| time >= 0 && i128::from(now) - i128::from(time) > kept.as_millis() as i128);
+        let original = Original {
+            has_key: record.key() != Some(place.as_bytes()),
+            headers: OwnedHeaders::without(record.headers(), ERRORS),
+            timestamp_ms: Some(time)
+                .filter(|_| time >= -1 && config.takes_timestamp(time, || now) && !has_expired),
+            origin,
+            topic,
+            whole,
+        };
+        check_storable(&original.topic, original.origin.partition, &original.record())?;
+        Ok(original)
+    }
+
+    fn record(&self) -> Record<'_> {
+        let (whole, headers) = (self.whole.record(), self.headers.get());
+        let mut record = Record::to(&self.topic).partition(self.origin.partition).copied_headers(headers);
+        (record.key, record.value) = (whole.key().filter(|_| self.has_key), whole.value());
+        record.timestamp_ms = self.timestamp_ms;
+        record
+    }
+}
+
+pub(super) struct Sender<'s> {
+    store: &'s Store,
+    producer: Producer,
+    pub(super) journal: Journal,
+    waiting: Vec<Original>,
+    waiting_bytes: usize,
+    /// The origins of the waiting records.
+    taken: HashSet<Origin>,
+    pub(super) report: SendBackReport,
+}
+
+impl<'s> Sender<'s> {
+    /// Finds out what an interrupted call has sent.
+    pub(super) fn begin(store: &'s Store, letters: &str) -> Result<Self> {
+        let mut journal = Journal::read(store, letters)?;
+        let config = ProducerConfig::default().driven().compression(Compression::None);
+        let producer = store.producer_with(config.producer_name(journal.name()))?;
+        journal.settle(store, &producer)?;
+        let (waiting, taken, report) = Default::default();
+        Ok(Sender { store, producer, journal, waiting, waiting_bytes: 0, taken, report })
+    }
+
+    pub(super) fn add(&mut self, letter: &DeadLetter) -> Result<()> {
+        if letter.is_sent_back() == Some(true)
+            || letter.origin().is_some_and(|origin| self.taken.contains(origin))
+        {
+            self.report.sent_before += 1;
+            return Ok(());
+        }
+        match Original::of(letter, self.store) {
+            Err(error) => {
+                let (partition, offset) = (letter.record().partition(), letter.record().offset());
+                self.report.refused.push(RefusedLetter { partition, offset, error });
+            }
+            Ok(original) => {
+                let Record { key, value, .. } = original.record();
+                self.waiting_bytes += original.headers.bytes()
+                    + [key, value].into_iter().flatten().map(<[u8]>::len).sum::<usize>();
+                self.taken.insert(original.origin.clone());
+                self.waiting.push(original);
+            }
+        }
+        if self.waiting.len() < WAITING_MAX && self.waiting_bytes < WAITING_BYTES_MAX {
+            Ok(())
+        } else {
+            self.send()
+        }
+    }
+
+    /// Sends the records that wait.
+    pub(super) fn send(&mut self) -> Result<()> {
+        let mut by_partition: BTreeMap<(&str, i32), Vec<&Original>> = BTreeMap::new();
+        for original in &self.waiting {
+            by_partition
+                .entry((&original.origin.topic, original.origin.partition))
+                .or_default()
+                .push(original);
+        }
+        for ((topic, partition), originals) in by_partition {
+            let to = self.store.topic(topic)?.partition(partition)?;
+            let origins = Vec::from_iter(originals.iter().map(|original| &original.origin));
+            self.journal.begin(self.store, &self.producer, &to, &origins)?;
+            for original in &originals {
+                self.producer.send(original.record())?;
+            }
+            self.producer.flush()?;
+            self.journal.settle(self.store, &self.producer)?;
+            self.report.sent += originals.len() as u64;
+        }
+        self.waiting.clear();
+        self.taken.clear();
+        self.waiting_bytes = 0;
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Which records of a partition are done.
+
+use std::collections::VecDeque;
+
+use super::crashes::CrashNotes;
+use crate::{Offset, OffsetAndMetadata, TopicPartition};
+
+#[derive(Debug)]
+pub(super) struct PartitionState {
+    pub(super) name: TopicPartition,
+    /// The records that were added, beginning with the first one that is not done. The flag says whether a record is
+    /// done. Later records that are done may be missing.
+    added: VecDeque<(Offset, bool)>,
+    /// The offset where reading continues after the added records, or where it begins.
+    pub(super) position: Option<Offset>,
+    pub(super) committed: Option<Offset>,
+    /// Records that were added and are not done.
+    pub(super) open: usize,
+    /// Those of them that wait and do not count as buffered.
+    pub(super) aside: usize,
+    pub(super) in_flight: usize,
+    pub(super) paused: bool,
+    pub(super) leaving: bool,
+    /// `None` if the pool does not count crashes.
+    pub(super) notes: Option<CrashNotes>,
+}
+
+/// A snapshot of [`PartitionState`] for callers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct PartitionSnapshot {
+    pub(super) name: TopicPartition,
+    pub(super) done: Option<Offset>,
+    pub(super) committed: Option<Offset>,
+    pub(super) open: usize,
+    pub(super) in_flight: usize,
+    pub(super) paused: bool,
+}
+
+impl PartitionState {
+    pub(super) fn new(name: &TopicPartition, committed: Option<Offset>, notes: Option<CrashNotes>) -> Self {
+        PartitionState {
+            name: name.clone(),
+            added: VecDeque::new(),
+            position: committed,
+            committed,
+            open: 0,
+            aside: 0,
+            in_flight: 0,
+            paused: false,
+            leaving: false,
+            notes,
+        }
+    }
+
+    /// Returns the lowest offset that is not done.
+    pub(super) fn done(&self) -> Option<Offset> {
+        self.added.front().map(|(offset, _)| *offset).or(self.position)
+    }
+
+    /// Returns how many records count against the partition's share of the buffer.
+    pub(super) fn buffered(&self) -> usize {
+        self.open - self.aside
+    }
+
+    pub(super) fn add(&mut self, offset: Offset) {
+        // Otherwise the memory would grow for as long as one record waits.
+        if self.added.len() > 1_024 + 2 * self.open {
+            self.added.retain(|(_, done)| !done);
+        }
+        self.added.push_back((offset, false));
+        self.position = Some(offset + 1);
+        self.open += 1;
+    }
+
+    pub(super) fn finish(&mut self, offset: Offset) {
+        let at = match self.added.front() {
+            Some((first, _)) if *first == offset => Ok(0),
+            _ => self.added.binary_search_by_key(&offset, |(offset, _)| *offset),
+        };
+        if let Some((_, done)) = at.ok().and_then(|at| self.added.get_mut(at))
+            && !std::mem::replace(done, true)
+        {
+            self.open -= 1;
+        }
+        while self.added.front().is_some_and(|(_, done)| *done) {
+            self.added.pop_front();
+        }
+    }
+
+    /// Returns an offset to commit, with the note about crashes.
+    pub(super) fn with_note(&self, offset: Offset) -> OffsetAndMetadata {
+        let note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving));
+        OffsetAndMetadata::from(offset).metadata(note.unwrap_or_default())
+    }
+
+    pub(super) fn view(&self) -> PartitionSnapshot {
+        let PartitionState { committed, open, in_flight, paused, .. } = *self;
+        PartitionSnapshot { name: self.name.clone(), done: self.done(), committed, open, in_flight, paused }
+    }
+}

@@ -1,0 +1,45 @@
+//! The rate limit of a pool. An attempt begins at once, and the next one waits until its records are paid for.
+
+use std::time::Duration;
+
+use super::config::PoolConfig;
+use super::task::Task;
+
+/// A thread that wakes up this much too late does not lower the rate. Clocks and sleeps are not more exact.
+const LATENESS_MAX: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(super) struct RateLimit {
+    records_per_second: Option<u64>,
+    bytes_per_second: Option<u64>,
+    due: Option<Duration>,
+}
+
+impl RateLimit {
+    pub(super) fn new(config: &PoolConfig) -> Self {
+        RateLimit {
+            records_per_second: config.records_per_second,
+            bytes_per_second: config.bytes_per_second,
+            due: None,
+        }
+    }
+
+    /// Returns when the next attempt may begin, if there is a limit.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.due
+    }
+
+    /// Counts an attempt that begins at `now`.
+    pub(super) fn count(&mut self, task: &Task, now: Duration) {
+        let time = |amount: usize, rate: u64| {
+            let nanos = (amount as u128 * 1_000_000_000).div_ceil(rate.into());
+            Duration::from_nanos(nanos.try_into().unwrap_or(u64::MAX))
+        };
+        let of_records = self.records_per_second.map(|rate| time(task.items.len(), rate));
+        let of_bytes =
+            self.bytes_per_second.map(|rate| time(task.items.iter().map(|item| item.bytes).sum(), rate));
+        let Some(time) = of_records.max(of_bytes) else { return };
+        let begin = self.due.filter(|due| now.saturating_sub(*due) <= LATENESS_MAX).unwrap_or(now);
+        self.due = Some(begin.saturating_add(time));
+    }
+}

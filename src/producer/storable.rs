@@ -1,0 +1,24 @@
+//! Finds out whether a partition would accept a record, without sending it.
+
+use crate::error::{Error, Result};
+use crate::record::BatchBuilder;
+use crate::topic::appender::seal;
+use crate::topic::{Record, Topic};
+use crate::types::Compression;
+
+/// Returns the error that sending the record to this partition would return now, with a producer that does not
+/// compress.
+pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>) -> Result<()> {
+    let topic = &topic.inner;
+    topic.check_user_topic()?;
+    topic.check_record(record)?;
+    let log = topic.log(partition)?;
+    let (key, value, headers) = (record.key, record.value, record.all_headers());
+    let mut builder = BatchBuilder::new(BatchBuilder::size_bound(key, value, headers));
+    builder.push(0, key, value, headers).map_err(Error::from)?;
+    // Only a large record has to be compressed to know its size.
+    if builder.bytes() <= topic.config().largest_batch() / 2 {
+        return Ok(());
+    }
+    log.check_size(&seal(&mut builder, topic.codec(Compression::None, None), &mut Vec::new())?)
+}

@@ -1,0 +1,206 @@
+//! Fires the timers that are due: one transaction for each destination sends their records and deletes them.
+//!
+//! Invariants:
+//! - A timer leaves the index only when its transaction is committed, or when its record is gone.
+//! - A timer that cannot fire stays in the topic, and does not delay the others.
+//! - After an error that concerns all timers, such as a full disk, they keep their order.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::queue::{Entry, IdHash};
+use super::shared::{CHECK_INTERVAL, SharedTimers};
+use super::timer::{Timer, destination, partition_of};
+use crate::store::Attachment;
+use crate::{Error, ErrorKind, Record, Result, Transaction};
+
+/// Up to this many timers, and about this many bytes of values, fire together.
+const TIMERS_MAX: usize = 1_000;
+const BYTES_MAX: usize = 8 << 20;
+
+/// The pause after an error. For failed timers it grows by a millisecond for each of them, so that many cost little.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
+
+impl SharedTimers {
+    /// Fires what is due, unless there was an error just before. Returns how long until there is more to do.
+    pub(super) fn fire_on_schedule(&self, stop: &dyn Fn() -> bool) -> Result<Option<Duration>> {
+        let now = self.clock.monotonic();
+        let mut state = self.state();
+        if now < state.resume_at {
+            return Ok(Some(state.resume_at - now));
+        }
+        let retries = state.retry_at.take_if(|at| *at <= now).is_some();
+        drop(state);
+        let began_ms = self.now_ms();
+        self.fire(retries, stop)?;
+        let (now, now_ms) = (self.clock.monotonic(), self.now_ms());
+        let state = self.state();
+        let next = state.index.next_due_ms().map(|due_ms| match due_ms <= began_ms {
+            // The timer is held.
+            true => CHECK_INTERVAL,
+            false => Duration::from_millis(due_ms.saturating_sub(now_ms).max(0).unsigned_abs()),
+        });
+        Ok(next.into_iter().chain(state.retry_at.map(|at| at.saturating_sub(now))).min())
+    }
+
+    /// Fires what is due, and returns how many timers that were. With `retries` that includes the failed ones. `stop`
+    /// is asked between rounds.
+    pub(super) fn fire(&self, retries: bool, stop: &dyn Fn() -> bool) -> Result<usize> {
+        let _turn = self.firing.take();
+        if retries {
+            self.state().index.retry_failed();
+        }
+        let fired = self.fire_in_rounds(stop);
+        let now = self.clock.monotonic();
+        let mut state = self.state();
+        let failing = state.index.failing();
+        let pause = (RETRY_PAUSE + Duration::from_millis(failing as u64)).min(RETRY_PAUSE_MAX);
+        state.retry_at = (failing > 0).then(|| state.retry_at.unwrap_or(now + pause));
+        if let Err(error) = &fired {
+            (state.resume_at, state.last_error) = (now + RETRY_PAUSE, Some(error.clone()));
+        }
+        fired
+    }
+
+    fn fire_in_rounds(&self, stop: &dyn Fn() -> bool) -> Result<usize> {
+        let (mut fired, mut has_synced) = (0, false);
+        while !stop() {
+            self.catch_up()?;
+            let now_ms = self.now_ms();
+            let due = self.state().index.begin_firing(now_ms, TIMERS_MAX);
+            let mut is_cut = due.is_cut;
+            if !due.entries.is_empty() {
+                let mut round = Round::begin(self, now_ms);
+                is_cut |= !round.fire(&due.entries)?;
+                fired += round.fired;
+            }
+            if due.has_held && !std::mem::replace(&mut has_synced, true) {
+                // The index reads only what is synced, and nobody else is in a hurry to sync a marker.
+                self.partition.wait_committed(self.partition.try_log_end_offset()?, None)?;
+            } else if !is_cut {
+                break;
+            }
+        }
+        Ok(fired)
+    }
+
+    /// Returns `true` if other timers would fail in the same way.
+    fn concerns_all(&self, error: &Error) -> bool {
+        let is_own = |topic: &str| topic == self.topic.name() || topic == crate::txn::STATE_TOPIC;
+        match error.kind() {
+            ErrorKind::TransactionInDoubt { .. } | ErrorKind::Closed | ErrorKind::LockLost { .. } => true,
+            ErrorKind::Poisoned { topic, .. } | ErrorKind::TopicDeleted { topic } => is_own(topic),
+            _ => error.is_retriable(),
+        }
+    }
+}
+
+impl Attachment for SharedTimers {
+    fn maintain(&self) -> Result<Option<Duration>> {
+        if self.producer.is_err() || self.topic.inner.is_deleted() {
+            Ok(None)
+        } else {
+            self.fire_on_schedule(&|| false)
+        }
+    }
+}
+
+/// The firing of the timers that the index has chosen. Writers of their ids wait until this is dropped.
+struct Round<'s> {
+    shared: &'s SharedTimers,
+    now_ms: i64,
+    fired: usize,
+    /// The timers of a transaction whose outcome is not known. They are held until the log tells it.
+    in_doubt: Vec<IdHash>,
+}
+
+impl<'s> Round<'s> {
+    fn begin(shared: &'s SharedTimers, now_ms: i64) -> Self {
+        shared.state().committing += 1;
+        Round { shared, now_ms, fired: 0, in_doubt: Vec::new() }
+    }
+
+    /// Returns `false` if some timers are left, because the records are large.
+    fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
+        let mut by_topic: BTreeMap<String, Vec<(Entry, Timer)>> = BTreeMap::new();
+        let (mut entries, mut bytes) = (entries.iter().copied(), 0);
+        while bytes < BYTES_MAX
+            && let Some(entry) = entries.next()
+        {
+            let damage = self.shared.state().index.damage_after(entry.offset);
+            match damage.map_or_else(|| self.shared.read(entry.offset), Err) {
+                Ok(Some(timer)) => {
+                    bytes += timer.value().map_or(0, <[u8]>::len);
+                    by_topic.entry(timer.topic().to_owned()).or_default().push((entry, timer));
+                }
+                Ok(None) => drop(self.shared.state().index.remove(entry)),
+                Err(error) => self.fail(&[entry], error)?,
+            }
+        }
+        let mut groups = Vec::from_iter(by_topic.into_values());
+        groups.sort_by_key(|timers| timers.first().map(|(entry, _)| *entry));
+        groups.iter().try_for_each(|timers| self.fire_together(timers))?;
+        Ok(entries.next().is_none())
+    }
+
+    fn fire_together(&mut self, timers: &[(Entry, Timer)]) -> Result<()> {
+        let txn = self.shared.producer.as_ref().map_err(Error::clone)?.begin()?;
+        let mut sent = Vec::new();
+        for (entry, timer) in timers {
+            if let Err(error) = self.send(&txn, timer) {
+                self.fail(&[*entry], error)?;
+                continue;
+            }
+            txn.send(Record::to(&self.shared.topic).partition(0).key(timer.id()))?;
+            sent.push(*entry);
+        }
+        self.in_doubt = sent.iter().map(|entry| entry.id).collect();
+        let committed = txn.commit();
+        if !committed
+            .as_ref()
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::TransactionInDoubt { .. }))
+        {
+            self.in_doubt.clear();
+        }
+        if let Err(error) = committed {
+            return self.fail(&sent, error);
+        }
+        let mut state = self.shared.state();
+        for entry in &sent {
+            state.index.remove(*entry);
+        }
+        state.fired += sent.len() as u64;
+        self.fired += sent.len();
+        Ok(())
+    }
+
+    fn send(&self, txn: &Transaction, timer: &Timer) -> Result<()> {
+        let record = timer.record();
+        let partition = partition_of(&destination(&self.shared.store, &record)?, timer.id(), &record);
+        txn.send(record.partition(partition).timestamp_ms(record.timestamp_ms.unwrap_or(self.now_ms)))
+            .map(drop)
+    }
+
+    /// Sets timers aside for a later attempt. Returns the error if it concerns all timers.
+    fn fail(&self, entries: &[Entry], error: Error) -> Result<()> {
+        if self.shared.concerns_all(&error) {
+            return Err(error);
+        }
+        let mut state = self.shared.state();
+        entries.iter().for_each(|entry| state.index.fail(*entry));
+        state.last_error = Some(error);
+        Ok(())
+    }
+}
+
+impl Drop for Round<'_> {
+    fn drop(&mut self) {
+        self.shared.change(|state| {
+            state.index.hold(&self.in_doubt);
+            state.index.release(&self.in_doubt);
+            state.index.end_firing();
+            state.committing -= 1;
+        });
+    }
+}

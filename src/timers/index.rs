@@ -1,0 +1,226 @@
+//! Knows which timers exist and which of them may fire. It uses no threads, no clock and no log.
+//!
+//! Invariants:
+//! - The queues have what the committed records below `position` say, without the timers that have fired since.
+//! - An id is *held* from before a record with it is written until the index has read past that record. A held timer
+//!   does not fire, because it may be cancelled or replaced.
+//! - Nothing is written with the id of a timer while it fires. Otherwise its tombstone could delete a newer timer.
+
+use std::collections::{HashMap, HashSet, VecDeque};
+
+use super::queue::{Entry, IdHash, TimerQueue};
+use crate::{Error, Offset};
+
+#[derive(Default)]
+pub(super) struct Index {
+    waiting: TimerQueue,
+    /// Timers whose record could not be sent. They are tried again later, apart from the others.
+    failed: TimerQueue,
+    /// Failed timers that are being tried again.
+    retrying: TimerQueue,
+    /// The log that is read. A partition gets a new one when it is recovered.
+    pub(super) instance: Option<u64>,
+    pub(super) position: Offset,
+    /// The end of the log when reading began. No timer fires before it is reached.
+    loads_to: Offset,
+    /// The last records that could not be read, and the offset after them.
+    pub(super) damage: Option<(Offset, Error)>,
+    /// How often each id is held.
+    held: HashMap<IdHash, u32>,
+    /// Held ids whose records are written.
+    written: Vec<IdHash>,
+    /// Held ids whose records are below an offset.
+    unread: VecDeque<(Offset, Vec<IdHash>)>,
+    firing: HashSet<IdHash>,
+}
+
+/// The timers that fire next.
+#[derive(Default)]
+pub(super) struct DueTimers {
+    pub(super) entries: Vec<Entry>,
+    /// There may be more of them.
+    pub(super) is_cut: bool,
+    /// A due timer was left out because it is held.
+    pub(super) has_held: bool,
+}
+
+impl Index {
+    // ───────── reading the log
+
+    /// Forgets all timers, to read another log from `start` to `end`.
+    pub(super) fn restart(&mut self, instance: u64, start: Offset, end: Offset) {
+        (self.waiting, self.failed, self.retrying) = Default::default();
+        (self.instance, self.position, self.loads_to, self.damage) = (Some(instance), start, end, None);
+        self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
+    }
+
+    /// Notes the current end of the log, below which all written records are.
+    pub(super) fn note_end(&mut self, end: Offset) {
+        if !self.written.is_empty() {
+            self.unread.push_back((end, std::mem::take(&mut self.written)));
+        }
+        self.advance(self.position);
+    }
+
+    /// Notes that all records below `position` were applied.
+    pub(super) fn advance(&mut self, position: Offset) {
+        self.position = position;
+        while self.unread.front().is_some_and(|(end, _)| *end <= position) {
+            for id in self.unread.pop_front().into_iter().flat_map(|(_, ids)| ids) {
+                match self.held.get_mut(&id) {
+                    Some(count) if *count > 1 => *count -= 1,
+                    _ => drop(self.held.remove(&id)),
+                }
+            }
+            if self.held.capacity() > 1_024 + 4 * self.held.len() {
+                self.held.shrink_to_fit();
+            }
+        }
+    }
+
+    pub(super) fn set(&mut self, entry: Entry) {
+        self.failed.remove(entry.id);
+        self.retrying.remove(entry.id);
+        self.waiting.insert(entry);
+    }
+
+    pub(super) fn delete(&mut self, id: IdHash) {
+        self.waiting.remove(id).or_else(|| self.failed.remove(id)).or_else(|| self.retrying.remove(id));
+    }
+
+    // ───────── questions
+
+    fn queues(&self) -> [&TimerQueue; 3] {
+        [&self.waiting, &self.failed, &self.retrying]
+    }
+
+    pub(super) fn get(&self, id: IdHash) -> Option<Entry> {
+        self.queues().into_iter().find_map(|queue| queue.get(id))
+    }
+
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        self.queues().into_iter().flat_map(TimerQueue::entries)
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.waiting.len() + self.failing()
+    }
+
+    pub(super) fn failing(&self) -> usize {
+        self.failed.len() + self.retrying.len()
+    }
+
+    /// Returns when the earliest timer is due that has not failed.
+    pub(super) fn next_due_ms(&self) -> Option<i64> {
+        self.waiting.entries().first().map(|entry| entry.due_ms)
+    }
+
+    /// Returns the damage if it could hide a record that has cancelled the timer at this offset.
+    pub(super) fn damage_after(&self, offset: Offset) -> Option<Error> {
+        self.damage.as_ref().filter(|(end, _)| offset < *end).map(|(_, error)| error.clone())
+    }
+
+    // ───────── writing
+
+    pub(super) fn hold(&mut self, ids: &[IdHash]) {
+        ids.iter().for_each(|id| *self.held.entry(*id).or_default() += 1);
+    }
+
+    /// Notes that nothing more is written for a call of [`Index::hold`].
+    pub(super) fn release(&mut self, ids: &[IdHash]) {
+        self.written.extend(ids);
+    }
+
+    // ───────── firing
+
+    pub(super) fn is_firing(&self, ids: &[IdHash]) -> bool {
+        !self.firing.is_empty() && ids.iter().any(|id| self.firing.contains(id))
+    }
+
+    /// Lets the failed timers be tried once more, unless that is under way.
+    pub(super) fn retry_failed(&mut self) {
+        if self.retrying.is_empty() {
+            std::mem::swap(&mut self.failed, &mut self.retrying);
+        }
+    }
+
+    /// Chooses up to `count` due timers and as many of those that are tried again, in the order in which they fire.
+    pub(super) fn begin_firing(&mut self, now_ms: i64, count: usize) -> DueTimers {
+        let mut due = DueTimers { has_held: self.position < self.loads_to, ..DueTimers::default() };
+        if due.has_held {
+            return due;
+        }
+        for queue in [&self.waiting, &self.retrying] {
+            let before = due.entries.len();
+            let is_free = |entry: &Entry| {
+                let is_held = self.held.contains_key(&entry.id);
+                due.has_held |= is_held;
+                !is_held
+            };
+            due.entries.extend(
+                queue.in_order().take_while(|entry| entry.due_ms <= now_ms).filter(is_free).take(count),
+            );
+            due.is_cut |= due.entries.len() - before == count;
+        }
+        due.entries.sort_unstable();
+        self.firing.extend(due.entries.iter().map(|entry| entry.id));
+        due
+    }
+
+    /// Removes a timer, unless it was replaced.
+    pub(super) fn remove(&mut self, entry: Entry) -> bool {
+        let is_current = self.get(entry.id).is_some_and(|current| current.offset == entry.offset);
+        if is_current {
+            self.delete(entry.id);
+        }
+        is_current
+    }
+
+    pub(super) fn fail(&mut self, entry: Entry) {
+        if self.remove(entry) {
+            self.failed.insert(entry);
+        }
+    }
+
+    pub(super) fn end_firing(&mut self) {
+        self.firing.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: IdHash = IdHash([1, 2, 3]);
+
+    fn fires(index: &mut Index) -> bool {
+        let due = index.begin_firing(5, 10);
+        assert_eq!(index.is_firing(&[ID]), !due.entries.is_empty());
+        index.end_firing();
+        !due.entries.is_empty()
+    }
+
+    #[test]
+    fn a_timer_does_not_fire_until_every_record_with_its_id_is_read() {
+        let mut index = Index::default();
+        index.restart(0, 0, 2);
+        index.set(Entry::new(ID, 5, 0));
+        index.advance(1);
+        assert!(!fires(&mut index), "a record of the last run is unread");
+        index.advance(2);
+        assert!(fires(&mut index));
+        index.hold(&[ID]);
+        index.note_end(2);
+        assert!(!fires(&mut index), "a record is about to be written");
+        index.release(&[ID]);
+        index.note_end(9);
+        index.advance(8);
+        assert!(!fires(&mut index), "the record is unread");
+        // The partition is recovered, and has lost the record.
+        index.restart(1, 0, 2);
+        index.note_end(2);
+        index.set(Entry::new(ID, 5, 0));
+        index.advance(2);
+        assert!(fires(&mut index));
+    }
+}

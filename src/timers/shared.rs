@@ -1,0 +1,249 @@
+//! The state that all handles of one name share. It keeps the index up to date with the topic of the timers.
+//!
+//! Invariants:
+//! - The log is read and written while the state is not locked.
+//! - The thread that fires never waits for a writer. So a writer can wait for it while it has an open transaction.
+
+use std::hash::{BuildHasher, RandomState};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use siphasher::sip128::SipHasher13;
+
+use super::due::DueTime;
+use super::index::Index;
+use super::queue::{Entry, IdHash};
+use super::timer::{self, Timer};
+use crate::log::{Log, ReadOptions};
+use crate::sync::{Arc, Condvar, Mutex, MutexGuard};
+use crate::workers::Turn;
+use crate::{
+    Clock, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Records, Result,
+    Store, Topic,
+};
+
+const READ_BYTES: usize = 256 * 1024;
+
+/// The longest wait for something that wakes nobody: a clock of the program, or the sync of a marker.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+pub(super) struct SharedTimers {
+    pub(super) store: Store,
+    pub(super) topic: Topic,
+    pub(super) partition: Partition,
+    /// Begins the transactions that fire timers. The error is that of a read-only store.
+    pub(super) producer: Result<Producer>,
+    pub(super) clock: Arc<dyn Clock>,
+    /// One thread fires at a time, so that the records are in order.
+    pub(super) firing: Turn,
+    hasher: SipHasher13,
+    state: Mutex<State>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    pub(super) index: Index,
+    /// How many transactions with records for the topic are being committed.
+    pub(super) committing: usize,
+    /// Counts the calls of [`SharedTimers::change`].
+    changes: u64,
+    pub(super) fired: u64,
+    pub(super) last_error: Option<Error>,
+    /// When the failed timers are tried again, on the monotonic clock.
+    pub(super) retry_at: Option<Duration>,
+    /// When firing continues after an error that concerns all timers.
+    pub(super) resume_at: Duration,
+}
+
+impl SharedTimers {
+    pub(super) fn new(store: &Store, topic: &Topic) -> Result<SharedTimers> {
+        let random = RandomState::new();
+        Ok(SharedTimers {
+            store: store.clone(),
+            topic: topic.clone(),
+            partition: topic.partition(0)?,
+            producer: store.producer_with(ProducerConfig::default().driven()),
+            clock: store.clock(),
+            firing: Turn::default(),
+            hasher: SipHasher13::new_with_keys(random.hash_one(0), random.hash_one(1)),
+            state: Mutex::default(),
+            changed: Condvar::new(),
+        })
+    }
+
+    pub(super) fn hash(&self, id: &[u8]) -> IdHash {
+        let hash = self.hasher.hash(id);
+        IdHash([hash.h1 as u32, (hash.h1 >> 32) as u32, hash.h2 as u32])
+    }
+
+    // ───────── time
+
+    /// Returns the wall-clock time. That of the store's `SystemClock` is up to 4 ms old, so it is not used here.
+    pub(super) fn now_ms(&self) -> i64 {
+        let exact = self.store.has_system_clock().then(|| SystemTime::now().duration_since(UNIX_EPOCH));
+        exact.and_then(|since| since.ok()?.as_millis().try_into().ok()).unwrap_or_else(|| self.clock.now_ms())
+    }
+
+    pub(super) fn after(&self, delay: Duration) -> DueTime {
+        // A part of the current millisecond has passed, and must not count for the delay.
+        let passed = Duration::from_millis((self.store.has_system_clock() && !delay.is_zero()).into());
+        DueTime(self.now_ms()).after(delay.saturating_add(passed))
+    }
+
+    // ───────── the state
+
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Changes the state, and wakes the threads that wait for that.
+    pub(super) fn change(&self, work: impl FnOnce(&mut State)) {
+        let mut state = self.state.lock();
+        work(&mut state);
+        state.changes += 1;
+        self.changed.notify_all();
+    }
+
+    pub(super) fn changes(&self) -> u64 {
+        self.state.lock().changes
+    }
+
+    /// Waits up to `timeout` for a change after [`SharedTimers::changes`] has returned `seen`.
+    pub(super) fn wait_for_change(&self, seen: u64, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        let mut state = self.state.lock();
+        while state.changes == seen && self.changed.wait_until(&mut state, deadline) {}
+    }
+
+    // ───────── reading the topic
+
+    /// Applies the committed records that are new. Returns `false` if some are behind an open transaction.
+    pub(super) fn catch_up(&self) -> Result<bool> {
+        loop {
+            let log = self.partition.log()?;
+            let end = log.high_watermark();
+            let mut state = self.state.lock();
+            if state.index.instance < Some(log.instance()) {
+                state.index.restart(log.instance(), log.log_start(), end);
+            }
+            // If the log is in use after its end was read, nothing was written to a newer one before.
+            let written_to = log.log_end();
+            if log.is_in_use() {
+                state.index.note_end(written_to);
+            }
+            drop(state);
+            if let Some(is_complete) = self.read_to(&log, end)? {
+                return Ok(is_complete);
+            }
+        }
+    }
+
+    /// Returns whether `end` was reached, or `None` if the index belongs to a newer log.
+    fn read_to(&self, log: &Log, end: Offset) -> Result<Option<bool>> {
+        loop {
+            let position = {
+                let index = &self.state.lock().index;
+                if index.instance != Some(log.instance()) {
+                    return Ok(None);
+                }
+                index.position
+            };
+            if position >= end {
+                return Ok(Some(true));
+            }
+            let from = position.max(log.log_start());
+            let isolation_level = IsolationLevel::ReadCommitted;
+            let read = log.read(from, ReadOptions { isolation_level, ..ReadOptions::max_bytes(READ_BYTES) });
+            let next = match &read {
+                Ok(records) => records.next_offset().unwrap_or(from),
+                Err(error) => match error.kind() {
+                    ErrorKind::Corrupt { resume_at, .. } => (*resume_at).max(from + 1),
+                    ErrorKind::Forged { offset, .. } => offset + 1,
+                    _ => return Err(error.clone()),
+                },
+            };
+            if next <= position {
+                return Ok(Some(false));
+            }
+            let index = &mut self.state.lock().index;
+            // Another thread may have read the same records.
+            if (index.instance, index.position) == (Some(log.instance()), position) {
+                match &read {
+                    Ok(records) => self.apply(index, records),
+                    Err(error) => index.damage = Some((next, error.clone())),
+                }
+                index.advance(next);
+            }
+        }
+    }
+
+    fn apply(&self, index: &mut Index, records: &Records) {
+        for record in records {
+            let id = self.hash(record.key().unwrap_or_default());
+            match record.value() {
+                // A record that is no timer is due at once, so that it is reported as failing.
+                Some(_) => {
+                    index.set(Entry::new(id, timer::due_ms(&record).unwrap_or(i64::MIN), record.offset()))
+                }
+                None => index.delete(id),
+            }
+        }
+    }
+
+    /// Like [`SharedTimers::catch_up`], but waits for the transactions that are being committed. So it includes every
+    /// change whose call has returned, unless it returns `false`.
+    pub(super) fn catch_up_fully(&self) -> Result<bool> {
+        let end = self.partition.try_high_watermark()?;
+        loop {
+            let (seen, committing) = {
+                let state = self.state.lock();
+                (state.changes, state.committing)
+            };
+            if self.catch_up()? || self.state.lock().index.position >= end {
+                return Ok(true);
+            }
+            if committing == 0 && seen == self.changes() {
+                return Ok(false);
+            }
+            self.wait_for_change(seen, CHECK_INTERVAL);
+        }
+    }
+
+    /// Reads a timer. Returns `None` if a compaction has removed it, or if its encryption key was forgotten.
+    pub(super) fn read(&self, offset: Offset) -> Result<Option<Timer>> {
+        let stored = match self.partition.get(offset) {
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => None,
+            stored => stored?,
+        };
+        stored.filter(|stored| !stored.record().is_erased()).map(Timer::decode).transpose()
+    }
+}
+
+/// Keeps timers from firing while records with their ids are written.
+pub(super) struct Hold {
+    shared: Arc<SharedTimers>,
+    ids: Vec<IdHash>,
+    in_transaction: bool,
+}
+
+impl Hold {
+    /// Waits until none of the timers is firing.
+    pub(super) fn begin(shared: &Arc<SharedTimers>, ids: Vec<IdHash>, in_transaction: bool) -> Hold {
+        let mut state = shared.state.lock();
+        state.index.hold(&ids);
+        state.committing += usize::from(in_transaction);
+        while state.index.is_firing(&ids) {
+            shared.changed.wait(&mut state);
+        }
+        Hold { shared: Arc::clone(shared), ids, in_transaction }
+    }
+}
+
+impl Drop for Hold {
+    fn drop(&mut self) {
+        self.shared.change(|state| {
+            state.index.release(&self.ids);
+            state.committing -= usize::from(self.in_transaction);
+        });
+    }
+}

@@ -1,0 +1,220 @@
+//! The stored form of a timer. The key of its record is the id, and the value is that of the record to send. Headers
+//! that begin with `__timer.` have the rest, with numbers as decimal text. A tombstone deletes the timer.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::due::DueTime;
+use crate::producer::check_storable;
+use crate::workers::{OwnedHeaders, check_destination};
+use crate::{Error, ErrorKind, Headers, Record, RecordRef, Result, SharedRecord, Store, Topic, TopicRef};
+
+const PREFIX: &str = "__timer.";
+const DUE: &str = "__timer.due";
+const TOPIC: &str = "__timer.topic";
+const KEY: &str = "__timer.key";
+const PARTITION: &str = "__timer.partition";
+const TIMESTAMP: &str = "__timer.timestamp";
+/// Present if the record to send has no value. The timer has an empty one then, because it would be a tombstone.
+const NO_VALUE: &str = "__timer.tombstone";
+
+/// A timer that has not fired yet. [`Timers::list`](super::Timers::list) and [`Timers::get`](super::Timers::get)
+/// return it.
+#[derive(Clone)]
+pub struct Timer {
+    stored: SharedRecord,
+    id: String,
+    due_ms: i64,
+    topic: String,
+    partition: Option<i32>,
+    timestamp_ms: Option<i64>,
+    /// The headers of the record to send.
+    headers: OwnedHeaders,
+    pub(super) problem: Option<Error>,
+}
+
+impl Timer {
+    /// Returns an error if another program has written the record.
+    pub(super) fn decode(stored: SharedRecord) -> Result<Timer> {
+        let record = stored.record();
+        let headers = record.headers();
+        let wrong = |name: &str| {
+            let id = String::from_utf8_lossy(record.key().unwrap_or_default());
+            Error::from(ErrorKind::Undecodable {
+                topic: record.topic().to_owned(),
+                partition: record.partition(),
+                offset: record.offset(),
+                why: format!("the timer {id:?} has no valid {name}"),
+            })
+        };
+        let partition = headers.get(PARTITION).map(|text| parse(text).ok_or_else(|| wrong(PARTITION)));
+        let timestamp_ms = headers.get(TIMESTAMP).map(|text| parse(text).ok_or_else(|| wrong(TIMESTAMP)));
+        Ok(Timer {
+            id: record.key().and_then(parse).ok_or_else(|| wrong("key"))?,
+            due_ms: due_ms(&record).ok_or_else(|| wrong(DUE))?,
+            topic: headers.get(TOPIC).and_then(parse).ok_or_else(|| wrong(TOPIC))?,
+            partition: partition.transpose()?,
+            timestamp_ms: timestamp_ms.transpose()?,
+            headers: OwnedHeaders::without(headers, PREFIX),
+            problem: None,
+            stored,
+        })
+    }
+
+    /// Returns the id.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Returns when the timer is due, in milliseconds since 1970.
+    pub fn due_ms(&self) -> i64 {
+        self.due_ms
+    }
+
+    /// Returns the topic to which the record is sent.
+    pub fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// Returns the key of the record.
+    pub fn key(&self) -> Option<&[u8]> {
+        self.stored.record().headers().get(KEY)
+    }
+
+    /// Returns the value of the record.
+    pub fn value(&self) -> Option<&[u8]> {
+        let stored = self.stored.record();
+        stored.value().filter(|_| stored.headers().get(NO_VALUE).is_none())
+    }
+
+    /// Returns the headers of the record.
+    pub fn headers(&self) -> Headers<'_> {
+        self.headers.get()
+    }
+
+    /// Returns the record as it was passed when the timer was set, for example to set it again with another time.
+    pub fn record(&self) -> Record<'_> {
+        let mut record = Record::to(&self.topic).copied_headers(self.headers());
+        (record.key, record.value) = (self.key(), self.value());
+        (record.partition, record.timestamp_ms) = (self.partition, self.timestamp_ms);
+        record
+    }
+
+    /// Returns the reason why the timer could not fire now, such as a deleted topic.
+    pub fn problem(&self) -> Option<&Error> {
+        self.problem.as_ref()
+    }
+}
+
+impl fmt::Debug for Timer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Timer");
+        fields.field("id", &self.id).field("due_ms", &self.due_ms).field("topic", &self.topic);
+        fields.field("problem", &self.problem).finish_non_exhaustive()
+    }
+}
+
+fn parse<T: FromStr>(text: &[u8]) -> Option<T> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// Returns when a stored timer is due.
+pub(super) fn due_ms(stored: &RecordRef<'_>) -> Option<i64> {
+    parse(stored.headers().get(DUE)?)
+}
+
+/// Returns the topic to which the record of a timer goes.
+pub(super) fn destination(store: &Store, record: &Record<'_>) -> Result<Topic> {
+    let topic = store.topic(match record.to {
+        TopicRef::Name(name) => name,
+        TopicRef::Handle(topic) => topic.name(),
+    })?;
+    check_destination(&topic)?;
+    Ok(topic)
+}
+
+/// Returns the partition to which the record of a timer goes. The id takes the place of a missing key.
+pub(super) fn partition_of(topic: &Topic, id: &str, record: &Record<'_>) -> i32 {
+    record.partition.unwrap_or_else(|| topic.partition_for_key(record.key.unwrap_or(id.as_bytes())))
+}
+
+/// A record for the topic of the timers, which sets or cancels one.
+pub(super) struct Change {
+    pub(super) id: String,
+    value: Option<Vec<u8>>,
+    headers: OwnedHeaders,
+}
+
+impl Change {
+    pub(super) fn cancel(id: &str) -> Change {
+        Change { id: id.to_owned(), value: None, headers: OwnedHeaders::default() }
+    }
+
+    /// Checks that the record could be sent, and that `timers`, the topic of the timers, can store it.
+    pub(super) fn set(
+        store: &Store,
+        timers: &Topic,
+        id: &str,
+        due: DueTime,
+        record: Record<'_>,
+    ) -> Result<Change> {
+        let to = destination(store, &record)?;
+        if to.name() == timers.name() {
+            let why = "a timer cannot send a record to its own topic; use another topic";
+            return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
+        }
+        if to.inner.config().get_encrypted() && !timers.inner.config().get_encrypted() {
+            let why = "it is encrypted, and the timers would keep the record in plain text; create timers with \
+                       Store::timers_with and TopicConfig::encrypted";
+            return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
+        }
+        // The topic judges the timestamp by the time at which it gets the record.
+        let mut timeless = record;
+        timeless.timestamp_ms = None;
+        check_storable(&to, partition_of(&to, id, &record), &timeless)?;
+
+        let change = Change::encode(id, due, to.name(), &record)?;
+        if let Err(error) = check_storable(timers, 0, &change.record(timers)) {
+            let ErrorKind::RecordTooLarge { bytes, .. } = error.kind() else { return Err(error) };
+            store.accept_batches_of(timers.name(), *bytes)?;
+        }
+        Ok(change)
+    }
+
+    fn encode(id: &str, due: DueTime, topic: &str, record: &Record<'_>) -> Result<Change> {
+        let given = record.all_headers();
+        let more = given.more.iter().map(|header| (header.key.as_bytes(), header.value));
+        let mut headers: Vec<_> = given.copied.iter_bytes().chain(more).collect();
+        if headers.iter().any(|(name, _)| name.starts_with(PREFIX.as_bytes())) {
+            let why = "the names of its headers must not begin with __timer., which timers use";
+            return Err(ErrorKind::InvalidRecord { why }.into());
+        }
+        let due = due.0.to_string();
+        let partition = record.partition.map(|partition| partition.to_string());
+        let timestamp = record.timestamp_ms.map(|ms| ms.to_string());
+        let own = [
+            (DUE, Some(due.as_bytes())),
+            (TOPIC, Some(topic.as_bytes())),
+            (KEY, record.key),
+            (PARTITION, partition.as_ref().map(String::as_bytes)),
+            (TIMESTAMP, timestamp.as_ref().map(String::as_bytes)),
+            (NO_VALUE, record.value.is_none().then_some(b"true".as_slice())),
+        ];
+        headers.extend(
+            own.into_iter().filter(|own| own.1.is_some()).map(|(name, value)| (name.as_bytes(), value)),
+        );
+        if headers.len() > crate::limits::HEADERS_MAX {
+            let why = "with the headers of the timer it has more than 1000 headers";
+            return Err(ErrorKind::InvalidRecord { why }.into());
+        }
+        let value = Some(record.value.unwrap_or_default().to_vec());
+        Ok(Change { id: id.to_owned(), value, headers: OwnedHeaders::new(&headers) })
+    }
+
+    pub(super) fn record<'r>(&'r self, timers: &'r Topic) -> Record<'r> {
+        let headers = self.headers.get();
+        let mut record = Record::to(timers).partition(0).key(&self.id).copied_headers(headers);
+        record.value = self.value.as_deref();
+        record
+    }
+}

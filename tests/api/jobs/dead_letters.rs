@@ -1,0 +1,108 @@
+//! Sending dead letters back from a program.
+
+use std::time::Duration;
+
+use logstead::{Acks, ErrorKind, HandlerError, OnError, PoolConfig, Record, RecordRef, TopicConfig, header};
+
+use super::{World, committed, until};
+use crate::common::sample;
+
+/// Lets a pool give up all records of `t` that are new.
+fn fail_all(world: &World) {
+    let (group, consumer) = world.member("g", &["t"]);
+    let config = PoolConfig::default().on_error(OnError::dead_letter("dead"));
+    let pool = group.run_with(consumer, config, |_| Err(HandlerError::permanent("bad"))).unwrap();
+    until(|| pool.wait_caught_up(Duration::ZERO).unwrap());
+}
+
+#[test]
+fn letters_are_sent_back_once_for_each_failure_without_the_headers_of_the_failure() {
+    let world = World::new();
+    let headers = [header("by", "shop")];
+    world
+        .store
+        .producer()
+        .unwrap()
+        .send_all(["1", "2"].map(|n| Record::to("t").value(n).headers(&headers)))
+        .unwrap();
+    fail_all(&world);
+    let letters = world.store.dead_letters("dead").unwrap();
+    assert_eq!(letters.send_back_if(|letter| letter.origin().unwrap().offset == 1).unwrap().sent, 1);
+    let listed = letters.list().unwrap().map(Result::unwrap);
+    let listed =
+        listed.map(|l| format!("{} {} {:?}", l.group().unwrap(), l.cause().unwrap(), l.is_sent_back()));
+    assert_eq!(Vec::from_iter(listed), ["g bad Some(false)", "g bad Some(true)"]);
+    fail_all(&world);
+    let sent: u64 = std::thread::scope(|scope| {
+        [(); 3]
+            .map(|()| scope.spawn(|| letters.send_back().unwrap().sent))
+            .map(|call| call.join().unwrap())
+            .iter()
+            .sum()
+    });
+    assert_eq!((sent, world.numbers("t")), (2, vec![1, 2, 2, 1, 2]));
+    let count = |record: RecordRef<'_>| record.headers().len();
+    assert_eq!(
+        (committed(&world.store, "t", count), committed(&world.store, "dead", count)),
+        (vec![1; 5], vec![12; 3])
+    );
+
+    fail_all(&world);
+    world.store.delete_topic("t").unwrap();
+    let report = letters.send_back().unwrap();
+    assert_eq!((report.sent, report.sent_before, report.refused.len()), (0, 3, 2));
+    assert!(matches!(report.refused[0].error.kind(), ErrorKind::UnknownTopic { .. }));
+}
+
+#[test]
+fn after_a_kill_each_letter_is_sent_once_although_others_have_written_between_its_records() {
+    let world = World::new();
+    // Each record is a batch of its own.
+    world.store.alter_topic("t", TopicConfig::keep_all().max_message_bytes(100)).unwrap();
+    world.send("t", 1..4);
+    fail_all(&world);
+    let letters = world.store.dead_letters("dead").unwrap();
+    let is_done = std::sync::atomic::AtomicBool::new(false);
+    world.disk.set_sync_time(Duration::from_micros(200));
+    world.disk.record_states(true);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for _ in (0..20).take_while(|_| !is_done.load(std::sync::atomic::Ordering::SeqCst)) {
+                world.send("t", [0]);
+            }
+        });
+        assert_eq!(letters.send_back().unwrap().sent, 3);
+        is_done.store(true, std::sync::atomic::Ordering::SeqCst);
+    });
+    for point in sample(world.disk.crash_points(), 6) {
+        let next = World::on(point.killed(1), world.clock.clone());
+        next.send("t", [0]);
+        assert!(next.store.dead_letters("dead").unwrap().send_back().unwrap().refused.is_empty());
+        assert_eq!(Vec::from_iter(next.numbers("t").into_iter().filter(|n| *n > 0)), [1, 2, 3, 1, 2, 3]);
+    }
+}
+
+#[test]
+fn an_interrupted_call_is_continued_by_sequence_numbers_or_by_offsets_if_an_earlier_version_made_it() {
+    for (sequence, others) in [("", 0), ("\"sequence\":0,", 5)] {
+        let world = World::new();
+        world.send("t", 1..4);
+        fail_all(&world);
+        let records =
+            (0..3).map(|offset| format!("[{offset},{}]", world.at(0))).collect::<Vec<_>>().join(",");
+        let entry = format!(r#"{{"end":3,"partition":0,"records":[{records}],{sequence}"topic":"t"}}"#);
+        let journal = world.store.create_topic("dead.sent-back", TopicConfig::keep_all()).unwrap();
+        journal.partition(0).unwrap().append([Record::to(&journal).value(&entry)], None, Acks::All).unwrap();
+        world.send("t", vec![0; others]);
+        let named = logstead::ProducerConfig::default().producer_name("dead.sent-back");
+        world.store.producer_with(named).unwrap().send_all([Record::to("t").value("1")]).unwrap();
+
+        let letters = world.store.dead_letters("dead").unwrap();
+        assert!(letters.list().unwrap().all(|letter| letter.unwrap().is_sent_back().is_none()));
+        let report = letters.send_back().unwrap();
+        assert_eq!(
+            (report.sent, report.sent_before, &world.numbers("t")[3 + others..]),
+            (2, 1, &[1, 2, 3][..])
+        );
+    }
+}
