@@ -22,7 +22,6 @@ use crate::rows::{Dialect, Format, Notes, Reading};
 use crate::settings::{ENCRYPTED, Limits, Settings};
 
 pub(crate) use position::POSITION;
-pub(crate) use sender::{record, stored_since};
 
 /// Store lines, CSV rows, JSON lines or exported records
 ///
