@@ -238,7 +238,7 @@ impl Subscription {
     /// # Errors
     /// Returns the error of `handler`, the errors of [`Subscription::next_within`] and [`Transaction::commit`], and
     /// [`ErrorKind::NoGroup`] if the subscription has no name. The next call gets the same event again, unless its
-    /// transaction was committed. [`Subscription::next_within`] can skip it.
+    /// transaction was committed. To skip the event, take it with [`Subscription::next_within`].
     pub fn next_transactional<E: From<Error>>(
         &mut self,
         timeout: Duration,

@@ -68,11 +68,17 @@ impl SharedTimers {
         while !stop() {
             self.catch_up()?;
             let now_ms = self.now_ms();
-            let due = self.state().index.begin_firing(now_ms, TIMERS_MAX);
+            let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
+            let due = self.state().index.begin_firing(now_ms, limit);
             let mut is_cut = due.is_cut;
             if !due.entries.is_empty() {
                 let mut round = Round::begin(self, now_ms);
-                is_cut |= !round.fire(&due.entries)?;
+                let is_whole = round.fire(&due.entries);
+                self.state().round_limit = Some(match &is_whole {
+                    Err(error) if error.is_full() => due.entries.len().div_ceil(16),
+                    _ => TIMERS_MAX.min(2 * limit),
+                });
+                is_cut |= !is_whole?;
                 fired += round.fired;
             }
             if due.has_held && !std::mem::replace(&mut has_synced, true) {

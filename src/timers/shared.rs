@@ -53,6 +53,8 @@ pub(super) struct State {
     pub(super) retry_at: Option<Duration>,
     /// When firing continues after an error that concerns all timers.
     pub(super) resume_at: Duration,
+    /// How many timers fire together at most. After a full disk these are few, which need little space.
+    pub(super) round_limit: Option<usize>,
 }
 
 impl SharedTimers {

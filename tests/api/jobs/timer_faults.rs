@@ -7,7 +7,7 @@ use logstead::{Acks, ErrorKind, FaultKind, FaultOp, Record, Store, TopicConfig};
 
 use super::timers::{ids, set};
 use super::{DIR, SECOND, World};
-use crate::common::{sample, seed, used};
+use crate::common::{manual, sample, seed, used};
 
 fn recover_all(store: &Store) {
     for topic in store.topics() {
@@ -69,6 +69,24 @@ fn on_a_full_disk_timers_wait_and_keep_their_order() {
         world.run_until(|| world.store.maintain().is_ok() && timers.status().unwrap().waiting == 0);
         assert!(world.numbers("t").into_iter().eq(0..30), "{room}: {:?}", world.numbers("t"));
     }
+}
+
+#[test]
+fn timers_that_do_not_fit_into_a_limited_store_together_fire_a_few_at_a_time() {
+    let World { clock, .. } = World::new();
+    let (disk, value) = (logstead::SimDisk::new(1), [7; 1_000]);
+    let store = manual(&clock).disk(&disk).max_store_bytes(256 << 10).open(DIR).unwrap();
+    store
+        .create_topic("t", TopicConfig::default().retention_bytes(16 << 10).file_delete_delay_ms(0))
+        .unwrap();
+    let (timers, txn) = (store.timers("d").unwrap(), store.producer().unwrap().begin().unwrap());
+    for id in 0..180 {
+        timers.within(&txn).send_at(&id.to_string(), 0, Record::to("t").value(&value)).unwrap();
+    }
+    txn.commit().unwrap();
+    let world = World { clock, disk, store };
+    world.run_until(|| world.store.maintain().is_ok() && timers.status().unwrap().waiting == 0);
+    assert_eq!(timers.status().unwrap().fired, 180);
 }
 
 #[test]

@@ -288,3 +288,18 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
     assert_eq!(next.store.timers("d").unwrap().fire_due().unwrap(), 1);
     assert_eq!(next.numbers("secret"), [1_234_567]);
 }
+
+#[test]
+fn the_timer_of_a_forgotten_subject_does_not_fire() {
+    let vault = World::new();
+    let keys = logstead::encryption::SubjectKeys::open(&vault.store).unwrap();
+    let disk = logstead::SimDisk::new(1);
+    let store = manual(&vault.clock).keyring(keys.clone()).disk(&disk).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
+    let timers = store.timers_with("d", TopicConfig::default().encrypted()).unwrap();
+    (1..3).for_each(|id| set(&timers, id, 0));
+    assert_eq!(ids(&timers), ["1", "2"]);
+    keys.forget("1").unwrap();
+    assert_eq!((timers.fire_due().unwrap(), timers.status().unwrap().waiting), (1, 0));
+    assert_eq!(committed(&store, "t", number), [2]);
+}
