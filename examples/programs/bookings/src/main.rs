@@ -1,15 +1,19 @@
-//! A web service for room bookings: commands, a paged list, a live feed, and an orderly stop.
+//! A web service for room bookings: commands, a paged list, a live feed, deadlines, and an orderly stop.
 //!
 //! ```text
 //! cargo run -p bookings -- data 127.0.0.1:3000
 //! curl -X PUT    'localhost:3000/rooms/7/days/31?guest=ada&request=a1'    # books; the same request id books once
+//! curl -X POST   'localhost:3000/rooms/7/days/31/payment?guest=ada&request=a3'
 //! curl -X DELETE 'localhost:3000/rooms/7/days/31?guest=ada&request=a2'
 //! curl           'localhost:3000/rooms/7/days?after=30&limit=50'
 //! curl           'localhost:3000/feed'                                    # server-sent events
 //! ```
 //!
+//! A booking that is not paid within 15 minutes is cancelled. A third argument sets another number of seconds.
+//!
 //! After SIGTERM or Ctrl-C it answers the open requests, ends the feeds, and closes the store.
 
+mod deadlines;
 mod room;
 
 use std::error::Error;
@@ -18,8 +22,9 @@ use axum::extract::{Path, Query as Params, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
+use axum::routing::{get, post, put};
 use axum::{Json, Router};
+use deadlines::{Deadlines, PAY_WITHIN};
 use futures_util::StreamExt;
 use logstead::events::{Aggregates, Bookmark, Command, Events, Outcome, Query, TypedView, ViewConfig};
 use logstead::{ErrorKind, Store, codec};
@@ -37,6 +42,7 @@ struct Service {
     rooms: Aggregates<Room>,
     /// The guests by room and day.
     guests: TypedView<(u32, u32), String>,
+    pay_within_ms: u64,
     /// Closed when the service stops.
     running: watch::Receiver<()>,
 }
@@ -55,19 +61,20 @@ struct Page {
 }
 
 impl Service {
-    fn open(store: &Store, running: watch::Receiver<()>) -> logstead::Result<Service> {
+    fn open(store: &Store, pay_within_ms: u64, running: watch::Receiver<()>) -> logstead::Result<Service> {
         let events = Events::open(store, "bookings")?;
         let rooms = events.aggregates().snapshots_with("rooms", 100, codec::Json)?;
         let guests =
             events.view_with("guests", Query::all(), ViewConfig::new(codec::Json), |event, rows| {
                 match event.decode()? {
                     Change::Booked { room, day, guest } => rows.put((room, day), &guest)?,
+                    Change::Paid { .. } => {}
                     Change::Cancelled { room, day } => rows.delete((room, day))?,
                 }
                 Ok(())
             })?;
         guests.update()?;
-        Ok(Service { events, rooms, guests, running })
+        Ok(Service { events, rooms, guests, pay_within_ms, running })
     }
 
     fn command(&self, room: u32, request: &Request) -> Command<'_, Room> {
@@ -80,7 +87,16 @@ async fn book(
     Path((room, day)): Path<(u32, u32)>,
     Params(request): Params<Request>,
 ) -> Result<Json<Value>, Failure> {
-    service.command(room, &request).run(|state| state.book(room, day, &request.guest)).await.map(answer)
+    let command = service.command(room, &request).header(PAY_WITHIN, service.pay_within_ms.to_string());
+    command.run(|state| state.book(room, day, &request.guest)).await.map(answer)
+}
+
+async fn pay(
+    State(service): State<Service>,
+    Path((room, day)): Path<(u32, u32)>,
+    Params(request): Params<Request>,
+) -> Result<Json<Value>, Failure> {
+    service.command(room, &request).run(|state| state.pay(room, day, &request.guest)).await.map(answer)
 }
 
 async fn cancel(
@@ -135,16 +151,26 @@ impl IntoResponse for Failure {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [directory, address] = arguments.as_slice() else {
-        return Err("usage: bookings DIRECTORY ADDRESS, for example: bookings data 127.0.0.1:3000".into());
+    let (directory, address, seconds) = match arguments.as_slice() {
+        [directory, address] => (directory, address, 15 * 60),
+        [directory, address, seconds] => (directory, address, seconds.parse::<u32>()?),
+        _ => {
+            return Err(
+                "usage: bookings DIRECTORY ADDRESS [SECONDS], for example: bookings data 127.0.0.1:3000"
+                    .into(),
+            );
+        }
     };
     let store = Store::open(directory)?;
     let (end_feeds, running) = watch::channel(());
+    let service = Service::open(&store, u64::from(seconds) * 1_000, running)?;
+    let deadlines = Deadlines::start(&store, &service.events, service.rooms.clone())?;
     let router = Router::new()
         .route("/rooms/{room}/days/{day}", put(book).delete(cancel))
+        .route("/rooms/{room}/days/{day}/payment", post(pay))
         .route("/rooms/{room}/days", get(list))
         .route("/feed", get(feed))
-        .with_state(Service::open(&store, running)?);
+        .with_state(service);
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
     let stop = async move {
         tokio::select! { _ = terminate.recv() => {}, _ = interrupt.recv() => {} }
@@ -153,5 +179,6 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let listener = tokio::net::TcpListener::bind(address).await?;
     println!("listening on {}", listener.local_addr()?);
     axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+    deadlines.stop()?;
     Ok(store.close()?)
 }

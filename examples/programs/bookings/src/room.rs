@@ -8,10 +8,24 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Change {
     Booked { room: u32, day: u32, guest: String },
+    Paid { room: u32, day: u32 },
     Cancelled { room: u32, day: u32 },
 }
 
+impl Change {
+    /// Names the room and the day.
+    pub(crate) fn tag(&self) -> String {
+        let (Change::Booked { room, day, .. } | Change::Paid { room, day } | Change::Cancelled { room, day }) =
+            self;
+        format!("room-{room}/day-{day}")
+    }
+}
+
 impl EventType for Change {
+    fn tags(&self) -> Vec<String> {
+        vec![self.tag()]
+    }
+
     /// The first version of the service called the guest `name`.
     fn upgrade(_kind: &mut String, data: &mut serde_json::Value) {
         if let Some(name) = data.as_object_mut().and_then(|fields| fields.remove("name")) {
@@ -45,6 +59,7 @@ impl TypedAggregate for Room {
     fn apply(&mut self, change: &Change) {
         match change {
             Change::Booked { day, guest, .. } => self.guests.insert(*day, guest.clone()),
+            Change::Paid { .. } => None,
             Change::Cancelled { day, .. } => self.guests.remove(day),
         };
     }
@@ -58,9 +73,17 @@ impl Room {
         }
     }
 
+    pub(crate) fn pay(&self, room: u32, day: u32, guest: &str) -> Result<[Change; 1], Failure> {
+        self.check_guest(day, guest).map(|()| [Change::Paid { room, day }])
+    }
+
     pub(crate) fn cancel(&self, room: u32, day: u32, guest: &str) -> Result<[Change; 1], Failure> {
+        self.check_guest(day, guest).map(|()| [Change::Cancelled { room, day }])
+    }
+
+    fn check_guest(&self, day: u32, guest: &str) -> Result<(), Failure> {
         match self.guests.get(&day).is_some_and(|booked| booked == guest) {
-            true => Ok([Change::Cancelled { room, day }]),
+            true => Ok(()),
             false => Err(Failure::Refused("this guest has no booking on this day")),
         }
     }

@@ -20,8 +20,13 @@ struct Service {
 
 impl Service {
     fn start(directory: &Path) -> Service {
+        Service::start_with(directory, &[])
+    }
+
+    fn start_with(directory: &Path, more: &[&str]) -> Service {
         let mut command = Command::new(env!("CARGO_BIN_EXE_bookings"));
-        let mut process = command.arg(directory).arg("127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
+        let mut process =
+            command.arg(directory).arg("127.0.0.1:0").args(more).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
         Service { process, address: line.trim().strip_prefix("listening on ").unwrap().to_owned() }
@@ -164,4 +169,32 @@ fn clients_that_repeat_their_requests_after_kills_book_each_day_once() {
     let service = Service::start(directory.path());
     let all: Value = (1..=DAYS).map(|day| json!({ "day": day, "guest": "ada" })).collect();
     (0..ROOMS).for_each(|room| assert_eq!(service.call(&format!("GET /rooms/{room}/days")).1, all));
+}
+
+#[test]
+fn a_booking_that_is_not_paid_in_time_is_cancelled_and_a_paid_one_stays() {
+    let directory = tempfile::tempdir().unwrap();
+    let service = Service::start(directory.path());
+    assert_eq!(service.call(&book(7, 1, "ada")).0, 200);
+    let pay = |guest: &str| service.call(&format!("POST /rooms/7/days/1/payment?guest={guest}&request=p")).0;
+    assert_eq!([pay("bob"), pay("ada")], [409, 200]);
+    drop(service);
+
+    // While the service is off, the time for two more bookings ends. One of them was paid.
+    let store = Store::open(directory.path()).unwrap();
+    let booked = |day: u32| {
+        let event = Event::new("Booked", format!(r#"{{"room":7,"day":{day},"guest":"eve"}}"#));
+        event.header("pay-within-ms", "0").tag(format!("room-7/day-{day}"))
+    };
+    let paid = Event::new("Paid", r#"{"room":7,"day":2}"#).tag("room-7/day-2");
+    Events::open(&store, "bookings").unwrap().append("room-7", 2, [booked(2), booked(3), paid]).unwrap();
+    store.close().unwrap();
+
+    let service = Service::start_with(directory.path(), &["0"]);
+    let mut cancelled = service.feed("").filter_map(|(_, event)| event["Cancelled"]["day"].as_u64());
+    assert_eq!(cancelled.next(), Some(3));
+    assert_eq!(service.call(&book(7, 4, "bob")).0, 200);
+    assert_eq!(cancelled.next(), Some(4));
+    let rows = json!([{ "day": 1, "guest": "ada" }, { "day": 2, "guest": "eve" }]);
+    assert_eq!(service.call("GET /rooms/7/days").1, rows);
 }
