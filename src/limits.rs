@@ -69,6 +69,15 @@ pub(crate) const FUTURE_MS: i64 = 3_600_000;
 /// The largest small file (offsets, metadata, catalog) that is read into memory as a whole.
 pub(crate) const SMALL_FILE_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
+/// The most bytes of records in one object of an archive, unless a single batch is larger.
+pub(crate) const ARCHIVE_OBJECT_BYTES: usize = 8 * 1024 * 1024;
+
+/// The largest list of changes in a round of an archive. A full round needs about 50 bytes for each object.
+pub(crate) const ARCHIVE_LIST_BYTES_MAX: u32 = 256 * 1024 * 1024;
+
+/// The most rounds of an archive that are read for one state. An archiver makes chains of at most 142.
+pub(crate) const ARCHIVE_CHAIN_MAX: usize = 256;
+
 const _: () = {
     assert!(BATCH_BYTES_MAX as u64 <= SEGMENT_BYTES_MAX);
     assert!(SEARCHED_BATCH_BYTES_MAX <= BATCH_BYTES_MAX && UNPACKED_BYTES <= BATCH_BYTES_MAX);

@@ -337,7 +337,7 @@ pub enum ErrorKind {
     },
     /// An encrypted record was changed, or it was encrypted for another place than this one.
     #[error(
-        "the record at offset {offset} of {topic}-{partition} was changed after it was encrypted, or comes from another place; restore it from a backup, or continue reading at the next offset"
+        "the record at offset {offset} of {topic}-{partition} was changed after it was encrypted, or comes from another place; restore the store from a backup, or continue reading at the next offset"
     )]
     Forged {
         /// The topic.
@@ -356,7 +356,7 @@ pub enum ErrorKind {
 
     // ───────── Files
     /// Bytes of a log are damaged.
-    #[error("{} is damaged at byte {position} (offsets {}..{}): {why}; continue reading at offset {resume_at}", file.display(), offsets.start, offsets.end)]
+    #[error("{} is damaged at byte {position} (offsets {}..{}): {why}; run \"logstead repair\", or continue reading at offset {resume_at}", file.display(), offsets.start, offsets.end)]
     Corrupt {
         /// The file.
         file: PathBuf,
@@ -378,7 +378,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A batch has a format that does not exist in any version of Kafka.
-    #[error("{} has a batch in the unknown format {magic} at byte {position}; restore the file, or seek to the next segment", file.display())]
+    #[error("{} has a batch in the unknown format {magic} at byte {position}; run \"logstead repair\", or seek to the next segment", file.display())]
     UnsupportedMagic {
         /// The file.
         file: PathBuf,
@@ -421,7 +421,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// The files of a partition cannot be used.
-    #[error("{topic}-{partition} is damaged: {why}; repair or restore its files, then call Store::recover")]
+    #[error(
+        "{topic}-{partition} is damaged: {why}; close the store and run \"logstead repair\", or restore its files and call Store::recover"
+    )]
     Damaged {
         /// The topic.
         topic: String,
@@ -528,6 +530,62 @@ pub enum ErrorKind {
         why: String,
     },
 
+    // ───────── Archives
+    /// A request to an archive has failed, or got no answer in time. The store is not affected.
+    #[error("the archive {archive} is not available: {why}; check that it can be reached, and try again")]
+    ArchiveUnavailable {
+        /// Where the archive is.
+        archive: String,
+        /// The request and its error.
+        why: String,
+    },
+    /// The archive has another history than the store. Nothing was added to it.
+    #[error(
+        "the store does not continue the archive {archive}: {why}; use a new archive, or take this one over (ArchiveConfig::take_over, --take-over), or run \"logstead repair\" if the store has lost records"
+    )]
+    ArchiveDiverged {
+        /// Where the archive is.
+        archive: String,
+        /// The first difference.
+        why: String,
+    },
+    /// Another store has written to the archive since this archiver did.
+    #[error(
+        "another store has taken over the archive {archive}; stop one of the two, or give it an archive of its own"
+    )]
+    ArchiveTaken {
+        /// Where the archive is.
+        archive: String,
+    },
+    /// An object of an archive is damaged, cut or missing.
+    #[error(
+        "the object {object} of the archive {archive} cannot be used: {why}; use another round or another backup"
+    )]
+    ArchiveDamaged {
+        /// Where the archive is.
+        archive: String,
+        /// The name of the object.
+        object: String,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// The place cannot be used as an archive, or does not have what was asked for.
+    #[error("the archive {archive} cannot be used for this: {why}")]
+    ArchiveRefused {
+        /// Where the archive is.
+        archive: String,
+        /// The reason, and what to do.
+        why: String,
+    },
+    /// A store cannot be restored to this directory. Nothing was changed there.
+    #[error("no store can be restored to {}: {why}; use an empty or a new directory", path.display())]
+    RestoreRefused {
+        /// The directory.
+        path: PathBuf,
+        /// The reason.
+        why: String,
+    },
+
     // ───────── Consumers, groups and worker pools
     /// The partition is not assigned to this consumer.
     #[error("{topic}-{partition} is not assigned to this consumer; call Consumer::assign first")]
@@ -621,7 +679,7 @@ pub enum ErrorKind {
         bytes: usize,
     },
     /// The offset that a group committed for a partition is unknown, because its record is or may be damaged.
-    #[error("the committed offset of group {group:?} for {topic}-{partition} is unknown, because {} is damaged at byte {position} ({why}); seek and commit, or reset the group", file.display())]
+    #[error("the committed offset of group {group:?} for {topic}-{partition} is unknown, because {} is damaged at byte {position} ({why}); run \"logstead repair\", seek and commit, or reset the group", file.display())]
     OffsetsDamaged {
         /// The group.
         group: String,

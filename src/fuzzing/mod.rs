@@ -1,5 +1,6 @@
 //! The functions that the fuzz targets under `fuzz/` call, one for each. Their input is arbitrary bytes.
 
+mod archive;
 mod directory;
 #[cfg(feature = "encryption")]
 mod envelope;
@@ -20,6 +21,7 @@ use crate::storage::SimDisk;
 use crate::store::Store;
 use crate::topic::catalog::{self, Catalog};
 
+pub use archive::archive;
 pub use directory::directory;
 #[cfg(feature = "encryption")]
 pub use envelope::envelope;

@@ -187,6 +187,14 @@ impl LogSnapshot {
         self.log.env.storage.as_ref()
     }
 
+    pub(crate) fn dir(&self) -> &Path {
+        &self.log.dir
+    }
+
+    pub(crate) fn partition(&self) -> i32 {
+        self.log.partition()
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.log.env.is_read_only()
     }

@@ -70,7 +70,7 @@ pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
-pub(crate) use producers::markers::{Markers, show_commits};
+pub(crate) use producers::markers::{Markers, marker, show_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::stable_ends;

@@ -34,7 +34,7 @@ pub(super) fn has_version(text: &[u8]) -> bool {
 }
 
 /// Syncs all parent directories, so that the name of a directory is durable.
-pub(super) fn sync_above(storage: &dyn Storage, root: &Path) -> Result<()> {
+pub(crate) fn sync_above(storage: &dyn Storage, root: &Path) -> Result<()> {
     for dir in root.ancestors().skip(1) {
         match storage.sync_dir(dir) {
             Err(error) if !is_not_ours(&error) => return Err(error),

@@ -41,9 +41,11 @@ const PINNED_BYTES: &str = "logstead_pinned_bytes";
 const OPEN_FILES: &str = "logstead_open_files";
 const FAILED_PARTITIONS: &str = "logstead_failed_partitions";
 const CLOCK_AHEAD: &str = "logstead_clock_ahead_seconds";
+const ARCHIVE_AGE: &str = "logstead_archive_age_seconds";
+const ARCHIVE_FAILING: &str = "logstead_archive_failing";
 
 /// All metrics. `docs/metrics.md` describes them in more detail.
-const DESCRIPTIONS: [(&str, Kind, Unit, &str); 20] = [
+const DESCRIPTIONS: [(&str, Kind, Unit, &str); 22] = [
     (RECORDS_WRITTEN, Kind::Counter, Unit::Count, "records appended"),
     (BYTES_WRITTEN, Kind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
     (RECORDS_READ, Kind::Counter, Unit::Count, "records read"),
@@ -64,6 +66,8 @@ const DESCRIPTIONS: [(&str, Kind, Unit, &str); 20] = [
     (OPEN_FILES, Kind::Gauge, Unit::Count, "open file descriptors of logs"),
     (FAILED_PARTITIONS, Kind::Gauge, Unit::Count, "partitions that are poisoned or damaged"),
     (CLOCK_AHEAD, Kind::Gauge, Unit::Seconds, "how far the system clock jumped ahead"),
+    (ARCHIVE_AGE, Kind::Gauge, Unit::Seconds, "time since the archive was last known to have everything"),
+    (ARCHIVE_FAILING, Kind::Gauge, Unit::Count, "1 while the archiver fails, otherwise 0"),
 ];
 
 /// The metrics that were exported last.
@@ -119,6 +123,11 @@ impl MetricsExporter {
             }
         }
         let failed = now.topics.iter().flat_map(|t| &t.partitions).filter(|p| p.failure.is_some()).count();
+        for archive in &now.archives {
+            let labels = [root.clone(), Label::new("archive", archive.location.clone())];
+            archive.age.into_iter().for_each(|age| set(ARCHIVE_AGE, &labels, age.as_secs_f64()));
+            set(ARCHIVE_FAILING, &labels, archive.failure.is_some().into());
+        }
         let labels = [root];
         set(PINNED_BYTES, &labels, now.pinned_bytes as f64);
         set(OPEN_FILES, &labels, now.open_files as f64);

@@ -5,8 +5,10 @@
 //! - The marker of a clean shutdown is written last, and only if every partition was closed without an error.
 
 mod attached;
+mod archivers;
 mod broker;
 mod checkpoint;
+mod closed;
 mod dirs;
 #[cfg(feature = "encryption")]
 mod encryption;
@@ -53,15 +55,18 @@ use maintenance::threads::Threads;
 use offset_files::OffsetFiles;
 
 pub(crate) use attached::Attachment;
+pub(crate) use archivers::{ArchivedStore, StoreArchiver};
 pub use broker::{OpenTransaction, TransferReport};
 pub use checkpoint::Checkpoint;
+pub(crate) use checkpoint::{ChangingPartitions, Cut};
+pub(crate) use closed::{ClosedStore, METADATA, sync_above};
 pub use maintenance::MaintenanceReport;
 pub use maintenance::explain::{PartitionRetention, RetentionReport, SegmentRetention};
 pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
-pub use stats::{PartitionMetrics, PartitionStats, Stats, TopicStats};
 pub(crate) use transactions::Deferred;
+pub use stats::{ArchiveStats, PartitionMetrics, PartitionStats, Stats, TopicStats};
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
 /// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
@@ -137,6 +142,7 @@ struct StoreInner {
     offset_files: Arc<OffsetFiles>,
     scheduler: Scheduler,
     attached: attached::Attachments,
+    archivers: archivers::Archivers,
     report: RecoveryReport,
     /// On the monotonic clock.
     opened_at: std::time::Duration,
@@ -274,6 +280,7 @@ impl Store {
             offset_files,
             scheduler,
             attached: attached::Attachments::new(&options),
+            archivers: Default::default(),
             report: opened.report,
             opened_at,
 
@@ -396,7 +403,7 @@ impl Store {
     }
 
     /// Commits everything and closes the store for all handles. Their calls then return
-    /// [`ErrorKind::Closed`].
+    /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
     ///
     /// # Errors
     /// Returns the first error, which tells what may not have reached the disk. The rest is closed
@@ -498,12 +505,14 @@ impl StoreInner {
     fn close(&self) -> Result<()> {
         if let Some(watcher) = self.env.watcher() {
             watcher.stop();
+            self.archivers.stop();
             return self.topics.close();
         }
         let settled = self.coordinator.close();
         for producer in self.live_producers() {
             producer.shut();
         }
+        self.archivers.stop();
         let closed = self.close_partitions(settled);
         let unreported = self.env.producers.unreported.lock().take();
         closed.and(unreported.map_or(Ok(()), Err))

@@ -52,8 +52,33 @@ pub struct Stats {
     pub open_transactions: usize,
     /// How long the oldest of them has been open.
     pub oldest_transaction: Option<Duration>,
+    /// The archives that this handle of the store writes to: see [`Store::archive_to`](crate::Store::archive_to).
+    pub archives: Vec<ArchiveStats>,
     /// When the metrics were collected, on the store's monotonic clock.
     taken_at: Duration,
+}
+
+/// The state of an archiver.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ArchiveStats {
+    /// Where the archive is.
+    pub location: String,
+    /// How long ago the archive was last known to have everything. What was committed since then can be missing. In an
+    /// idle store this stays small too. `None` until the first round of this archiver has succeeded.
+    pub age: Option<Duration>,
+    /// Why the last round has failed, or else the last attempt to delete old history.
+    pub failure: Option<Error>,
+}
+
+impl fmt::Display for ArchiveStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.age {
+            Some(age) => write!(f, "archive {}: up to date {} ago", self.location, seconds(age))?,
+            None => write!(f, "archive {}: no round has succeeded yet", self.location)?,
+        }
+        self.failure.iter().try_for_each(|failure| write!(f, "; FAILED: {failure}"))
+    }
 }
 
 /// The metrics of a topic.
@@ -284,6 +309,7 @@ impl StoreInner {
             pinned_bytes: self.env.pins.bytes(),
             open_transactions: transactions.len(),
             oldest_transaction: transactions.iter().filter_map(|transaction| transaction.age).max(),
+            archives: self.archivers.stats(taken_at),
             taken_at,
         }
     }
@@ -343,7 +369,7 @@ impl fmt::Display for Stats {
                 )?;
             }
         }
-        Ok(())
+        self.archives.iter().try_for_each(|archive| write!(f, "\n{archive}"))
     }
 }
 

@@ -38,7 +38,7 @@ impl Store {
     /// to bytes that no complete batch follows. The data is read from the device, which drops the log files from
     /// the page cache. Memory use is limited to one batch and one index.
     ///
-    /// Opening the store does not repair what this reports. Restore the file from a backup.
+    /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
     ///
     /// # Errors
     /// Returns [`ErrorKind::NotAStore`] if the directory contains something else, or an error if it cannot be
@@ -54,18 +54,26 @@ impl StoreOptions {
     /// # Errors
     /// Returns the errors of [`Store::verify`].
     pub fn verify(self, dir: impl AsRef<Path>) -> Result<VerifyReport> {
-        let root = super::absolute(dir.as_ref())?;
-        let storage = self.storage();
-        let mut report = VerifyReport::default();
-        Root { storage: storage.as_ref(), root: &root, report: &mut report }.verify()?;
-        Ok(report)
+        verify_store(self.storage().as_ref(), &super::absolute(dir.as_ref())?, &|_| ())
     }
+}
+
+/// Calls `progress` after each partition, with the number of bytes that were verified so far.
+pub(super) fn verify_store(
+    storage: &dyn Storage,
+    root: &Path,
+    progress: &dyn Fn(u64),
+) -> Result<VerifyReport> {
+    let mut report = VerifyReport::default();
+    Root { storage, root, report: &mut report, progress }.verify()?;
+    Ok(report)
 }
 
 struct Root<'v> {
     storage: &'v dyn Storage,
     root: &'v Path,
     report: &'v mut VerifyReport,
+    progress: &'v dyn Fn(u64),
 }
 
 /// The contents of the files in the root directory.
@@ -190,6 +198,7 @@ impl Root<'_> {
             self.report.damaged.truncate(before.0);
             self.report.damaged_more = before.1;
         }
+        (self.progress)(self.report.bytes);
         Ok(())
     }
 

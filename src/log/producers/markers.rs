@@ -52,7 +52,8 @@ impl Markers {
     }
 }
 
-fn marker(
+/// Returns a marker that has no offset yet.
+pub(crate) fn marker(
     (producer_id, producer_epoch): (i64, i16),
     kind: ControlType,
     coordinator_epoch: i32,

@@ -32,7 +32,7 @@ use crate::sync::{Arc, Mutex, Rank};
 pub(crate) const FILE_NAME: &str = "logstead-producers";
 
 /// The file that is used if [`FILE_NAME`] is lost.
-const SPARE_NAME: &str = "logstead-names";
+pub(crate) const SPARE_NAME: &str = "logstead-names";
 
 const VERSION_LINE: &str = "logstead-producers 1";
 
@@ -250,6 +250,12 @@ impl ProducerNames {
             }
         }
         Ok(())
+    }
+
+    /// Returns the content of the file without its checksum, or `None` if there are no names.
+    pub(crate) fn text(&self) -> Option<String> {
+        let known = self.known.lock();
+        (!known.by_name.is_empty()).then(|| text(&known))
     }
 
     /// Replaces the file if older versions cannot read it.

@@ -19,12 +19,12 @@ use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
-pub(super) use read_only::ChangingPartitions;
+pub(crate) use read_only::ChangingPartitions;
 
-pub(super) struct Cut {
+pub(crate) struct Cut {
     /// Each topic with its partitions, or the reasons why they cannot be read.
-    pub(super) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
-    pub(super) catalog: BTreeMap<TopicName, CatalogEntry>,
+    pub(crate) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
+    pub(crate) catalog: BTreeMap<TopicName, CatalogEntry>,
     /// Whether a copy may count as closed in order.
     pub(super) clean: bool,
 }
@@ -35,7 +35,7 @@ impl Checkpointer<'_> {
         if self.env.is_read_only() {
             return self.cut_read_only(busy);
         }
-        let logs = opened(&self.topics.sorted());
+        let mut logs = opened(&self.topics.sorted());
         let mut begun: HashMap<u64, _> =
             logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
         let (topics, catalog, pending) = {
@@ -54,6 +54,7 @@ impl Checkpointer<'_> {
         };
         // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the
         // errors.
+        logs.retain(|log| !log.is_synced(log.log_end()));
         let _ = self.env.pool.for_each(logs, |log| log.sync_all());
         let finish = |pending: Vec<Result<PendingSnapshot>>| {
             pending.into_iter().map(|pending| pending?.finish()).collect()

@@ -39,7 +39,7 @@ use crate::sync::{Arc, callback};
 use crate::topic::catalog::{CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
 use crate::types::TopicName;
-use cut::{ChangingPartitions, Cut};
+pub(crate) use cut::{ChangingPartitions, Cut};
 use marker::Marker;
 use partition::PartitionCopier;
 use target::{Ends, Target, resolved};
@@ -125,6 +125,13 @@ impl Store {
     ///   cannot be opened. So if the damage cannot be repaired, continue with a new directory.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
         Checkpointer::new(self.shared()).checkpoint(dir.as_ref())
+    }
+}
+
+impl StoreInner {
+    /// Takes a cut for a copy that is no checkpoint.
+    pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+        Checkpointer::new(self).cut(busy)
     }
 }
 

@@ -30,7 +30,7 @@ const END_ATTEMPTS: u32 = 2_000;
 
 /// The partitions that the writer has changed during earlier attempts. They are opened first, and their files are the
 /// first to be kept open.
-pub(in crate::store::checkpoint) type ChangingPartitions = BTreeSet<(String, i32)>;
+pub(crate) type ChangingPartitions = BTreeSet<(String, i32)>;
 
 /// The ends of all partitions between two decisions.
 struct EndsBetweenDecisions {

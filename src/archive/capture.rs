@@ -1,0 +1,183 @@
+//! A cut of a store in the terms of an archive: the content of its small files, and its segments with their versions.
+//!
+//! The start, the epochs and `logstead-cleaned` come from the cut and never from the files of these names, which may
+//! be newer. Of the snapshots of producers, those at the first and the last segment are taken. A restore computes the
+//! others.
+
+use std::collections::BTreeMap;
+use std::hash::Hasher as _;
+
+use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, State, Summary, Version};
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::compact::{self, Cleaned};
+use crate::log::encryption::TOPIC_KEYS;
+use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
+use crate::log::producers::{names, snapshot};
+use crate::log::recovery::start;
+use crate::log::{LogSnapshot, origin};
+use crate::producer::PARTITION_COUNTS;
+use crate::segment::{Segment, name};
+use crate::storage::{Open, check_sum, read_small, with_sum};
+use crate::store::{ArchivedStore, ChangingPartitions, Cut, METADATA};
+use crate::sync::Arc;
+use crate::topic::catalog::{self, Catalog, TopicId, TopicState};
+use crate::types::Offset;
+
+pub(super) struct Capture {
+    /// The time of the wall clock after the cut.
+    pub(super) time_ms: i64,
+    pub(super) files: Files,
+    pub(super) partitions: BTreeMap<PartitionId, CapturedPartition>,
+    /// The partitions that are left out, with the reasons.
+    pub(super) failed: Vec<(PartitionId, Error)>,
+}
+
+pub(super) struct CapturedPartition {
+    pub(super) summary: Summary,
+    pub(super) segments: BTreeMap<Offset, CapturedSegment>,
+}
+
+pub(super) struct CapturedSegment {
+    pub(super) segment: Arc<Segment>,
+    pub(super) version: Version,
+    pub(super) len: u64,
+    /// The base of the next segment, or the end of the log.
+    pub(super) end: Offset,
+}
+
+impl CapturedSegment {
+    /// Returns true if the archive has all of it.
+    pub(super) fn is_in(&self, archived: &ArchivedSegment) -> bool {
+        // Zeros may follow the last batch.
+        let has_end = archived.last().is_some_and(|last| last.next_offset == self.end);
+        archived.version == self.version
+            && (archived.len() == self.len || archived.len() < self.len && has_end)
+    }
+
+    /// Returns true if it has the last batch of `archived` in the same place.
+    pub(super) fn continues(&self, archived: &ArchivedSegment) -> Result<bool> {
+        let (Some(last), len) = (archived.last(), archived.len()) else { return Ok(true) };
+        let mut header = [0; LastBatch::SUMMED_BYTES];
+        if len > self.len {
+            return Ok(false);
+        }
+        self.segment.file(Open::Read)?.read_at(&mut header, len - u64::from(last.len))?;
+        Ok(LastBatch::sum_of(&header) == last.sum)
+    }
+}
+
+impl Capture {
+    /// Takes a cut. Snapshots that `known` has are not read again.
+    pub(super) fn take(
+        store: &ArchivedStore,
+        busy: &mut ChangingPartitions,
+        known: &State,
+    ) -> Result<Capture> {
+        let env = store.env();
+        let Cut { topics, catalog, .. } = store.cut(busy)?;
+        let (files, partitions, failed) = Default::default();
+        let mut capture = Capture { time_ms: env.clock.now_ms(), files, partitions, failed };
+        for (topic, snapshots) in topics {
+            let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
+            for (number, snapshot) in (0..).zip(snapshots) {
+                let id = PartitionId { topic: topic.name.clone(), number };
+                let known = known.partitions.get(&id).map(|known| &known.summary.files);
+                match snapshot.and_then(|snapshot| partition(&snapshot, entry.map(|entry| entry.id), known)) {
+                    Ok(partition) => drop(capture.partitions.insert(id, partition)),
+                    // This is a broker's topic, and the directory contains only some of its partitions.
+                    Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
+                    Err(error) => capture.failed.push((id, error)),
+                }
+            }
+        }
+        let mut saved = Catalog::empty(&env.root);
+        saved.topics = catalog;
+        let files = [
+            (origin::FILE_NAME, read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?),
+            (catalog::FILE_NAME, Some(with_sum(saved.text()).into_bytes())),
+            // Read after the cut, so that every named producer with records has at least their epoch.
+            (names::FILE_NAME, env.producers.names.text().map(|text| with_sum(text).into_bytes())),
+        ];
+        capture.files = present(files);
+        Ok(capture)
+    }
+
+    pub(super) fn store(&self) -> u64 {
+        store_id(self.files.get(origin::FILE_NAME).map_or(&[], |meta| meta))
+    }
+}
+
+/// Returns a hash of the ids in the text of `meta.properties`.
+pub(super) fn store_id(meta: &[u8]) -> u64 {
+    let mut hasher = siphasher::sip::SipHasher24::new();
+    for key in ["cluster.id=", "directory.id="] {
+        let line = meta.split(|byte| *byte == b'\n').find(|line| line.starts_with(key.as_bytes()));
+        hasher.write(line.unwrap_or_default().trim_ascii());
+    }
+    hasher.finish()
+}
+
+fn present<const N: usize>(files: [(&str, Option<Vec<u8>>); N]) -> Files {
+    files.into_iter().filter_map(|(name, bytes)| Some((name.to_owned(), bytes?.into()))).collect()
+}
+
+/// Returns the version of a segment whose digest has this content.
+pub(super) fn compacted(digest: &[u8]) -> Version {
+    Version::Compacted(digest.last_chunk().map_or(0, |sum| u32::from_be_bytes(*sum)))
+}
+
+/// `id` is that of the topic, unless a broker has made it.
+fn partition(
+    snapshot: &LogSnapshot,
+    id: Option<TopicId>,
+    known: Option<&Files>,
+) -> Result<CapturedPartition> {
+    let mut segments = BTreeMap::new();
+    let all = || snapshot.sealed.iter().chain([&snapshot.last]);
+    for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
+        let version = match segment.is_contiguous() {
+            true => Version::Contiguous,
+            false => segment.digest_bytes()?.map_or(Version::Sparse, compacted),
+        };
+        let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
+        segments.insert(segment.base(), CapturedSegment { segment: Arc::clone(segment), version, len, end });
+    }
+    let (start, first) = (snapshot.log_start, all().next().map_or(0, |first| first.base()));
+    if id.is_some() && start < first {
+        return Err(snapshot.damaged(format!("the offsets {start}..{first} are missing")));
+    }
+    let read = |name: &str| read_small(snapshot.storage(), &snapshot.dir().join(name));
+    let of_topic = |name: &str| -> Result<_> {
+        let bytes = if snapshot.partition() == 0 { read(name)? } else { None };
+        Ok(bytes.filter(|bytes| check_sum(bytes).is_ok()))
+    };
+    let cleaned = Cleaned { swap: None, ..snapshot.cleaned };
+    let mut files = present([
+        (METADATA, id.map_or_else(|| read(METADATA), |id| Ok(Some(id.metadata().into_bytes())))?),
+        (LEADER_EPOCHS, (!snapshot.epochs.is_empty()).then(|| epochs_text(&snapshot.epochs).into_bytes())),
+        (start::FILE_NAME, (!segments.contains_key(&start)).then(|| start::start_file(start))),
+        (compact::FILE_NAME, (cleaned != Cleaned::default()).then(|| with_sum(cleaned.text()).into_bytes())),
+        (PARTITION_COUNTS, of_topic(PARTITION_COUNTS)?),
+        (TOPIC_KEYS, of_topic(TOPIC_KEYS)?),
+    ]);
+    let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
+    // If one of these two files is lost or damaged, the archive keeps its copy.
+    let kept = [PARTITION_COUNTS, TOPIC_KEYS].into_iter().filter_map(|name| known?.get_key_value(name));
+    kept.for_each(|(name, bytes)| drop(files.entry(name.clone()).or_insert_with(|| Arc::clone(bytes))));
+    for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
+        let name = name::snapshot(base);
+        let bytes = match known.and_then(|known| known.get(&name)) {
+            Some(bytes) => Some(Arc::clone(bytes)),
+            None => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
+        };
+        if bytes.is_none() && base == first && !snapshot.is_still_in_log() {
+            // Retention may have removed it after the cut.
+            return Err(ErrorKind::Closed.into());
+        }
+        files.extend(bytes.map(|bytes| (name, bytes)));
+    }
+    Ok(CapturedPartition {
+        summary: Summary { is_ours: id.is_some(), start, end: snapshot.end, files },
+        segments,
+    })
+}

@@ -1,0 +1,112 @@
+//! The settings of an archiver.
+
+use std::time::Duration;
+
+use super::progress::Progress;
+use crate::error::{ErrorKind, Result};
+
+/// The settings for [`Store::archive_to`](crate::Store::archive_to).
+#[derive(Clone, Debug)]
+pub struct ArchiveConfig {
+    pub(super) interval: Option<Duration>,
+    pub(super) keep: Duration,
+    pub(super) timeout: Duration,
+    pub(super) close_timeout: Duration,
+    pub(super) take_over: bool,
+    pub(super) progress: Progress,
+    /// How many rounds of one level are merged into one of the next level.
+    pub(super) rounds_per_level: u64,
+}
+
+impl Default for ArchiveConfig {
+    fn default() -> Self {
+        ArchiveConfig {
+            interval: Some(Duration::from_secs(1)),
+            keep: Duration::from_secs(30 * 86_400),
+            timeout: Duration::from_secs(60),
+            close_timeout: Duration::from_secs(10),
+            take_over: false,
+            progress: Progress::default(),
+            rounds_per_level: 60,
+        }
+    }
+}
+
+impl ArchiveConfig {
+    /// Sets the time between two rounds. The default is one second. A round in which nothing has changed puts nothing.
+    ///
+    /// With `None` the archiver works only when it is asked to: call [`wait`](super::Archiver::wait) for a round, and
+    /// [`prune`](super::Archiver::prune) to delete old history.
+    #[must_use]
+    pub fn interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
+        self.interval = interval.into();
+        self
+    }
+
+    /// Sets how far back the store can be restored. The default is 30 days. The last round is always kept.
+    #[must_use]
+    pub fn keep(mut self, history: Duration) -> Self {
+        self.keep = history;
+        self
+    }
+
+    /// Sets how long the archiver waits for the answer to one request, which carries up to 8 MiB. Then the round
+    /// fails, and the next one tries again. The default is one minute.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Sets how long closing the store waits for the last round. The default is ten seconds.
+    #[must_use]
+    pub fn close_timeout(mut self, timeout: Duration) -> Self {
+        self.close_timeout = timeout;
+        self
+    }
+
+    /// Lets the first round continue an archive that has the history of another store, such as the one from which this
+    /// store was restored. That history stays until it expires. Only what differs is sent.
+    #[must_use]
+    pub fn take_over(mut self, take_over: bool) -> Self {
+        self.take_over = take_over;
+        self
+    }
+
+    /// Sets a function that is called during a round, with the bytes that were read for it and all that it has to read.
+    #[must_use]
+    pub fn progress(mut self, function: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
+        self.progress = Progress::new(function);
+        self
+    }
+
+    /// Merges fewer rounds than 60, so that a test reaches all levels soon.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rounds_per_level(mut self, rounds: u64) -> Self {
+        self.rounds_per_level = rounds.clamp(2, 60);
+        self
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        let times = [("interval", self.interval), ("timeout", Some(self.timeout))];
+        match times.into_iter().find(|(_, time)| *time == Some(Duration::ZERO)) {
+            Some((name, _)) => {
+                Err(ErrorKind::InvalidConfig { name, value: "0".to_owned(), why: "it must be longer" }.into())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Returns after how many rounds there is one of this level or a higher one: 1, 60, 3,600 and 86,400.
+    pub(super) fn period(&self, level: u8) -> u64 {
+        let hour = self.rounds_per_level * self.rounds_per_level;
+        match level {
+            0 => 1,
+            1 => self.rounds_per_level,
+            2 => hour,
+            _ => 24 * hour,
+        }
+    }
+}

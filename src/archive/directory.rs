@@ -1,0 +1,191 @@
+//! An archive in a directory: one file for each object.
+//!
+//! An object is written to a temporary file, synced, and then gets its name as a hard link, which cannot replace a
+//! file. On a file system without hard links it is renamed under a lock.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::{fmt, io};
+
+use super::objects::{Objects, random_id};
+use crate::error::{Error, ErrorKind, Result};
+use crate::storage::{EntryKind, LOCK_FILE, Open, Storage, write_new};
+use crate::store::{ClosedStore, StoreOptions, sync_above};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+
+/// The folder for files that are being written.
+const UNFINISHED: &str = "unfinished";
+
+const OPEN_FILES: usize = 16;
+
+/// [`Objects`] as files in a directory, which is created when the first one is written.
+///
+/// For an archive that survives the loss of the store's device, use a directory on another device.
+#[derive(Clone)]
+pub struct Directory(Arc<Inner>);
+
+struct Inner {
+    storage: Arc<dyn Storage>,
+    root: PathBuf,
+    is_prepared: AtomicBool,
+    /// Held during a rename, because the lock of the directory does not wait.
+    renaming: Mutex<()>,
+}
+
+impl Directory {
+    /// Uses this directory. Only the owner can read its files.
+    pub fn new(path: impl AsRef<Path>) -> Directory {
+        Directory::with_options(path, StoreOptions::default())
+    }
+
+    /// Uses this directory, with the [`file_mode`](StoreOptions::file_mode) and the disk of these options.
+    pub fn with_options(path: impl AsRef<Path>, options: StoreOptions) -> Directory {
+        let path = path.as_ref();
+        Directory(Arc::new(Inner {
+            storage: ClosedStore::storage_of(&options.max_open_files(OPEN_FILES)),
+            // The process may change its current directory later.
+            root: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+            is_prepared: AtomicBool::new(false),
+            renaming: Mutex::default(),
+        }))
+    }
+}
+
+impl fmt::Debug for Directory {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Directory").field(&self.0.root).finish()
+    }
+}
+
+impl Inner {
+    /// Returns the folder and the file of an object.
+    fn paths(&self, name: &str) -> io::Result<(PathBuf, PathBuf)> {
+        let (folder, file) = name.split_once('/').unwrap_or((name, ""));
+        let folder = self.folder(folder)?;
+        let file = folder.join(checked(file)?);
+        Ok((folder, file))
+    }
+
+    fn folder(&self, name: &str) -> io::Result<PathBuf> {
+        match self.root.as_os_str().is_empty() {
+            true => Err(io::Error::new(io::ErrorKind::InvalidInput, "the path is empty")),
+            false => Ok(self.root.join(checked(name)?)),
+        }
+    }
+
+    /// Completes what a killed process has left: removes unfinished files, and makes the names of the others durable.
+    fn prepare(&self) -> Result<()> {
+        let (storage, unfinished) = (self.storage.as_ref(), self.root.join(UNFINISHED));
+        storage.create_dir(&unfinished)?;
+        for entry in storage.list(&unfinished)? {
+            // Another process may have finished it meanwhile.
+            let _ = storage.remove_file(&unfinished.join(entry.name));
+        }
+        for entry in storage.list(&self.root)? {
+            if entry.kind == EntryKind::Directory && checked(&entry.name).is_ok() {
+                storage.sync_dir(&self.root.join(entry.name))?;
+            }
+        }
+        sync_above(storage, &unfinished)
+    }
+
+    fn put(&self, folder: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
+        let storage = self.storage.as_ref();
+        if !self.is_prepared.load(Ordering::Acquire) {
+            self.prepare()?;
+            self.is_prepared.store(true, Ordering::Release);
+        }
+        let unfinished = self.root.join(UNFINISHED).join(format!("{:016x}", random_id()?));
+        let named =
+            write_new(storage, &unfinished, bytes).and_then(|()| match self.name(&unfinished, path) {
+                Err(error) if error.is_not_found() => {
+                    storage.create_dir(folder)?;
+                    storage.sync_dir(&self.root)?;
+                    self.name(&unfinished, path)
+                }
+                named => named,
+            });
+        // If this fails, the next process removes it.
+        let _ = storage.remove_file(&unfinished);
+        let put = named.and_then(|()| storage.sync_dir(folder));
+        // After an error the directory may be gone, or a name may not be durable.
+        put.inspect_err(|_| self.is_prepared.store(false, Ordering::Release))
+    }
+
+    /// Gives a file the name `path`, unless that exists.
+    fn name(&self, file: &Path, path: &Path) -> Result<()> {
+        if self.storage.hard_link(file, path)? {
+            return Ok(());
+        }
+        let _one_thread = self.renaming.lock_apart();
+        let _one_process = self.storage.lock(&self.root.join(LOCK_FILE))?;
+        match self.storage.open(path, Open::Read) {
+            Err(error) if error.is_not_found() => self.storage.rename(file, path),
+            Err(error) => Err(error),
+            Ok(_) => Err(Error::io(path, "create", &io::ErrorKind::AlreadyExists.into())),
+        }
+    }
+
+    fn get(&self, path: &Path, range: Range<u64>) -> Result<Vec<u8>> {
+        let file = self.storage.open(path, Open::Read)?;
+        let len = range.end.min(file.len()?).saturating_sub(range.start);
+        let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
+        let read = file.read_at(&mut bytes, range.start)?;
+        bytes.truncate(read);
+        Ok(bytes)
+    }
+}
+
+impl Objects for Directory {
+    fn location(&self) -> String {
+        self.0.root.display().to_string()
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let (folder, path) = self.0.paths(name)?;
+        self.0.put(&folder, &path, bytes).map_err(to_io)
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
+        self.0.get(&self.0.paths(name)?.1, range).map_err(to_io)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        match self.0.storage.list(&self.0.folder(folder)?) {
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
+            Err(error) => Err(to_io(error)),
+            Ok(entries) => Ok(entries.into_iter().map(|entry| entry.name).collect()),
+        }
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        let (folder, path) = self.0.paths(name)?;
+        match self.0.storage.remove_file(&path).and_then(|()| self.0.storage.sync_dir(&folder)) {
+            Err(error) if !error.is_not_found() => Err(to_io(error)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Returns a part of a name if every file system can hold it.
+fn checked(part: &str) -> io::Result<&str> {
+    match !part.is_empty() && part.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
+        true => Ok(part),
+        false => Err(io::Error::new(
+            io::ErrorKind::InvalidInput,
+            format!("{part:?} is no part of an object's name"),
+        )),
+    }
+}
+
+fn to_io(error: Error) -> io::Error {
+    // The texts of these errors give advice for a store.
+    match error.kind() {
+        ErrorKind::Full { .. } => io::ErrorKind::StorageFull.into(),
+        ErrorKind::ReadOnly { .. } => io::ErrorKind::ReadOnlyFilesystem.into(),
+        ErrorKind::Locked { .. } => io::ErrorKind::ResourceBusy.into(),
+        ErrorKind::Io { kind, .. } => io::Error::new(*kind, error),
+        ErrorKind::BadFile { .. } => io::Error::new(io::ErrorKind::InvalidInput, error),
+        _ => io::Error::other(error),
+    }
+}

@@ -1,0 +1,307 @@
+//! The bytes of a round, in version 1 of the format. All numbers are big-endian, and all checksums are CRC-32.
+//!
+//! ```text
+//! header   "lsarchiv", version (4), level (1), number (8), the parent's number (8) and checksum (4), time (8),
+//!          store (8), size of the store (8), position (4), length (4) and checksum (4) of the list, checksum (4)
+//! data     new batches
+//! list     changes since the parent, each with a tag (1):
+//!   1, 2   a small file, or its removal: name; for 1 also length (4) and content
+//!   3, 4   a partition, or its removal: topic, number (4); for 3 also whether it is ours (1), start (8) and end (8)
+//!   5, 6   a segment, or its removal: base (8); for 5 also version (1 + 4), kept (4) and new extents (4), and these
+//! extent   kind (1), round (8) and id (8) of its object, position (4), length (4), checksum (4), and of its last batch
+//!          length (4), checksum (4) and next offset (8)
+//! ```
+//! A name is its length (1) and ASCII text. Later versions keep the first two fields, and the length and the checksum
+//! of the header.
+//!
+//! Limits: a list has at most [`ARCHIVE_LIST_BYTES_MAX`] bytes, and decoding it needs at most 16 times its length.
+
+use super::state::{
+    ArchivedSegment, Change, Extent, LastBatch, ObjectKind, ObjectName, PartitionId, Version,
+};
+use crate::limits::{ARCHIVE_LIST_BYTES_MAX, SEGMENT_BYTES_MAX};
+use crate::log::encryption::TOPIC_KEYS;
+use crate::log::offset_files::LEADER_EPOCHS;
+use crate::log::producers::names;
+use crate::log::recovery::start;
+use crate::log::{compact, origin};
+use crate::producer::PARTITION_COUNTS;
+use crate::segment::name::SegmentFile;
+use crate::store::METADATA;
+use crate::topic::catalog;
+use crate::types::{Offset, TopicName};
+
+const MAGIC: [u8; 8] = *b"lsarchiv";
+const VERSION: u32 = 1;
+
+/// The level of a round without a parent.
+pub(super) const FULL: u8 = 3;
+
+/// The small files that are archived, besides snapshots of producers. A restore writes no others.
+const FILES: [&str; 9] = [
+    origin::FILE_NAME,
+    catalog::FILE_NAME,
+    names::FILE_NAME,
+    METADATA,
+    LEADER_EPOCHS,
+    start::FILE_NAME,
+    compact::FILE_NAME,
+    PARTITION_COUNTS,
+    TOPIC_KEYS,
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    /// The parent is the last round with this level or a higher one.
+    pub(super) level: u8,
+    pub(super) number: u64,
+    /// The number of the parent and the checksum of its header, unless the round is full.
+    pub(super) parent: Option<(u64, u32)>,
+    pub(super) time_ms: i64,
+    /// A hash of the store's `directory.id`.
+    pub(super) store: u64,
+    /// The size of all segments.
+    pub(super) bytes: u64,
+    pub(super) list_position: u32,
+    pub(super) list_len: u32,
+    pub(super) list_sum: u32,
+}
+
+/// Why bytes are no header.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum BadHeader {
+    Damaged(&'static str),
+    Version(u32),
+}
+
+impl Header {
+    pub(super) const BYTES: usize = 73;
+
+    fn fields(&self) -> Vec<u8> {
+        let (parent, parent_sum) = self.parent.unwrap_or_default();
+        [
+            &MAGIC[..],
+            &VERSION.to_be_bytes(),
+            &[self.level],
+            &self.number.to_be_bytes(),
+            &parent.to_be_bytes(),
+            &parent_sum.to_be_bytes(),
+            &self.time_ms.to_be_bytes(),
+            &self.store.to_be_bytes(),
+            &self.bytes.to_be_bytes(),
+            &self.list_position.to_be_bytes(),
+            &self.list_len.to_be_bytes(),
+            &self.list_sum.to_be_bytes(),
+        ]
+        .concat()
+    }
+
+    /// Identifies the round with all its bytes, since it covers the checksum of the list.
+    pub(super) fn sum(&self) -> u32 {
+        crc32fast::hash(&self.fields())
+    }
+
+    pub(super) fn encode(&self) -> Vec<u8> {
+        [self.fields(), self.sum().to_be_bytes().to_vec()].concat()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Header, BadHeader> {
+        let whole = bytes.get(..Self::BYTES).and_then(<[u8]>::split_last_chunk);
+        let (fields, sum) = whole.ok_or(BadHeader::Damaged("it is cut off"))?;
+        let mut input = Input(fields);
+        if input.array() != Some(MAGIC) || u32::from_be_bytes(*sum) != crc32fast::hash(fields) {
+            return Err(BadHeader::Damaged("the checksum of its header is wrong"));
+        }
+        match input.u32() {
+            Some(version) if version != VERSION => Err(BadHeader::Version(version)),
+            _ => input.header().ok_or(BadHeader::Damaged("its header is invalid")),
+        }
+    }
+}
+
+pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
+    let mut out = Vec::new();
+    let text = |out: &mut Vec<u8>, tag: u8, text: &str| {
+        // Topics and files have names of at most 249 bytes.
+        out.extend([tag, text.len() as u8]);
+        out.extend(text.as_bytes());
+    };
+    for change in changes {
+        match change {
+            Change::File(name, bytes) => {
+                text(&mut out, if bytes.is_some() { 1 } else { 2 }, name);
+                if let Some(bytes) = bytes {
+                    out.extend((bytes.len() as u32).to_be_bytes());
+                    out.extend_from_slice(bytes);
+                }
+            }
+            Change::Partition(id, ends) => {
+                text(&mut out, if ends.is_some() { 3 } else { 4 }, id.topic.as_str());
+                out.extend(id.number.to_be_bytes());
+                if let Some((is_ours, start, end)) = *ends {
+                    out.push(is_ours.into());
+                    out.extend([start, end].map(Offset::to_be_bytes).as_flattened());
+                }
+            }
+            Change::Segment(base, added) => {
+                out.push(if added.is_some() { 5 } else { 6 });
+                out.extend(base.to_be_bytes());
+                added.iter().for_each(|(kept, added)| encode_segment(&mut out, *kept, added));
+            }
+        }
+    }
+    out
+}
+
+fn encode_segment(out: &mut Vec<u8>, kept: u32, added: &ArchivedSegment) {
+    let (version, digest) = match added.version {
+        Version::Contiguous => (0, 0),
+        Version::Sparse => (1, 0),
+        Version::Compacted(digest) => (2, digest),
+    };
+    out.push(version);
+    out.extend([digest, kept, added.extents.len() as u32].map(u32::to_be_bytes).as_flattened());
+    for Extent { object, position, len, sum, last } in &added.extents {
+        out.push(object.kind as u8);
+        out.extend([object.round, object.id].map(u64::to_be_bytes).as_flattened());
+        out.extend([*position, *len, *sum, last.len, last.sum].map(u32::to_be_bytes).as_flattened());
+        out.extend(last.next_offset.to_be_bytes());
+    }
+}
+
+pub(super) fn decode_list(bytes: &[u8]) -> Option<Vec<Change>> {
+    let (mut input, mut changes) = (Input(bytes), Vec::new());
+    while !input.0.is_empty() {
+        changes.push(input.change()?);
+    }
+    Some(changes)
+}
+
+/// The bytes that were not read yet. Each method returns `None` if they are too few or invalid.
+struct Input<'b>(&'b [u8]);
+
+impl<'b> Input<'b> {
+    fn bytes(&mut self, len: usize) -> Option<&'b [u8]> {
+        self.0.split_off(..len)
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.bytes(N)?.try_into().ok()
+    }
+
+    fn u8(&mut self) -> Option<u8> {
+        self.array().map(u8::from_be_bytes)
+    }
+
+    fn u32(&mut self) -> Option<u32> {
+        self.array().map(u32::from_be_bytes)
+    }
+
+    fn u64(&mut self) -> Option<u64> {
+        self.array().map(u64::from_be_bytes)
+    }
+
+    fn offset(&mut self) -> Option<Offset> {
+        self.u64()?.try_into().ok()
+    }
+
+    fn text(&mut self) -> Option<&'b str> {
+        let len = self.u8()?;
+        std::str::from_utf8(self.bytes(len.into())?).ok()
+    }
+
+    fn header(&mut self) -> Option<Header> {
+        let (level, number, parent) = (self.u8()?, self.u64()?, (self.u64()?, self.u32()?));
+        let header = Header {
+            level,
+            number,
+            parent: (level != FULL).then_some(parent),
+            time_ms: self.u64()?.cast_signed(),
+            store: self.u64()?,
+            bytes: self.u64()?,
+            list_position: self.u32()?,
+            list_len: self.u32()?,
+            list_sum: self.u32()?,
+        };
+        let has_parent = if level == FULL { parent == (0, 0) } else { level < FULL && parent.0 < number };
+        (has_parent && header.list_len <= ARCHIVE_LIST_BYTES_MAX).then_some(header)
+    }
+
+    fn change(&mut self) -> Option<Change> {
+        Some(match self.u8()? {
+            1 => {
+                let (name, len) = (self.file_name()?, self.u32()?);
+                Change::File(name, Some(self.bytes(len.try_into().ok()?)?.into()))
+            }
+            2 => Change::File(self.file_name()?, None),
+            3 => {
+                let (id, is_ours) = (self.partition()?, self.u8().filter(|flag| *flag < 2)? == 1);
+                Change::Partition(id, Some((is_ours, self.offset()?, self.offset()?)))
+            }
+            4 => Change::Partition(self.partition()?, None),
+            5 => Change::Segment(self.offset()?, Some(self.segment()?)),
+            6 => Change::Segment(self.offset()?, None),
+            _ => return None,
+        })
+    }
+
+    fn file_name(&mut self) -> Option<String> {
+        let name = self.text()?;
+        let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
+        (is_snapshot || FILES.contains(&name)).then(|| name.to_owned())
+    }
+
+    fn partition(&mut self) -> Option<PartitionId> {
+        Some(PartitionId { topic: TopicName::new(self.text()?).ok()?, number: self.u32()?.try_into().ok()? })
+    }
+
+    fn segment(&mut self) -> Option<(u32, ArchivedSegment)> {
+        let version = match (self.u8()?, self.u32()?) {
+            (0, 0) => Version::Contiguous,
+            (1, 0) => Version::Sparse,
+            (2, digest) => Version::Compacted(digest),
+            _ => return None,
+        };
+        let (kept, count) = (self.u32()?, self.u32()?);
+        // The count is not trusted, so nothing is reserved for it.
+        let extents = (0..count).map(|_| self.extent()).collect::<Option<_>>()?;
+        Some((kept, ArchivedSegment { version, extents }))
+    }
+
+    fn extent(&mut self) -> Option<Extent> {
+        let kind = *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(self.u8()?))?;
+        let object = ObjectName { kind, round: self.u64()?, id: self.u64()? };
+        let (position, len, sum) = (self.u32()?, self.u32()?, self.u32()?);
+        let last = LastBatch { len: self.u32()?, sum: self.u32()?, next_offset: self.offset()? };
+        let fits = u64::from(position) + u64::from(len) <= SEGMENT_BYTES_MAX;
+        (fits && (1..=len).contains(&last.len)).then_some(Extent { object, position, len, sum, last })
+    }
+}
+
+/// Reads the input as a round, and as lists alone, which need no right checksum. Panics if something that is accepted
+/// is not the same after writing and reading it again.
+#[cfg(feature = "testing")]
+pub(crate) fn check_parsers(data: &[u8]) {
+    let mut list = data;
+    if let Some(fields) = data.get(..Header::BYTES - 4) {
+        let summed = [fields, &crc32fast::hash(fields).to_be_bytes()].concat();
+        if let Ok(header) = Header::decode(&summed) {
+            assert_eq!(header.encode(), summed);
+            list = data.get(header.list_position as usize..).unwrap_or_default();
+        }
+    }
+    let Some(changes) = decode_list(list) else { return };
+    assert_eq!(encode_list(&changes), list);
+    let mut state = super::state::State::default();
+    // The second time, extents can be kept and something can be removed.
+    for _ in 0..2 {
+        let parent = state.clone();
+        if state.apply(changes.clone()).and_then(|()| state.check()).is_err() {
+            return;
+        }
+        let mut again = parent.clone();
+        let changes = decode_list(&encode_list(&state.changes_since(&parent)));
+        assert_eq!(changes.map(|changes| again.apply(changes)), Some(Ok(())));
+        assert_eq!(again, state);
+    }
+}

@@ -1,0 +1,156 @@
+//! Writes the files of a partition that follow from its batches: indexes, digests and snapshots of producers.
+//!
+//! Kafka trusts these files after a clean stop, so a restore and a repair write them at once. The batches were checked
+//! before, and only their headers are read here.
+
+use std::path::Path;
+
+use super::state::Version;
+use crate::config::TopicConfig;
+use crate::error::{ErrorKind, Result};
+use crate::log::compact::Cleaned;
+use crate::log::producers::names::ProducerNames;
+use crate::log::producers::snapshot;
+use crate::log::producers::state::ProducerState;
+use crate::record::{BatchHeader, EndMarker};
+use crate::segment::{
+    DigestDraft, Digested, IndexDraft, Scan, SegmentConfig, Step, digest_reader, name, txn_index,
+};
+use crate::storage::{Open, Storage, read_small, write_new};
+use crate::types::Offset;
+
+/// The `.log` of a segment.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogFile {
+    pub(super) base: Offset,
+    pub(super) version: Version,
+    /// The length of its batches, or `None` if it is damaged.
+    pub(super) len: Option<u64>,
+}
+
+pub(super) struct Indexer<'i> {
+    pub(super) storage: &'i dyn Storage,
+    pub(super) dir: &'i Path,
+    pub(super) config: &'i TopicConfig,
+    pub(super) is_ours: bool,
+    pub(super) names: &'i ProducerNames,
+}
+
+/// Returns the producers below an offset, if there is a valid snapshot.
+pub(super) fn read_snapshot(storage: &dyn Storage, dir: &Path, offset: Offset) -> Option<ProducerState> {
+    snapshot::decode(&read_small(storage, &dir.join(name::snapshot(offset))).ok()??, offset).ok()
+}
+
+/// Returns the marker in a batch, if it ends a transaction.
+pub(super) fn marker_in(header: &BatchHeader, batch: &[u8]) -> Option<EndMarker> {
+    (header.is_control() && !header.is_legacy()).then(|| EndMarker::of(header, batch)).flatten()
+}
+
+impl Indexer<'_> {
+    /// Writes the files for all segments of a log that ends at `end`, durably. Those of damaged segments stay as they
+    /// are.
+    pub(super) fn write(&self, logs: &[LogFile], end: Offset) -> Result<()> {
+        let sparse_below = Cleaned::read(self.storage, self.dir)?.sparse_below;
+        // `None` from a damaged segment to the next snapshot.
+        let mut producers = Some(ProducerState::default());
+        for (index, log) in logs.iter().enumerate() {
+            match read_snapshot(self.storage, self.dir, log.base) {
+                None if index > 0 => self.put_snapshot(log.base, producers.as_ref())?,
+                None => {}
+                found => producers = found,
+            }
+            match log.len {
+                Some(len) => self.segment(log, len, producers.as_mut())?,
+                None => producers = None,
+            }
+            if self.is_ours && log.version == Version::Contiguous && log.base < sparse_below {
+                Digested::write_without_gaps(self.storage, self.dir, log.base)?;
+            }
+        }
+        if logs.last().is_some_and(|last| last.base < end)
+            && read_snapshot(self.storage, self.dir, end).is_none()
+        {
+            self.put_snapshot(end, producers.as_ref())?;
+        }
+        self.storage.sync_dir(self.dir)
+    }
+
+    fn segment(&self, log: &LogFile, len: u64, mut producers: Option<&mut ProducerState>) -> Result<()> {
+        let (base, path) = (log.base, self.dir.join(name::log(log.base)));
+        let file = self.storage.open(&path, Open::Read)?;
+        let mut digest = None;
+        if matches!(log.version, Version::Compacted(_))
+            && digest_reader(self.storage, self.dir, base, len)?.is_none()
+        {
+            let file = self.storage.open(&self.dir.join(name::digest(base)), Open::Truncate)?;
+            digest = Some(DigestDraft::new(file, base));
+        }
+        let (mut index, mut aborted) = (IndexDraft::new(base, self.segment_config(log)), Vec::new());
+        let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
+        loop {
+            let (position, header) = match scan.next(false)? {
+                Step::Batch { position, header } => (position, header),
+                Step::Bad { position, why } => {
+                    return Err(
+                        ErrorKind::BadFile { file: path, why: format!("at byte {position}: {why}") }.into()
+                    );
+                }
+                Step::End => break,
+            };
+            index.note(position, &header);
+            let batch =
+                if header.is_control() || digest.is_some() { scan.batch(position, &header)? } else { &[] };
+            digest.iter_mut().try_for_each(|digest| digest.note(position, batch))?;
+            if let Some(producers) = &mut producers {
+                aborted.extend(producers.apply(&header, marker_in(&header, batch).as_ref(), true));
+                if producers.has_too_many() {
+                    producers.forget_closed(|id| self.names.may_write(id));
+                }
+            }
+        }
+        digest.map(|digest| digest.end(len)).transpose()?;
+        let index = index.end();
+        self.put(name::offset_index(base), &index.offsets)?;
+        self.put(name::time_index(base), &index.times)?;
+        match producers {
+            None => Ok(()),
+            Some(_) if aborted.is_empty() => remove(self.storage, &self.dir.join(name::txn_index(base))),
+            Some(_) => self.put(name::txn_index(base), &txn_index::encoded(&aborted)),
+        }
+    }
+
+    fn segment_config(&self, log: &LogFile) -> SegmentConfig {
+        SegmentConfig {
+            ours: self.is_ours,
+            contiguous: log.version == Version::Contiguous,
+            followed: false,
+            index_interval_bytes: self.config.index_interval_bytes,
+            segment_index_bytes: self.config.segment_index_bytes,
+            maps: false,
+        }
+    }
+
+    fn put_snapshot(&self, offset: Offset, producers: Option<&ProducerState>) -> Result<()> {
+        producers.map_or(Ok(()), |producers| self.put(name::snapshot(offset), &snapshot::encode(producers)))
+    }
+
+    /// These files are checked when they are used, so a crash may leave a part of one.
+    fn put(&self, name: String, bytes: &[u8]) -> Result<()> {
+        let path = self.dir.join(name);
+        match read_small(self.storage, &path) {
+            Ok(Some(found)) if found == bytes => return Ok(()),
+            Ok(None) => {}
+            // A reader in another process may have mapped it.
+            _ => remove(self.storage, &path)?,
+        }
+        write_new(self.storage, &path, bytes)
+    }
+}
+
+/// Removes a file if it exists.
+pub(super) fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
+    match storage.remove_file(path) {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,66 @@
+//! The place where an archive is kept.
+
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Named objects that never change, such as the files of a [`Directory`](super::Directory) or the objects of a bucket.
+///
+/// A name is a folder, a slash, and lowercase letters, digits and dashes: `rounds/00000000000000000001`. The methods
+/// are called from several threads. An archiver calls them on threads of its own, and stops waiting after
+/// [`ArchiveConfig::timeout`](super::ArchiveConfig::timeout).
+pub trait Objects: Send + Sync + 'static {
+    /// Returns where the objects are, for errors and metrics. It must not contain secrets.
+    fn location(&self) -> String;
+
+    /// Creates an object. Others see all of it or nothing, and it is durable when this returns.
+    ///
+    /// # Errors
+    /// Must return [`io::ErrorKind::AlreadyExists`] and change nothing if the name exists, also if two calls race.
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
+
+    /// Returns the bytes of an object in a range that is not empty, as far as the object reaches.
+    ///
+    /// # Errors
+    /// Must return [`io::ErrorKind::NotFound`] if there is no such object.
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>>;
+
+    /// Returns the names of the objects in a folder, without the folder, in any order. An unknown folder is empty.
+    ///
+    /// # Errors
+    /// Returns an error if the list may be incomplete.
+    fn list(&self, folder: &str) -> io::Result<Vec<String>>;
+
+    /// Deletes an object, durably.
+    ///
+    /// # Errors
+    /// A missing object is no error.
+    fn delete(&self, name: &str) -> io::Result<()>;
+}
+
+impl<T: Objects + ?Sized> Objects for Arc<T> {
+    fn location(&self) -> String {
+        T::location(self)
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        T::put_new(self, name, bytes)
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
+        T::get(self, name, range)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        T::list(self, folder)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        T::delete(self, name)
+    }
+}
+
+/// Returns a number that no other writer of an archive chooses.
+pub(super) fn random_id() -> crate::Result<u64> {
+    getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), "read", &error.into()))
+}

@@ -1,0 +1,103 @@
+//! The files of an archive or a checkpoint, in one form.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use crate::archive::capture::Capture;
+use crate::archive::reader::Archive;
+use crate::archive::state::{ArchivedSegment, Files, PartitionId, State, Summary, Version};
+use crate::error::Result;
+use crate::segment::Segment;
+use crate::storage::Open;
+use crate::store::{ArchivedStore, METADATA, StoreOptions};
+use crate::sync::Arc;
+use crate::types::Offset;
+
+#[derive(Default)]
+pub(super) struct Backup {
+    pub(super) files: Files,
+    partitions: BTreeMap<PartitionId, BackupPartition>,
+}
+
+pub(super) struct BackupPartition {
+    pub(super) summary: Summary,
+    pub(super) segments: BTreeMap<Offset, BackupSegment>,
+}
+
+#[derive(Debug)]
+pub(super) struct BackupSegment {
+    pub(super) version: Version,
+    pub(super) len: u64,
+    place: Place,
+}
+
+#[derive(Debug)]
+enum Place {
+    Archive(Archive, Arc<ArchivedSegment>),
+    Checkpoint(Arc<Segment>),
+}
+
+/// Bytes of a segment that were fetched, and their position.
+pub(super) type Fetched = (u64, Vec<u8>);
+
+impl Backup {
+    pub(super) fn of_archive(archive: &Archive) -> Result<Backup> {
+        let State { files, partitions } = archive.state(&archive.last_header()?)?;
+        let partitions = partitions.into_iter().map(|(id, partition)| {
+            let segments = partition.segments.iter().map(|(base, segment)| {
+                let place = Place::Archive(archive.clone(), Arc::clone(segment));
+                (*base, BackupSegment { version: segment.version, len: segment.len(), place })
+            });
+            (id, BackupPartition { summary: partition.summary.clone(), segments: segments.collect() })
+        });
+        Ok(Backup { files, partitions: partitions.collect() })
+    }
+
+    /// Partitions that cannot be opened are left out.
+    pub(super) fn of_checkpoint(options: &StoreOptions, dir: &Path) -> Result<Backup> {
+        let store = options.clone().open_read_only(dir)?;
+        let capture = Capture::take(&ArchivedStore::of(&store), &mut Default::default(), &State::default())?;
+        let partitions = capture.partitions.into_iter().map(|(id, partition)| {
+            let segments = partition.segments.into_iter().map(|(base, it)| {
+                (
+                    base,
+                    BackupSegment { version: it.version, len: it.len, place: Place::Checkpoint(it.segment) },
+                )
+            });
+            (id, BackupPartition { summary: partition.summary, segments: segments.collect() })
+        });
+        Ok(Backup { files: capture.files, partitions: partitions.collect() })
+    }
+
+    /// Returns a partition if it is of the topic with this `partition.metadata`.
+    pub(super) fn partition(&self, id: &PartitionId, metadata: Option<&[u8]>) -> Option<&BackupPartition> {
+        self.partitions.get(id).filter(|found| found.summary.files.get(METADATA).map(Arc::as_ref) == metadata)
+    }
+}
+
+impl BackupSegment {
+    /// Fills `into`, which must end inside the segment. `fetched` keeps the last extent of an archive for the next call.
+    pub(super) fn read(&self, mut into: &mut [u8], mut position: u64, fetched: &mut Fetched) -> Result<()> {
+        let (archive, segment) = match &self.place {
+            Place::Checkpoint(segment) => return segment.file(Open::Read)?.read_at(into, position).map(drop),
+            Place::Archive(archive, segment) => (archive, segment),
+        };
+        for (begin, extent) in segment.placed() {
+            if into.is_empty() || position >= begin + u64::from(extent.len) {
+                continue;
+            }
+            if fetched.0 != begin || fetched.1.is_empty() {
+                archive.fetch([extent].into_iter(), |_, bytes| {
+                    *fetched = (begin, bytes.to_vec());
+                    Ok(())
+                })?;
+            }
+            let bytes = fetched.1.get((position - begin) as usize..).unwrap_or_default();
+            let len = bytes.len().min(into.len());
+            let (part, rest) = std::mem::take(&mut into).split_at_mut(len);
+            part.copy_from_slice(bytes.split_at(len).0);
+            (into, position) = (rest, position + len as u64);
+        }
+        Ok(())
+    }
+}

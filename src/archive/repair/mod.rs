@@ -1,0 +1,406 @@
+//! Repairs a closed store with the bytes of an archive or a checkpoint.
+//!
+//! `Store::verify` names the partitions to look at. For each of them [`survey`] finds the holes and what the backup
+//! has for them, and [`partition`] writes the files. What can be computed needs no backup. At last the store is opened
+//! once, which writes the offset files, and verified again.
+//!
+//! Invariants:
+//! - A `.log` is never changed in place. Its successor is synced and checked before it gets the name.
+//! - Bytes come only from the same version of a segment, so nothing comes back that was erased or compacted.
+//! - Records are given up only on request, and the file that had them is kept.
+//! - After a crash the store is no worse than before, and the repair can be repeated.
+
+mod backup;
+mod markers;
+mod partition;
+mod patched;
+mod survey;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::capture::store_id;
+use super::progress::Progress;
+use super::reader::Archive;
+use super::restore::parse_catalog;
+use super::state::PartitionId;
+use crate::config::TopicConfig;
+use crate::error::{ErrorKind, Result};
+use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
+use crate::log::producers::names::{self, ProducerNames};
+use crate::log::{Finding, VerifyReport, origin};
+use crate::storage::{read_small, replace};
+use crate::store::{ClosedStore, METADATA, StoreOptions};
+use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
+use crate::types::Offset;
+use backup::Backup;
+use partition::PartitionRepair;
+use survey::Facts;
+
+/// Repairs a store that is not open: puts damaged bytes back from an archive or a checkpoint, and builds damaged
+/// indexes again. Records that are newer than the backup stay. This needs no keys.
+///
+/// `Repair::default()` has no backup. It repairs only what can be computed.
+///
+/// ```
+/// use logstead::archive::Repair;
+/// use logstead::{Record, Store, TopicConfig};
+/// # let dir = tempfile::tempdir().unwrap();
+/// # let (data, backup) = (dir.path().join("data"), dir.path().join("backup"));
+///
+/// let store = Store::open(&data)?;
+/// store.create_topic("orders", TopicConfig::keep_all())?;
+/// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+/// store.checkpoint(&backup)?;
+/// store.close()?;
+/// std::fs::write(data.join("orders-0").join("00000000000000000000.log"), "nonsense")?;
+///
+/// assert!(Repair::from_checkpoint(&backup).execute(&data)?.is_complete());
+/// assert!(Store::verify(&data)?.is_sound());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Repair {
+    source: Option<Source>,
+    accept_loss: bool,
+    options: StoreOptions,
+    progress: Progress,
+}
+
+#[derive(Clone, Debug)]
+enum Source {
+    Archive(Archive),
+    Checkpoint(PathBuf),
+}
+
+/// Records that neither the store nor the backup has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loss {
+    /// The name of the topic.
+    pub topic: String,
+    /// The number of the partition.
+    pub partition: i32,
+    /// The offsets. They end at `i64::MAX` if it is not known where the partition has ended.
+    pub offsets: Range<Offset>,
+    /// Set if only the records of one transaction among these offsets are meant. It is not known how it has ended.
+    /// This is the id of its producer.
+    pub transaction: Option<i64>,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}: ", self.topic, self.partition)?;
+        match (&self.offsets, self.transaction) {
+            (offsets, Some(id)) => {
+                write!(
+                    f,
+                    "the transaction of producer {id} in the offsets {offsets:?}, whose outcome is not known"
+                )
+            }
+            (offsets, None) if offsets.end == Offset::MAX => {
+                write!(f, "any offsets from {} on", offsets.start)
+            }
+            (offsets, None) => write!(f, "the offsets {offsets:?}"),
+        }
+    }
+}
+
+/// What a [`Repair`] has done, or would do.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairReport {
+    /// The places that are repaired. `why` says how.
+    pub repaired: Vec<Finding>,
+    /// The records that no source has. They are given up only with [`Repair::accept_loss`].
+    pub lost: Vec<Loss>,
+    /// The damage that stays. After [`Repair::execute`] this includes all that [`Store::verify`](crate::Store::verify)
+    /// still finds.
+    pub remaining: Vec<Finding>,
+}
+
+impl RepairReport {
+    /// Returns true if nothing is lost, and no damage stays.
+    pub fn is_complete(&self) -> bool {
+        self.lost.is_empty() && self.remaining.is_empty()
+    }
+
+    fn note(&mut self, file: PathBuf, position: u64, how: impl Into<String>) {
+        self.repaired.push(Finding { file, position, why: how.into() });
+    }
+}
+
+impl Repair {
+    /// Takes the bytes from the last round of an archive.
+    pub fn from_archive(archive: &Archive) -> Repair {
+        Repair { source: Some(Source::Archive(archive.clone())), ..Repair::default() }
+    }
+
+    /// Takes the bytes from a checkpoint, or from another copy of the store. Segments that it shares with the store as
+    /// hard links have the same damage there.
+    pub fn from_checkpoint(dir: impl AsRef<Path>) -> Repair {
+        Repair { source: Some(Source::Checkpoint(dir.as_ref().to_owned())), ..Repair::default() }
+    }
+
+    /// Gives up the records in [`RepairReport::lost`], so that readers pass them without an error, as after a
+    /// compaction. Their offsets are not used again. The damaged file is kept as `quarantine-…`.
+    ///
+    /// A lost marker of a transaction is written again if its outcome can be proven. Otherwise the transaction counts
+    /// as aborted in this partition, and is listed as lost.
+    #[must_use]
+    pub fn accept_loss(mut self, accept: bool) -> Repair {
+        self.accept_loss = accept;
+        self
+    }
+
+    /// Sets the options with which the store and a checkpoint are opened.
+    #[must_use]
+    pub fn options(mut self, options: StoreOptions) -> Repair {
+        self.options = options;
+        self
+    }
+
+    /// Sets a function that gets the bytes that are verified, and those of the whole store. [`Repair::execute`] reads
+    /// the store twice.
+    #[must_use]
+    pub fn progress(mut self, function: impl Fn(u64, u64) + Send + Sync + 'static) -> Repair {
+        self.progress = Progress::new(function);
+        self
+    }
+
+    /// Returns what [`Repair::execute`] would do. This changes nothing and takes no lock.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::verify`](crate::Store::verify), and those of reading the backup.
+    pub fn plan(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
+        let store = ClosedStore::new(&self.options, dir.as_ref())?;
+        store.check_exists()?;
+        self.run(&store, false)
+    }
+
+    /// Repairs the store. Try each backup that you have before you [accept a loss](Repair::accept_loss).
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::Locked`] if the store is open, the errors of [`Repair::plan`], and those of the disk. It
+    /// needs free space for one segment.
+    pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
+        let store = ClosedStore::new(&self.options, dir.as_ref())?;
+        let lock = store.lock()?;
+        let mut report = self.run(&store, true)?;
+        drop(lock);
+        if report == RepairReport::default() {
+            return Ok(report);
+        }
+        // Opening a checkpoint for writing would make it a store of its own.
+        if !store.is_checkpoint()? {
+            let opened = store.open()?;
+            for topic in opened.topics() {
+                // What cannot be opened is found below.
+                let partitions =
+                    (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
+                partitions.for_each(|partition| drop(partition.try_log_start_offset()));
+            }
+            opened.close()?;
+        }
+        report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
+        report.remaining.extend(self.verify(&store)?.damaged);
+        report.repaired.retain(|repaired| {
+            !report
+                .remaining
+                .iter()
+                .any(|left| left.file == repaired.file && left.position == repaired.position)
+        });
+        Ok(report)
+    }
+
+    fn verify(&self, store: &ClosedStore) -> Result<VerifyReport> {
+        let storage = store.storage.as_ref();
+        let dirs = storage
+            .list(&store.root)?
+            .into_iter()
+            .filter_map(|dir| storage.list(&store.root.join(dir.name)).ok());
+        let total = dirs.flatten().filter(|file| file.name.ends_with(".log")).map(|file| file.len).sum();
+        store.verify(&|done| self.progress.tell(done, total))
+    }
+
+    fn run(&self, store: &ClosedStore, writes: bool) -> Result<RepairReport> {
+        let backup = match &self.source {
+            Some(Source::Archive(archive)) => Backup::of_archive(archive)?,
+            Some(Source::Checkpoint(dir)) => Backup::of_checkpoint(&self.options, dir)?,
+            None => Backup::default(),
+        };
+        let (verified, report) = (self.verify(store)?, RepairReport::default());
+        let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
+        let (catalog, names) = (root.catalog()?, root.names()?);
+        let is_same_store = root.meta(&catalog)?;
+        let (storage, mut report) = (store.storage.as_ref(), root.finish());
+        let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
+        let (starts, ends, is_clean) = (offsets(LOG_STARTS), offsets(RECOVERY_POINTS), store.is_clean()?);
+        let of_broker = TopicConfig::default();
+        for id in partitions(store, &catalog)? {
+            let (entry, dir) = (catalog.topics.get(&id.topic), store.root.join(id.to_string()));
+            let topic_id = entry.filter(|entry| entry.state == TopicState::Ready).map(|entry| entry.id);
+            let metadata = match topic_id {
+                Some(topic_id) => Some(topic_id.metadata().into_bytes()),
+                None => read_small(storage, &dir.join(METADATA)).ok().flatten(),
+            };
+            let facts = Facts {
+                storage,
+                dir: &dir,
+                topic_id,
+                start: starts.get(&id.key()).copied(),
+                end: ends.get(&id.key()).copied(),
+                is_clean,
+                is_same_store,
+                backup: backup.partition(&id, metadata.as_deref()),
+            };
+            let findings =
+                Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
+            if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
+                let config = entry.map_or(&of_broker, |entry| &entry.config);
+                let (names, accept_loss, report) = (&names, self.accept_loss, &mut report);
+                PartitionRepair { id: &id, config, names, findings, accept_loss, writes, report }
+                    .run(facts)?;
+            }
+        }
+        Ok(report)
+    }
+}
+
+/// Returns the partitions of the catalog, and those of a broker.
+fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<BTreeSet<PartitionId>> {
+    let mut found = store.partitions(catalog)?;
+    for (name, entry) in &catalog.topics {
+        match entry.state {
+            TopicState::Ready => drop(found.insert(name.clone(), (0..entry.config.partitions).collect())),
+            TopicState::Creating | TopicState::Deleting => drop(found.remove(name)),
+            TopicState::Foreign => {}
+        }
+    }
+    let ids = found.into_iter().flat_map(|(topic, numbers)| {
+        numbers
+            .into_iter()
+            .map(move |number| PartitionId { topic: topic.clone(), number: number.cast_signed() })
+    });
+    Ok(ids.collect())
+}
+
+/// Repairs the files in the root directory.
+struct RootRepair<'r> {
+    store: &'r ClosedStore,
+    backup: &'r Backup,
+    verified: &'r VerifyReport,
+    writes: bool,
+    report: RepairReport,
+}
+
+impl RootRepair<'_> {
+    fn is_damaged(&self, name: &str) -> bool {
+        self.verified.damaged.iter().any(|finding| finding.file == self.store.root.join(name))
+    }
+
+    /// Writes a file of the backup under the name `to`. Returns its content, if the backup has it.
+    fn copy(&mut self, name: &str, to: &str) -> Result<Option<&[u8]>> {
+        let Some(bytes) = self.backup.files.get(name) else { return Ok(None) };
+        self.report.note(self.store.root.join(name), 0, "it is taken from the backup");
+        if self.writes {
+            replace(self.store.storage.as_ref(), &self.store.root.join(to), bytes)?;
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Returns the catalog, with the settings of the backup for topics that have lost theirs.
+    fn catalog(&mut self) -> Result<Catalog> {
+        let (storage, root) = (self.store.storage.as_ref(), &self.store.root);
+        let mut catalog = match Catalog::read(storage, root) {
+            Err(error) if error.is_corrupt() || error.is_unreadable() => Catalog::empty(root),
+            catalog => catalog?,
+        };
+        let (dirs, mut is_changed) = (self.store.partitions(&catalog)?, false);
+        for (name, entry) in
+            parse_catalog(&self.backup.files, root).into_iter().flat_map(|saved| saved.topics)
+        {
+            let id = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
+            let is_lost = |own: Option<&CatalogEntry>| {
+                own.is_none_or(|own| own.state == TopicState::Foreign && entry.state == TopicState::Ready)
+            };
+            if is_lost(catalog.topics.get(&name))
+                && id.and_then(|id| TopicId::of_metadata(&id)) == Some(entry.id)
+            {
+                let how = format!("the settings of topic {name} are taken from the backup");
+                self.report.note(root.join(catalog::FILE_NAME), 0, how);
+                // The topic may have got partitions since.
+                let found = dirs.get(&name).and_then(BTreeSet::last).map_or(0, |last| last + 1);
+                let config = entry.config.clone().partitions(found.max(entry.config.partitions));
+                catalog.topics.insert(name, CatalogEntry { config, ..entry });
+                is_changed = true;
+            }
+        }
+        if is_changed && self.writes {
+            catalog.write(storage)?;
+        }
+        if !is_changed && catalog.damage.is_none() && self.is_damaged(catalog::FILE_NAME) && !dirs.is_empty()
+        {
+            let why = "it has the settings of the topics, and no backup has them; name a backup, or open the store \
+                       and set them again";
+            return Err(
+                ErrorKind::BadFile { file: root.join(catalog::FILE_NAME), why: why.to_owned() }.into()
+            );
+        }
+        Ok(catalog)
+    }
+
+    /// Returns the names of producers. If both of their files are lost, the second one is taken from the backup. Its
+    /// epochs may be old, so each name gets a new id.
+    fn names(&mut self) -> Result<ProducerNames> {
+        let (storage, names) = (self.store.storage.as_ref(), ProducerNames::default());
+        let is_read = names.read(storage, &self.store.root).is_ok();
+        let is_there =
+            read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
+        if names.text().is_none()
+            && !(is_read && is_there)
+            && self.copy(names::FILE_NAME, names::SPARE_NAME)?.is_some()
+        {
+            // The error says that the first file is lost.
+            let _ = names.read(storage, &self.store.root);
+        }
+        Ok(names)
+    }
+
+    /// Returns true if the backup is of this very store, and not only of one with the same past.
+    fn meta(&mut self, catalog: &Catalog) -> Result<bool> {
+        let path = self.store.root.join(origin::FILE_NAME);
+        let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
+        let saved = parse_catalog(&self.backup.files, &self.store.root);
+        let is_shared = |(name, entry): (_, &CatalogEntry)| {
+            catalog.topics.get(name).is_some_and(|own| own.id == entry.id)
+        };
+        let is_related = saved.is_some_and(|saved| saved.topics.iter().any(is_shared));
+        Ok(match own.filter(|_| !self.is_damaged(origin::FILE_NAME)) {
+            Some(own) => self
+                .backup
+                .files
+                .get(origin::FILE_NAME)
+                .is_some_and(|saved| store_id(saved) == store_id(&own)),
+            None => is_related && self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some(),
+        })
+    }
+
+    /// Adds the other damaged files of the root directory to the report. Opening the store writes them again.
+    fn finish(mut self) -> RepairReport {
+        let root = Some(self.store.root.as_path());
+        let is_file = |finding: &&Finding| {
+            // The names of partitions end with their numbers.
+            finding.file.parent() == root
+                && !finding.file.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
+        };
+        for finding in self.verified.damaged.iter().filter(is_file) {
+            if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
+                self.report.note(finding.file.clone(), 0, "it is written again");
+            }
+        }
+        self.report
+    }
+}

@@ -1,0 +1,391 @@
+//! Repairs one partition by its survey: the small files, then the segments, then what follows from their batches.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::markers::{Outcomes, outcomes};
+use super::survey::{Facts, OTHER_HISTORY, PlannedSegment, Seen, Survey};
+use super::{Loss, RepairReport};
+use crate::archive::indexes::{Indexer, LogFile, remove};
+use crate::archive::state::{PartitionId, Version};
+use crate::config::TopicConfig;
+use crate::error::{ErrorKind, Result};
+use crate::key_index::range_of;
+use crate::log::Finding;
+use crate::log::compact::{self, CLEANED, Cleaned};
+use crate::log::encryption::TOPIC_KEYS;
+use crate::log::flush::committed_file::{self, Committed};
+use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
+use crate::log::producers::names::ProducerNames;
+use crate::log::recovery::start;
+use crate::producer::PARTITION_COUNTS;
+use crate::record::Sealed;
+use crate::segment::name::{self, SegmentFile};
+use crate::segment::{DigestDraft, Digested};
+use crate::storage::{File, Open, Storage, check_sum, copy_range, read_small, replace, with_sum, write_new};
+use crate::store::METADATA;
+use crate::types::Offset;
+
+/// How many bytes of batches are collected before they are written.
+const WRITE_BYTES: usize = 256 * 1024;
+
+pub(super) struct PartitionRepair<'r> {
+    pub(super) id: &'r PartitionId,
+    pub(super) config: &'r TopicConfig,
+    pub(super) names: &'r ProducerNames,
+    /// What the verification has found in it.
+    pub(super) findings: Vec<&'r Finding>,
+    pub(super) accept_loss: bool,
+    pub(super) writes: bool,
+    pub(super) report: &'r mut RepairReport,
+}
+
+impl PartitionRepair<'_> {
+    pub(super) fn run(mut self, facts: Facts<'_>) -> Result<()> {
+        let Some(mut survey) = self.survey(facts)? else {
+            self.report.remaining.extend(self.findings.into_iter().cloned());
+            return Ok(());
+        };
+        let has_losses = survey.segments.iter().flat_map(|it| &it.holes).any(|hole| !hole.offsets.is_empty());
+        let outcomes = if has_losses { outcomes(&mut survey)? } else { Outcomes::default() };
+        self.list_losses(&survey, &outcomes);
+        if !survey.is_end_known && !self.accept_loss {
+            // A new record could get the offset of a lost one.
+            self.report.remaining.extend(self.findings.into_iter().cloned());
+            return Ok(());
+        }
+        if self.accept_loss && outcomes.lacks_room {
+            let (topic, partition) = self.id.key();
+            let why = "more transactions may have ended in its lost offsets than markers fit there, so the loss cannot \
+                       be accepted";
+            return Err(ErrorKind::Damaged { topic, partition, why: why.to_owned() }.into());
+        }
+        let Facts { storage, dir, .. } = survey.facts;
+        if self.writes && survey.entries.is_empty() {
+            storage.create_dir(dir)?;
+            storage.sync_dir(dir.parent().unwrap_or(dir))?;
+        }
+        self.small_files(&survey)?;
+        let logs = self.segments(&mut survey, outcomes.markers)?;
+        self.other_files(&survey, &logs)
+    }
+
+    /// Returns `None` if the partition is in a state that only its recovery can handle.
+    fn survey<'f>(&mut self, facts: Facts<'f>) -> Result<Option<Survey<'f>>> {
+        let Facts { storage, dir, .. } = facts;
+        let is_swap = |name: &str| SegmentFile::parse(name) == Some(SegmentFile::Swap);
+        let is_exchanging = Cleaned::read(storage, dir).is_ok_and(|cleaned| cleaned.swap.is_some())
+            || storage.list(dir).is_ok_and(|files| files.iter().any(|file| is_swap(&file.name)));
+        if is_exchanging
+            && (!self.writes
+                || compact::settle(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err())
+        {
+            return Ok(None);
+        }
+        if let Some(survey) = Survey::take(facts)? {
+            return Ok(Some(survey));
+        }
+        self.report.remaining.push(Finding {
+            file: dir.to_owned(),
+            position: 0,
+            why: OTHER_HISTORY.to_owned(),
+        });
+        Survey::take(Facts { backup: None, ..facts })
+    }
+
+    fn list_losses(&mut self, survey: &Survey<'_>, outcomes: &Outcomes) {
+        let mut lost: Vec<Range<Offset>> = Vec::new();
+        let holes =
+            survey.segments.iter().flat_map(|segment| &segment.holes).map(|hole| hole.offsets.clone());
+        for offsets in holes.chain((!survey.is_end_known).then_some(survey.end..Offset::MAX)) {
+            match lost.last_mut() {
+                _ if offsets.is_empty() => {}
+                Some(last) if last.end == offsets.start => last.end = offsets.end,
+                _ => lost.push(offsets),
+            }
+        }
+        let transactions = outcomes.unknown.iter().map(|(id, offsets)| (offsets.clone(), Some(*id)));
+        for (offsets, transaction) in lost.into_iter().map(|offsets| (offsets, None)).chain(transactions) {
+            let (topic, partition) = self.id.key();
+            self.report.lost.push(Loss { topic, partition, offsets, transaction });
+        }
+    }
+
+    fn is_damaged(&self, path: &Path) -> bool {
+        self.findings.iter().any(|finding| finding.file == path)
+    }
+
+    fn small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
+        let Facts { storage, dir, topic_id, backup, .. } = survey.facts;
+        let own = |name: &str| read_small(storage, &dir.join(name)).ok().flatten();
+        // `None` removes a file.
+        let mut wanted: Vec<(&str, Option<Vec<u8>>)> = Vec::new();
+        if let Some(id) = topic_id {
+            wanted.push((METADATA, Some(id.metadata().into_bytes())));
+        }
+        if topic_id.is_some() || self.is_damaged(&dir.join(LEADER_EPOCHS)) {
+            wanted.push((LEADER_EPOCHS, Some(epochs_text(&survey.epochs).into_bytes())));
+        }
+        if survey.segments.first().is_some_and(|first| first.base < survey.start) {
+            wanted.push((start::FILE_NAME, Some(start::start_file(survey.start))));
+        } else if self.is_damaged(&dir.join(start::FILE_NAME)) {
+            wanted.push((start::FILE_NAME, None));
+        }
+        let cleaned =
+            (survey.cleaned != Cleaned::default()).then(|| with_sum(survey.cleaned.text()).into_bytes());
+        wanted.push((compact::FILE_NAME, cleaned));
+        for name in [PARTITION_COUNTS, TOPIC_KEYS] {
+            let saved = backup.and_then(|backup| backup.summary.files.get(name));
+            if saved.is_some() && own(name).is_none_or(|own| check_sum(&own).is_err()) {
+                wanted.push((name, saved.map(|saved| saved.to_vec())));
+            }
+        }
+        for (name, bytes) in wanted.into_iter().filter(|(name, bytes)| own(name) != *bytes) {
+            self.report.note(dir.join(name), 0, "it is written again");
+            match bytes {
+                _ if !self.writes => {}
+                Some(bytes) => replace(storage, &dir.join(name), &bytes)?,
+                None => remove(storage, &dir.join(name))?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Repairs the `.log` files. Returns them as they are then.
+    fn segments(
+        &mut self,
+        survey: &mut Survey<'_>,
+        mut markers: BTreeMap<Offset, Sealed>,
+    ) -> Result<Vec<LogFile>> {
+        let (facts, end, mut logs) = (survey.facts, survey.end, Vec::<LogFile>::new());
+        let Facts { storage, dir, .. } = facts;
+        for segment in &mut survey.segments {
+            let (base, path) = (segment.base, dir.join(name::log(segment.base)));
+            self.describe(segment, &path);
+            if self.writes && !segment.has_digest {
+                remove(storage, &dir.join(name::digest(base)))?;
+            }
+            let gives_up = !segment.holes.is_empty()
+                && (self.accept_loss || segment.holes.iter().all(|it| it.offsets.is_empty()));
+            if !gives_up {
+                let is_whole = segment.holes.is_empty();
+                // Bytes after the last batch of the last segment are for recovery to judge.
+                let len = if is_whole && !segment.is_last { segment.data_len } else { segment.file.len };
+                let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
+                if is_patched
+                    || is_whole
+                        && (segment.file.own.is_none() || len < segment.own_len && self.is_damaged(&path))
+                {
+                    self.replace_log(&facts, segment, len)?;
+                }
+                if !is_whole {
+                    self.report.remaining.extend(segment.holes.iter().map(|hole| Finding {
+                        file: path.clone(),
+                        position: hole.bytes.start,
+                        why: format!("no source has the offsets {:?}", hole.offsets),
+                    }));
+                }
+                logs.push(LogFile {
+                    base,
+                    version: segment.version,
+                    len: is_whole.then_some(segment.data_len),
+                });
+                continue;
+            }
+            self.report.note(path, 0, "it is written again without what no source has");
+            if self.writes {
+                let next_base = if segment.is_last { end } else { segment.end };
+                let later = markers.split_off(&next_base);
+                let len = give_up(&facts, segment, std::mem::replace(&mut markers, later), next_base, &logs)?;
+                logs.push(LogFile { base, version: Version::Compacted(0), len: Some(len) });
+                logs.extend(segment.is_last.then_some(LogFile {
+                    base: end,
+                    version: Version::Contiguous,
+                    len: Some(0),
+                }));
+            }
+        }
+        Ok(logs)
+    }
+
+    fn describe(&mut self, segment: &PlannedSegment<'_>, path: &Path) {
+        let is_of_use = |patch: &&Range<u64>| {
+            !segment.holes.iter().any(|it| it.bytes.start <= patch.start && patch.end <= it.bytes.end)
+        };
+        for patch in segment.file.patches.iter().rev().filter(is_of_use) {
+            let how = format!("{} bytes are taken from the backup", patch.end - patch.start);
+            self.report.note(path.to_owned(), patch.start, how);
+        }
+        for (position, _) in &segment.file.fields {
+            self.report.note(
+                path.to_owned(),
+                *position,
+                "the leader epoch and the format of a batch are corrected",
+            );
+        }
+    }
+
+    /// Replaces a `.log` by the first `len` of its planned bytes.
+    fn replace_log(&mut self, facts: &Facts<'_>, segment: &mut PlannedSegment<'_>, len: u64) -> Result<()> {
+        let (storage, path) = (facts.storage, facts.dir.join(name::log(segment.base)));
+        if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
+            let how = if len < segment.own_len {
+                "what follows its last batch is cut off"
+            } else {
+                "it is created"
+            };
+            self.report.note(path.clone(), len, how);
+        }
+        if !self.writes {
+            return Ok(());
+        }
+        let draft = draft_of(&path);
+        let file = storage.open(&draft, Open::Truncate)?;
+        copy_range(&segment.file, file.as_ref(), 0..len, &path)?;
+        finish_draft(segment, file.as_ref())?;
+        if sum_of(file.as_ref(), len)? != sum_of(&segment.file, len)? {
+            let why = "its content differs from what was written".to_owned();
+            return Err(ErrorKind::BadFile { file: draft, why }.into());
+        }
+        drop(file);
+        if len < segment.own_len {
+            quarantine(facts, segment)?;
+        }
+        segment.file.close();
+        storage.rename(&draft, &path)?;
+        storage.sync_dir(facts.dir)
+    }
+
+    /// Writes the indexes and the committed end, and removes indexes by key that are damaged or know lost records.
+    fn other_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
+        let Facts { storage, dir, topic_id, .. } = survey.facts;
+        let is_whole = |base| {
+            survey.segments.iter().all(|it| it.base != base || it.holes.is_empty() || self.accept_loss)
+        };
+        let mut others = Vec::from_iter(self.findings.iter().copied());
+        others.dedup_by_key(|finding| &finding.file);
+        for finding in others {
+            let name = finding.file.file_name().unwrap_or_default().to_string_lossy();
+            match SegmentFile::parse(&name) {
+                _ if self.report.repaired.iter().any(|repaired| repaired.file == finding.file) => {}
+                Some(SegmentFile::Log(_)) => {}
+                Some(
+                    SegmentFile::OffsetIndex(base)
+                    | SegmentFile::TimeIndex(base)
+                    | SegmentFile::TransactionIndex(base)
+                    | SegmentFile::Digest(base),
+                ) if is_whole(base) => self.report.note(finding.file.clone(), 0, "it is built again"),
+                _ if range_of(&name).is_some() => {
+                    self.report.note(finding.file.clone(), 0, "it is built again")
+                }
+                _ if finding.file == dir => {}
+                _ => self.report.remaining.push(finding.clone()),
+            }
+        }
+        if !self.writes {
+            return Ok(());
+        }
+        let has_given_up =
+            self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
+        for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
+            if has_given_up || self.is_damaged(&dir.join(&entry.name)) {
+                remove(storage, &dir.join(&entry.name))?;
+            }
+        }
+        Indexer { storage, dir, config: self.config, is_ours: topic_id.is_some(), names: self.names }
+            .write(logs, survey.end)?;
+        if let (Some(&LogFile { base, len: Some(len), .. }), Some(_)) = (logs.last(), topic_id) {
+            // The batches of a killed writer may not have been synced yet.
+            storage.open(&dir.join(name::log(base)), Open::Read)?.sync_data()?;
+            let committed = Committed { segment_base: base, position: len as u32, end_offset: survey.end };
+            replace(storage, &dir.join(committed_file::FILE_NAME), &committed.encode())?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the name under which a file is written. If a crash leaves it, the next open removes it.
+fn draft_of(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(CLEANED);
+    name.into()
+}
+
+fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
+    // Retention uses this time if records have no timestamps.
+    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms))?;
+    draft.sync_data()?;
+    draft.drop_cache()
+}
+
+fn sum_of(file: &dyn File, len: u64) -> Result<u32> {
+    let (mut sum, mut buffer) = (crc32fast::Hasher::new(), vec![0; WRITE_BYTES]);
+    for position in (0..len).step_by(WRITE_BYTES) {
+        buffer.truncate((len - position).min(WRITE_BYTES as u64) as usize);
+        let read = file.read_at(&mut buffer, position)?;
+        sum.update(buffer.split_at(read).0);
+    }
+    Ok(sum.finalize())
+}
+
+/// Keeps the bytes of a segment under a name that is not read.
+fn quarantine(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<()> {
+    if segment.own_len == 0 {
+        return Ok(());
+    }
+    let storage: &dyn Storage = facts.storage;
+    let names = (0..).map(|number| facts.dir.join(name::quarantine(segment.base, number)));
+    let path = names.take(1_000).find(|path| storage.open(path, Open::Read).is_err()).unwrap_or_default();
+    let file = storage.open(&path, Open::New)?;
+    copy_range(&segment.file, file.as_ref(), 0..segment.own_len, &path)?;
+    file.sync_data()?;
+    storage.sync_dir(facts.dir)
+}
+
+/// Replaces a segment by one with its whole batches and these markers, as a compaction does. `before` are the segments
+/// before it. Returns the new length.
+fn give_up(
+    facts: &Facts<'_>,
+    segment: &mut PlannedSegment<'_>,
+    mut markers: BTreeMap<Offset, Sealed>,
+    next_base: Offset,
+    before: &[LogFile],
+) -> Result<u64> {
+    let (Facts { storage, dir, .. }, base) = (*facts, segment.base);
+    let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
+    let (file, mut digest) = (create(name::log(base))?, DigestDraft::new(create(name::digest(base))?, base));
+    let (mut written, mut buffer) = (0, Vec::new());
+    let mut push = |batch: &[u8]| {
+        digest.note(written + buffer.len() as u64, batch)?;
+        buffer.extend_from_slice(batch);
+        if buffer.len() >= WRITE_BYTES {
+            file.write_at(&buffer, written)?;
+            written += buffer.len() as u64;
+            buffer.clear();
+        }
+        Ok(())
+    };
+    segment.scan(facts, |seen| match seen {
+        Seen::Batch(_, _, batch) => push(batch),
+        Seen::Hole(hole) => {
+            let later = markers.split_off(&hole.offsets.end);
+            std::mem::replace(&mut markers, later).values().try_for_each(|marker| push(marker.bytes()))
+        }
+    })?;
+    file.write_at(&buffer, written)?;
+    let len = written + buffer.len() as u64;
+    digest.end(len)?;
+    finish_draft(segment, file.as_ref())?;
+    drop(file);
+    quarantine(facts, segment)?;
+    segment.file.close();
+    if segment.is_last {
+        // A rewritten segment does not grow.
+        write_new(storage, &dir.join(name::log(next_base)), &[])?;
+    }
+    for log in before.iter().filter(|log| log.version == Version::Contiguous) {
+        Digested::write_without_gaps(storage, dir, log.base)?;
+    }
+    compact::exchange_for(storage, dir, base..next_base).map(|()| len)
+}

@@ -1,0 +1,140 @@
+//! A segment as it will be after its repair: its own bytes, and in some ranges those of the backup. It is read like a
+//! file, so the plan is checked with the code that checks segments, before anything is written.
+
+use std::io;
+use std::ops::Range;
+use std::path::Path;
+
+use super::backup::{BackupSegment, Fetched};
+use crate::error::{Error, Result};
+use crate::storage::{File, Map};
+use crate::sync::{Arc, Mutex};
+
+/// What a device reads at once. If that fails, only these bytes are lost.
+const BLOCK_BYTES: u64 = 4096;
+
+#[derive(Debug)]
+pub(super) struct Patched<'p> {
+    /// `None` if the file is missing.
+    pub(super) own: Option<Arc<dyn File>>,
+    pub(super) len: u64,
+    pub(super) backup: Option<&'p BackupSegment>,
+    /// The bytes that come from the backup.
+    pub(super) patches: Vec<Range<u64>>,
+    /// The positions of the fields that Kafka's checksum does not cover, with their right values: the leader epoch
+    /// and the format.
+    pub(super) fields: Vec<(u64, [u8; 5])>,
+    fetched: Mutex<Fetched>,
+}
+
+impl Patched<'_> {
+    pub(super) fn new(own: Option<Arc<dyn File>>, len: u64) -> Self {
+        Patched { own, len, backup: None, patches: Vec::new(), fields: Vec::new(), fetched: Mutex::default() }
+    }
+
+    /// Frees the memory for reading from the backup.
+    pub(super) fn forget_fetched(&self) {
+        *self.fetched.lock() = Fetched::default();
+    }
+
+    /// Closes the own file, so that it can be replaced.
+    pub(super) fn close(&mut self) {
+        self.own = None;
+        self.forget_fetched();
+    }
+
+    /// Reads the own file. What it lacks or cannot read is zeros.
+    fn read_own(&self, into: &mut [u8], position: u64) -> Result<()> {
+        let Some(file) = &self.own else { return Ok(()) };
+        match file.read_at(into, position) {
+            Err(error) if error.is_unreadable() => into.fill(0),
+            read => return read.map(drop),
+        }
+        let (first, rest) =
+            into.split_at_mut(into.len().min((BLOCK_BYTES - position % BLOCK_BYTES) as usize));
+        let mut at = position;
+        for block in std::iter::once(first).chain(rest.chunks_mut(BLOCK_BYTES as usize)) {
+            match file.read_at(block, at) {
+                Err(error) if error.is_unreadable() => block.fill(0),
+                read => drop(read?),
+            }
+            at += block.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the part of a buffer for `position` that is in a range, and its position.
+fn part_in(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut [u8], u64)> {
+    let (start, end) = (range.start.max(position), range.end.min(position + buffer.len() as u64));
+    (start < end)
+        .then(|| Some((buffer.get_mut((start - position) as usize..(end - position) as usize)?, start)))?
+}
+
+fn refuse<T>() -> Result<T> {
+    Err(Error::io(Path::new("a planned segment"), "write", &io::ErrorKind::Unsupported.into()))
+}
+
+impl File for Patched<'_> {
+    fn len(&self) -> Result<u64> {
+        Ok(self.len)
+    }
+
+    fn id(&self) -> (u64, u64) {
+        self.own.as_ref().map_or((0, 0), |own| own.id())
+    }
+
+    fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
+        let Some((into, _)) = part_in(into, position, 0..self.len) else { return Ok(0) };
+        into.fill(0);
+        self.read_own(into, position)?;
+        for (backup, patch) in
+            self.backup.iter().flat_map(|backup| self.patches.iter().map(move |it| (backup, it)))
+        {
+            if let Some((part, at)) = part_in(into, position, patch.clone()) {
+                // Only one thread reads, so no other waits for this lock.
+                backup.read(part, at, &mut self.fetched.lock_apart())?;
+            }
+        }
+        for (begin, bytes) in &self.fields {
+            if let Some((part, at)) = part_in(into, position, *begin..begin + bytes.len() as u64) {
+                part.iter_mut()
+                    .zip(bytes.iter().skip((at - begin) as usize))
+                    .for_each(|(to, from)| *to = *from);
+            }
+        }
+        Ok(into.len())
+    }
+
+    fn write_at(&self, _: &[u8], _: u64) -> Result<()> {
+        refuse()
+    }
+
+    fn write_all_at(&self, _: &[&[u8]], _: u64) -> Result<()> {
+        refuse()
+    }
+
+    fn set_len(&self, _: u64) -> Result<()> {
+        refuse()
+    }
+
+    fn sync_data(&self) -> Result<()> {
+        refuse()
+    }
+
+    fn drop_cache(&self) -> Result<()> {
+        Ok(())
+    }
+
+    fn modified_ms(&self) -> Result<i64> {
+        self.own.as_ref().map_or_else(refuse, |own| own.modified_ms())
+    }
+
+    fn set_modified_ms(&self, _: i64) -> Result<()> {
+        refuse()
+    }
+
+    fn map(&self, _: u64, _: u64) -> Result<Option<Arc<Map>>> {
+        Ok(None)
+    }
+}

@@ -1,0 +1,291 @@
+//! A store as a round of the archive has it, and the changes from one such state to another. No files are opened here.
+//!
+//! Small files are part of the state. A segment is a list of extents, which are ranges of objects: first pieces, then
+//! bytes that belong to rounds. Indexes and digests are not archived, because they follow from the batches.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::limits::SEGMENT_BYTES_MAX;
+use crate::sync::Arc;
+use crate::types::{Offset, TopicName};
+
+/// Small files by their names.
+pub(super) type Files = BTreeMap<String, Arc<[u8]>>;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PartitionId {
+    pub(super) topic: TopicName,
+    pub(super) number: i32,
+}
+
+impl PartitionId {
+    /// Returns the key in the store's offset files.
+    pub(super) fn key(&self) -> (String, i32) {
+        (self.topic.to_string(), self.number)
+    }
+}
+
+/// Prints the name of the partition's directory.
+impl fmt::Display for PartitionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}", self.topic, self.number)
+    }
+}
+
+/// The kinds of objects, in the order in which pruning deletes them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ObjectKind {
+    Round,
+    /// New bytes for which the object of their round had no room. It is deleted with the round.
+    Extra,
+    /// Whole batches of one segment. It stays as long as a round names it.
+    Piece,
+}
+
+impl ObjectKind {
+    pub(super) fn folder(self) -> &'static str {
+        match self {
+            ObjectKind::Round => "rounds",
+            ObjectKind::Extra => "extra",
+            ObjectKind::Piece => "pieces",
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ObjectName {
+    pub(super) kind: ObjectKind,
+    /// The round for which it was put.
+    pub(super) round: u64,
+    /// Random, or 0 for the object of a round.
+    pub(super) id: u64,
+}
+
+impl ObjectName {
+    pub(super) fn round(number: u64) -> ObjectName {
+        ObjectName { kind: ObjectKind::Round, round: number, id: 0 }
+    }
+
+    /// Parses a name in the folder of this kind. Returns `None` for what an archiver has not put there.
+    pub(super) fn parse(kind: ObjectKind, file: &str) -> Option<ObjectName> {
+        let (round, id) = file.split_once('-').unwrap_or((file, "0"));
+        let name = ObjectName { kind, round: round.parse().ok()?, id: u64::from_str_radix(id, 16).ok()? };
+        (name.to_string().split_once('/')?.1 == file).then_some(name)
+    }
+}
+
+impl fmt::Display for ObjectName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{:020}", self.kind.folder(), self.round)?;
+        if self.kind == ObjectKind::Round { Ok(()) } else { write!(f, "-{:016x}", self.id) }
+    }
+}
+
+/// The last batch of an extent. It shows whether a store continues the archive.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LastBatch {
+    pub(super) len: u32,
+    /// The CRC-32 of its first [`LastBatch::SUMMED_BYTES`].
+    pub(super) sum: u32,
+    pub(super) next_offset: Offset,
+}
+
+impl LastBatch {
+    /// These contain Kafka's checksum, and all fields that it does not cover.
+    pub(super) const SUMMED_BYTES: usize = 21;
+
+    pub(super) fn sum_of(batch: &[u8]) -> u32 {
+        crc32fast::hash(batch.get(..Self::SUMMED_BYTES).unwrap_or(batch))
+    }
+}
+
+/// Whole batches in an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Extent {
+    pub(super) object: ObjectName,
+    pub(super) position: u32,
+    pub(super) len: u32,
+    /// The CRC-32 of the bytes.
+    pub(super) sum: u32,
+    pub(super) last: LastBatch,
+}
+
+/// Tells segments with the same base apart. A segment only grows as long as it has one version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Version {
+    /// Its offsets have no gaps.
+    Contiguous,
+    /// A broker has written it, or it has lost its digest.
+    Sparse,
+    /// It was rewritten, and has a digest with this checksum.
+    Compacted(u32),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ArchivedSegment {
+    pub(super) version: Version,
+    pub(super) extents: Vec<Extent>,
+}
+
+impl ArchivedSegment {
+    pub(super) fn len(&self) -> u64 {
+        len_of(&self.extents)
+    }
+
+    pub(super) fn last(&self) -> Option<LastBatch> {
+        self.extents.last().map(|extent| extent.last)
+    }
+
+    /// Returns the number of its first extents that are pieces.
+    pub(super) fn pieces(&self) -> usize {
+        self.extents.iter().take_while(|extent| extent.object.kind == ObjectKind::Piece).count()
+    }
+
+    /// Returns the extents with their positions in the segment.
+    pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Extent)> {
+        self.extents.iter().scan(0, |end: &mut u64, extent| {
+            Some((std::mem::replace(end, *end + u64::from(extent.len)), extent))
+        })
+    }
+}
+
+pub(super) fn len_of(extents: &[Extent]) -> u64 {
+    extents.iter().map(|extent| u64::from(extent.len)).sum()
+}
+
+/// What a partition has besides its segments.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Summary {
+    /// Whether this crate has created the topic.
+    pub(super) is_ours: bool,
+    pub(super) start: Offset,
+    pub(super) end: Offset,
+    pub(super) files: Files,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Partition {
+    pub(super) summary: Summary,
+    pub(super) segments: BTreeMap<Offset, Arc<ArchivedSegment>>,
+}
+
+impl Partition {
+    pub(super) fn bytes(&self) -> u64 {
+        self.segments.values().map(|segment| segment.len()).sum()
+    }
+}
+
+/// States share what has not changed between them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct State {
+    pub(super) files: Files,
+    pub(super) partitions: BTreeMap<PartitionId, Arc<Partition>>,
+}
+
+/// An entry in the list of a round. Files and segments belong to the partition that was named last. Files before the
+/// first partition belong to the root directory. `None` removes something.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    File(String, Option<Arc<[u8]>>),
+    /// With `is_ours`, the start and the end.
+    Partition(PartitionId, Option<(bool, Offset, Offset)>),
+    /// With the number of the parent's extents that stay, and those that follow them.
+    Segment(Offset, Option<(u32, ArchivedSegment)>),
+}
+
+impl State {
+    pub(super) fn bytes(&self) -> u64 {
+        self.partitions.values().map(|partition| partition.bytes()).sum()
+    }
+
+    pub(super) fn changes_since(&self, parent: &State) -> Vec<Change> {
+        let file =
+            |(name, _, now): (&String, _, Option<&Arc<[u8]>>)| Change::File(name.clone(), now.cloned());
+        let mut changes: Vec<Change> = differences(&parent.files, &self.files).map(file).collect();
+        let none = Arc::default();
+        for (id, before, now) in differences(&parent.partitions, &self.partitions) {
+            let ends = now.map(|now| (now.summary.is_ours, now.summary.start, now.summary.end));
+            changes.push(Change::Partition(id.clone(), ends));
+            let (before, Some(now)) = (before.unwrap_or(&none), now) else { continue };
+            changes.extend(differences(&before.summary.files, &now.summary.files).map(file));
+            for (base, before, now) in differences(&before.segments, &now.segments) {
+                let added = now.map(|now| {
+                    let both = before.iter().flat_map(|before| &before.extents).zip(&now.extents);
+                    let kept = both.take_while(|(before, now)| before == now).count();
+                    let extents = now.extents.iter().skip(kept).copied().collect();
+                    (kept as u32, ArchivedSegment { version: now.version, extents })
+                });
+                changes.push(Change::Segment(*base, added));
+            }
+        }
+        changes
+    }
+
+    /// After an error the state must not be used.
+    pub(super) fn apply(&mut self, changes: Vec<Change>) -> Result<(), &'static str> {
+        const NOT_OF_PARENT: &str = "its changes do not fit the round before it";
+        let mut partition: Option<&mut Partition> = None;
+        for change in changes {
+            match change {
+                Change::File(name, bytes) => {
+                    let files = partition.as_mut().map_or(&mut self.files, |it| &mut it.summary.files);
+                    match bytes {
+                        Some(bytes) => drop(files.insert(name, bytes)),
+                        None => drop(files.remove(&name).ok_or(NOT_OF_PARENT)?),
+                    }
+                }
+                Change::Partition(id, None) => {
+                    partition = None;
+                    self.partitions.remove(&id).ok_or(NOT_OF_PARENT)?;
+                }
+                Change::Partition(id, Some(ends)) => {
+                    let named = Arc::make_mut(self.partitions.entry(id).or_default());
+                    (named.summary.is_ours, named.summary.start, named.summary.end) = ends;
+                    partition = Some(named);
+                }
+                Change::Segment(base, added) => {
+                    let segments = &mut partition.as_mut().ok_or(NOT_OF_PARENT)?.segments;
+                    let before = segments.remove(&base);
+                    let Some((kept, added)) = added else { continue };
+                    let mut extents =
+                        before.map(|before| Arc::unwrap_or_clone(before).extents).unwrap_or_default();
+                    if extents.len() < kept as usize {
+                        return Err(NOT_OF_PARENT);
+                    }
+                    extents.truncate(kept as usize);
+                    extents.extend(added.extents);
+                    segments.insert(base, Arc::new(ArchivedSegment { version: added.version, extents }));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an error if no store can have this state.
+    pub(super) fn check(&self) -> Result<(), &'static str> {
+        let is_possible = |partition: &Arc<Partition>| {
+            let Summary { start, end, .. } = partition.summary;
+            let fits = |segment: &Arc<ArchivedSegment>| segment.len() <= SEGMENT_BYTES_MAX;
+            start <= end
+                && partition.segments.keys().next_back().is_some_and(|last| *last <= end)
+                && partition.segments.values().all(fits)
+        };
+        if self.partitions.values().all(is_possible) {
+            Ok(())
+        } else {
+            Err("it describes an impossible partition")
+        }
+    }
+}
+
+/// Returns the keys whose values differ, each with the old and the new value.
+fn differences<'m, K: Ord, V: Eq + ?Sized>(
+    before: &'m BTreeMap<K, Arc<V>>,
+    now: &'m BTreeMap<K, Arc<V>>,
+) -> impl Iterator<Item = (&'m K, Option<&'m Arc<V>>, Option<&'m Arc<V>>)> {
+    let removed =
+        before.iter().filter(|(key, _)| !now.contains_key(key)).map(|(key, old)| (key, Some(old), None));
+    let others = now.iter().map(|(key, new)| (key, before.get(key), Some(new)));
+    removed.chain(others.filter(|(_, old, new)| old != new))
+}

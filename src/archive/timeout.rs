@@ -1,0 +1,114 @@
+//! Limits the time that an archiver waits for the answer to a request.
+//!
+//! Each request runs on a thread of its own. If its time is up, that thread is left alone. It has a copy of the bytes
+//! and nothing of the store, so it can end at any time.
+
+use std::io;
+use std::ops::Range;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
+
+use super::objects::Objects;
+use crate::limits::ARCHIVE_OBJECT_BYTES;
+use crate::sync::{Arc, Mutex, OnceLock};
+
+/// How often a waiting thread looks whether the archiver is being stopped.
+const TICK: Duration = Duration::from_millis(20);
+
+/// No request is begun while unanswered ones keep this much memory.
+const UNANSWERED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
+
+/// What an unanswered request counts at least.
+const THREAD_BYTES: usize = 256 * 1024;
+
+pub(super) struct WithTimeout {
+    objects: Arc<dyn Objects>,
+    timeout: Duration,
+    /// When the archiver began to stop, and how long requests may take from then on.
+    stop: OnceLock<(Instant, Duration)>,
+    /// The threads that were left alone, each with its memory.
+    unanswered: Mutex<Vec<(JoinHandle<()>, usize)>>,
+}
+
+impl WithTimeout {
+    pub(super) fn new(objects: Arc<dyn Objects>, timeout: Duration) -> WithTimeout {
+        WithTimeout { objects, timeout, stop: OnceLock::new(), unanswered: Mutex::default() }
+    }
+
+    /// Lets all requests fail after this time. Only the first call counts.
+    pub(super) fn stop_after(&self, time: Duration) {
+        let _ = self.stop.set((Instant::now(), time));
+    }
+
+    fn check(&self, began: Instant) -> io::Result<()> {
+        let why = if self.stop.get().is_some_and(|(since, time)| since.elapsed() >= *time) {
+            "the archiver was stopped".to_owned()
+        } else if began.elapsed() >= self.timeout {
+            format!("no answer within {:?}", self.timeout)
+        } else {
+            return Ok(());
+        };
+        Err(io::Error::new(io::ErrorKind::TimedOut, why))
+    }
+
+    fn check_unanswered(&self) -> io::Result<()> {
+        let mut unanswered = self.unanswered.lock();
+        unanswered.retain(|(thread, _)| !thread.is_finished());
+        match unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
+            true => Ok(()),
+            false => Err(io::Error::new(io::ErrorKind::TimedOut, "earlier requests still have no answer")),
+        }
+    }
+
+    fn request<T: Send + 'static>(
+        &self,
+        name: &str,
+        bytes: usize,
+        request: impl FnOnce(&dyn Objects, &str) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let began = Instant::now();
+        self.check_unanswered().and_then(|()| self.check(began))?;
+        let ((sender, answer), objects, name) =
+            (mpsc::sync_channel(1), Arc::clone(&self.objects), name.to_owned());
+        let run = move || drop(sender.send(request(objects.as_ref(), &name)));
+        let thread = Builder::new().name("logstead-object".to_owned()).spawn(run)?;
+        loop {
+            match answer.recv_timeout(TICK) {
+                Ok(answer) => return answer,
+                Err(RecvTimeoutError::Disconnected) => {
+                    return Err(io::Error::other("the request has panicked"));
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+            }
+            if let Err(error) = self.check(began) {
+                self.unanswered.lock().push((thread, bytes.max(THREAD_BYTES)));
+                return Err(error);
+            }
+        }
+    }
+}
+
+impl Objects for WithTimeout {
+    fn location(&self) -> String {
+        self.objects.location()
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let copy = bytes.to_vec();
+        self.request(name, bytes.len(), move |objects, name| objects.put_new(name, &copy))
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
+        let bytes = (range.end - range.start).min(ARCHIVE_OBJECT_BYTES as u64) as usize;
+        self.request(name, bytes, move |objects, name| objects.get(name, range))
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        self.request(folder, 0, |objects, folder| objects.list(folder))
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        self.request(name, 0, |objects, name| objects.delete(name))
+    }
+}

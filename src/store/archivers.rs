@@ -1,0 +1,73 @@
+//! What the archivers of a store need of it, and what it needs of them.
+//!
+//! Invariants:
+//! - An archiver does not keep its store open.
+//! - Closing the store stops its archivers after the last append, and before the partitions are closed.
+
+use std::time::Duration;
+
+use super::stats::ArchiveStats;
+use super::{ChangingPartitions, Cut, Store, StoreInner};
+use crate::error::Result;
+use crate::log::LogEnv;
+use crate::sync::{Arc, Mutex};
+
+/// An archiver, as its store sees it.
+pub(crate) trait StoreArchiver: Send + Sync {
+    /// `now` is the time of the store's monotonic clock.
+    fn stats(&self, now: Duration) -> ArchiveStats;
+    /// Asks for a last round.
+    fn begin_stop(&self);
+    /// Waits until that round has ended, or its time is up.
+    fn join(&self);
+}
+
+#[derive(Default)]
+pub(super) struct Archivers(Mutex<Vec<Arc<dyn StoreArchiver>>>);
+
+impl Archivers {
+    fn all(&self) -> Vec<Arc<dyn StoreArchiver>> {
+        self.0.lock().clone()
+    }
+
+    pub(super) fn stats(&self, now: Duration) -> Vec<ArchiveStats> {
+        self.all().iter().map(|archiver| archiver.stats(now)).collect()
+    }
+
+    pub(super) fn stop(&self) {
+        let all = self.all();
+        all.iter().for_each(|archiver| archiver.begin_stop());
+        all.iter().for_each(|archiver| archiver.join());
+    }
+}
+
+/// A store, as an archiver sees it.
+#[derive(Clone)]
+pub(crate) struct ArchivedStore(Arc<StoreInner>);
+
+impl ArchivedStore {
+    pub(crate) fn of(store: &Store) -> ArchivedStore {
+        ArchivedStore(Arc::clone(store.shared()))
+    }
+
+    pub(crate) fn env(&self) -> &LogEnv {
+        &self.0.env
+    }
+
+    pub(crate) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+        self.0.cut(busy)
+    }
+
+    /// Returns an error if the store is closed. Otherwise closing it stops the archiver.
+    pub(crate) fn add(&self, archiver: Arc<dyn StoreArchiver>) -> Result<()> {
+        let mut all = self.0.archivers.0.lock();
+        self.0.check_open()?;
+        all.push(archiver);
+        Ok(())
+    }
+
+    /// The caller must have another reference to the archiver, so that it is not dropped under the lock.
+    pub(crate) fn remove(&self, archiver: &dyn StoreArchiver) {
+        self.0.archivers.0.lock().retain(|other| !std::ptr::addr_eq(Arc::as_ptr(other), archiver));
+    }
+}

@@ -1,0 +1,128 @@
+//! The directory of a store that is not open, for restoring and repairing it.
+//!
+//! A restore fills the directory like a first checkpoint, so it cannot be opened before it is complete.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+
+use super::checkpoint::marker::{self, Marker};
+use super::dirs::{is_neutral, list_root, parse_dir, partition_dirs, remove_partition_dir};
+use super::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, check_ours};
+use super::verify::verify_store;
+use super::{Maintenance, Store, StoreOptions};
+use crate::error::{ErrorKind, Result};
+use crate::log::VerifyReport;
+use crate::storage::{EntryKind, LockGuard, Storage, write_new};
+use crate::sync::Arc;
+use crate::topic::catalog::Catalog;
+use crate::types::{Offset, TopicName};
+
+pub(crate) use super::meta::sync_above;
+
+pub(crate) const METADATA: &str = super::dirs::METADATA;
+
+/// The only entry in the marker of a restore that is not finished. No partition has this name.
+const RESTORING: &str = "restoring";
+
+pub(crate) struct ClosedStore {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) root: PathBuf,
+    options: StoreOptions,
+}
+
+impl ClosedStore {
+    pub(crate) fn new(options: &StoreOptions, dir: &Path) -> Result<ClosedStore> {
+        Ok(ClosedStore { storage: options.storage(), root: super::absolute(dir)?, options: options.clone() })
+    }
+
+    /// Returns the disk of these options.
+    pub(crate) fn storage_of(options: &StoreOptions) -> Arc<dyn Storage> {
+        options.storage()
+    }
+
+    /// Opens the store for writing. It deletes and compacts nothing.
+    pub(crate) fn open(&self) -> Result<Store> {
+        self.options.clone().maintenance(Maintenance::Manual).open(&self.root)
+    }
+
+    /// Takes the lock of a store that exists.
+    pub(crate) fn lock(&self) -> Result<Box<dyn LockGuard>> {
+        self.check_exists()?;
+        super::open::lock_within(self.storage.as_ref(), &self.root.join(LOCK), self.options.lock_timeout)
+    }
+
+    pub(crate) fn check_exists(&self) -> Result<()> {
+        let missing =
+            |why: &str| Err(ErrorKind::NotAStore { path: self.root.clone(), why: why.to_owned() }.into());
+        match list_root(self.storage.as_ref(), &self.root) {
+            Err(error) if error.is_not_found() => missing("it does not exist"),
+            Ok(entries) if entries.iter().all(|entry| is_neutral(&entry.name)) => missing("it is empty"),
+            entries => check_ours(&entries?, self.storage.as_ref(), &self.root),
+        }
+    }
+
+    pub(crate) fn verify(&self, progress: &dyn Fn(u64)) -> Result<VerifyReport> {
+        verify_store(self.storage.as_ref(), &self.root, progress)
+    }
+
+    /// Returns true if the store was closed in order.
+    pub(crate) fn is_clean(&self) -> Result<bool> {
+        self.has(CLEAN_SHUTDOWN)
+    }
+
+    pub(crate) fn is_checkpoint(&self) -> Result<bool> {
+        self.has(marker::FILE_NAME)
+    }
+
+    fn has(&self, name: &str) -> Result<bool> {
+        Ok(self.storage.list(&self.root)?.iter().any(|entry| entry.name == name))
+    }
+
+    /// Returns the partitions that have a directory.
+    pub(crate) fn partitions(&self, catalog: &Catalog) -> Result<BTreeMap<TopicName, BTreeSet<u32>>> {
+        let storage = self.storage.as_ref();
+        Ok(partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog))
+    }
+
+    /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed.
+    pub(crate) fn begin_restore(&self) -> Result<Box<dyn LockGuard>> {
+        let (storage, root) = (self.storage.as_ref(), &self.root);
+        let restoring = Marker { complete: false, tails: [(RESTORING.to_owned(), (0, 0))].into() };
+        let leftovers = || {
+            let mut entries = list_root(storage, root)?;
+            entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
+            match entries.first() {
+                Some(first) if Marker::read(storage, root).ok().flatten().as_ref() != Some(&restoring) => {
+                    let why = format!("it contains {:?}, and a restore overwrites nothing", first.name);
+                    Err(ErrorKind::RestoreRefused { path: root.clone(), why }.into())
+                }
+                _ => Ok(entries),
+            }
+        };
+        // The directory is checked before anything is written to it, including the lock file.
+        match leftovers() {
+            Err(error) if crate::error::Error::is_not_found(&error) => storage.create_dir(root)?,
+            checked => drop(checked?),
+        }
+        let lock = storage.lock(&root.join(LOCK))?;
+        for entry in leftovers()?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
+            match entry.kind {
+                EntryKind::File => storage.remove_file(&root.join(&entry.name))?,
+                _ if parse_dir(entry).is_some() => remove_partition_dir(storage, &root.join(&entry.name)).1?,
+                _ => {}
+            }
+        }
+        restoring.write(storage, root)?;
+        sync_above(storage, root)?;
+        Ok(lock)
+    }
+
+    /// Makes the directory a checkpoint. `tails` has the base and the length of the last segment of each partition, by
+    /// the name of its directory.
+    pub(crate) fn finish_restore(&self, tails: BTreeMap<String, (Offset, u64)>) -> Result<()> {
+        let storage = self.storage.as_ref();
+        write_new(storage, &self.root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
+        storage.sync_dir(&self.root)?;
+        Marker { complete: true, tails }.write(storage, &self.root)
+    }
+}
