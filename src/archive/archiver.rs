@@ -177,6 +177,11 @@ impl Archiver {
         self.shared.ask(&self.store, false)?.receive().await.map(|header| Round::of(&header))
     }
 
+    /// Returns the age of the archive and the last error, as in [`Stats::archives`](crate::stats::Stats::archives).
+    pub fn stats(&self) -> ArchiveStats {
+        self.shared.stats(self.store.clock().monotonic())
+    }
+
     /// Makes a round, and deletes the history that is older than [`ArchiveConfig::keep`]. An archiver with an
     /// [interval](ArchiveConfig::interval) does this every ten minutes.
     ///
@@ -383,6 +388,7 @@ impl StoreArchiver for Shared {
         let control = self.control.lock();
         ArchiveStats {
             location: self.location.clone(),
+            round: control.latest.map(|(header, _)| header.number),
             age: control.latest.map(|(_, began)| now.saturating_sub(began)),
             failure: control.round_failure.clone().or_else(|| control.prune_failure.clone()),
         }

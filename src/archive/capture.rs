@@ -163,7 +163,9 @@ fn partition(
     let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
     // If one of these two files is lost or damaged, the archive keeps its copy.
     let kept = [PARTITION_COUNTS, TOPIC_KEYS].into_iter().filter_map(|name| known?.get_key_value(name));
-    kept.for_each(|(name, bytes)| drop(files.entry(name.clone()).or_insert_with(|| Arc::clone(bytes))));
+    for (name, bytes) in kept {
+        files.entry(name.clone()).or_insert_with(|| Arc::clone(bytes));
+    }
     for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
         let bytes = match known.and_then(|known| known.get(&name)) {

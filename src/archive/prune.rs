@@ -121,9 +121,9 @@ impl Pruner {
             if header.level == FULL && !unused.is_empty() {
                 let Ok(state) = unless_damaged(self.archive.state(&header))? else { return Ok(()) };
                 let segments = state.partitions.values().flat_map(|partition| partition.segments.values());
-                segments
-                    .flat_map(|segment| &segment.extents)
-                    .for_each(|extent| drop(unused.remove(&extent.object)));
+                for extent in segments.flat_map(|segment| &segment.extents) {
+                    unused.remove(&extent.object);
+                }
             }
         }
         unused.iter().try_for_each(|name| self.archive.delete(name))?;

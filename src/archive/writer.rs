@@ -203,7 +203,7 @@ impl Writer {
             is_changed |= !is_same;
             match if is_same && end.is_compared { None } else { difference_in(id, captured, archived)? } {
                 None => drop(known.partitions.insert(id.clone(), Arc::clone(archived))),
-                Some(why) => drop(difference.get_or_insert(why)),
+                why => difference = difference.or(why),
             }
         }
         let archive = self.archive.location.to_string();
@@ -246,7 +246,7 @@ impl Writer {
         let progress = self.config.progress.counter(jobs.iter().map(Job::bytes).sum());
         let mut upload = Upload::new(&self.archive, &mut self.sent, level == FULL, progress);
         for job in &jobs {
-            let segment = upload.segment(job).inspect_err(|_| drop(self.busy.insert(job.partition.key())))?;
+            let segment = upload.segment(job).inspect_err(|_| self.busy.extend([job.partition.key()]))?;
             let partition = Arc::make_mut(state.partitions.entry(job.partition.clone()).or_default());
             partition.segments.insert(job.captured.segment.base(), Arc::new(segment));
         }

@@ -541,7 +541,7 @@ pub enum ErrorKind {
     },
     /// The archive has another history than the store. Nothing was added to it.
     #[error(
-        "the store does not continue the archive {archive}: {why}; use a new archive, or take this one over (ArchiveConfig::take_over, --take-over), or run \"logstead repair\" if the store has lost records"
+        "the store does not continue the archive {archive}: {why}; use a new archive, or take this one over with ArchiveConfig::take_over, or run \"logstead repair\" if the store has lost records"
     )]
     ArchiveDiverged {
         /// Where the archive is.

@@ -64,6 +64,8 @@ pub struct Stats {
 pub struct ArchiveStats {
     /// Where the archive is.
     pub location: String,
+    /// The number of the last round that this archiver has made or confirmed.
+    pub round: Option<u64>,
     /// How long ago the archive was last known to have everything. What was committed since then can be missing. In an
     /// idle store this stays small too. `None` until the first round of this archiver has succeeded.
     pub age: Option<Duration>,

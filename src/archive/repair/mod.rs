@@ -374,10 +374,9 @@ impl RootRepair<'_> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
         let saved = parse_catalog(&self.backup.files, &self.store.root);
-        let is_shared = |(name, entry): (_, &CatalogEntry)| {
-            catalog.topics.get(name).is_some_and(|own| own.id == entry.id)
-        };
-        let is_related = saved.is_some_and(|saved| saved.topics.iter().any(is_shared));
+        let mut saved = saved.into_iter().flat_map(|saved| saved.topics);
+        let is_related =
+            saved.any(|(name, entry)| catalog.topics.get(&name).is_some_and(|own| own.id == entry.id));
         Ok(match own.filter(|_| !self.is_damaged(origin::FILE_NAME)) {
             Some(own) => self
                 .backup

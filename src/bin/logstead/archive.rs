@@ -1,13 +1,383 @@
-//! The commands for archive.
+//! The commands `archive`, `history`, `restore` and `repair`.
+//!
+//! `examples/programs/s3_archive` compiles this file too. So it uses only `failure`, `output` and `when`.
 
-use crate::Common;
-use crate::failure::Done;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use indicatif::ProgressBar;
+use logstead::admin::Finding;
+use logstead::archive::{self, Archive, ArchiveConfig, Archiver, Directory, Objects, RepairReport, Round};
+use logstead::{ErrorKind, StoreOptions};
+use serde_json::{Value, json};
+
+use crate::failure::{Done, Failure, Problems, warn};
+use crate::output::{self, count, size};
+use crate::when::{self, Point, Times};
+
+/// How often `archive --follow` looks for something to print.
+const LOOK: Duration = Duration::from_millis(100);
+
+/// Returns the objects of an archive whose name is no directory, such as `s3://bucket`.
+pub(crate) type Remote = fn(&str) -> Result<Arc<dyn Objects>, Failure>;
+
+/// What the commands need of the program.
+pub(crate) struct Context<'c> {
+    pub(crate) dir: &'c Path,
+    pub(crate) json: bool,
+    pub(crate) options: StoreOptions,
+    pub(crate) remote: Remote,
+}
+
+impl Context<'_> {
+    fn objects(&self, place: &Path) -> Result<Arc<dyn Objects>, Failure> {
+        match place.to_str().filter(|place| place.contains("://")) {
+            Some(url) => (self.remote)(url),
+            None if is_store(place) => {
+                Err(Failure::Usage(format!("{} is a store or a checkpoint, not an archive", place.display())))
+            }
+            None => Ok(Arc::new(Directory::new(place))),
+        }
+    }
+
+    pub(crate) fn archive(&self, place: &Path) -> Result<Archive, Failure> {
+        self.objects(place).map(Archive::new)
+    }
+}
+
+fn is_store(dir: &Path) -> bool {
+    ["meta.properties", "logstead-topics"].iter().any(|file| dir.join(file).exists())
+}
+
+/// Returns a progress bar, and a function that moves it.
+fn progress(doing: &'static str) -> (ProgressBar, impl Fn(u64, u64) + Send + Sync + use<>) {
+    let bar = output::progress(1, doing);
+    let moved = bar.clone();
+    (bar, move |done, total| {
+        moved.set_length(total);
+        moved.set_position(done);
+    })
+}
+
+pub(crate) fn round_json(round: &Round) -> Value {
+    json!({ "round": round.number, "time_ms": round.time_ms, "bytes": round.bytes })
+}
+
+fn round_text(round: &Round) -> String {
+    format!("round {} of {}", round.number, Times::local().show(round.time_ms))
+}
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum ArchiveCommand {}
+pub(crate) enum ArchiveCommand {
+    Archive(AddRounds),
+    History(History),
+    Restore(Restore),
+    Repair(Repair),
+}
 
 impl ArchiveCommand {
-    pub(crate) fn run(&self, _: &Common) -> Done {
-        match *self {}
+    pub(crate) fn run(&self, context: &Context<'_>) -> Done {
+        match self {
+            ArchiveCommand::Archive(command) => command.run(context),
+            ArchiveCommand::History(command) => command.run(context),
+            ArchiveCommand::Restore(command) => command.run(context),
+            ArchiveCommand::Repair(command) => command.run(context),
+        }
     }
+}
+
+/// Add what is new to an archive, which keeps the history of the store
+///
+/// This works while another program writes to the store. Each call adds a round if something has changed, and deletes
+/// the history that is older than --keep.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data archive /backup/archive
+  logstead -d data archive /backup/archive --follow --keep 90d")]
+pub(crate) struct AddRounds {
+    /// A new directory, or the archive of this store
+    archive: PathBuf,
+    /// Keep running, and add rounds as the store changes
+    #[arg(short, long)]
+    follow: bool,
+    /// The time between two rounds
+    #[arg(long, requires = "follow", default_value = "1s", value_name = "DURATION", value_parser = when::duration)]
+    every: Duration,
+    /// How far back the store can be restored
+    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = when::duration)]
+    keep: Duration,
+    /// Continue an archive that has the history of another store, such as the one from which this one was restored
+    #[arg(long)]
+    take_over: bool,
+    /// Delete all earlier rounds, and with them everything that the store has erased or deleted
+    #[arg(long)]
+    drop_history: bool,
+}
+
+impl AddRounds {
+    fn run(&self, context: &Context<'_>) -> Done {
+        let (bar, moved) = progress("archiving");
+        let config = ArchiveConfig::default().keep(self.keep).take_over(self.take_over).progress(moved);
+        let store = context.options.clone().open_read_only(context.dir)?;
+        let config = config.interval(self.follow.then_some(self.every));
+        let archiver = store.archive_to(context.objects(&self.archive)?, config)?;
+        let round = match (self.drop_history, self.follow) {
+            (true, _) => archiver.drop_history(),
+            (false, true) => archiver.wait(),
+            (false, false) => archiver.prune(),
+        };
+        bar.finish_and_clear();
+        if self.follow && (round.is_ok() || !self.drop_history) {
+            return follow(context, &archiver);
+        }
+        let (round, place) = (round?, self.archive.display());
+        let text = format!("{place} has everything: {}, {}", round_text(&round), size(round.bytes));
+        output::said(context.json, text, &round_json(&round))
+    }
+}
+
+/// Prints each round, and each error once. Returns when the archiver cannot succeed any more.
+fn follow(context: &Context<'_>, archiver: &Archiver) -> Done {
+    let (mut printed, mut failing) = (None, false);
+    loop {
+        let stats = archiver.stats();
+        if let Some(number) = stats.round.filter(|_| stats.round != printed) {
+            match context.json {
+                true => output::json_line(&json!({ "round": number }))?,
+                false => output::line(format_args!("round {number}"))?,
+            }
+        }
+        let is_failing = stats.failure.is_some();
+        match stats.failure {
+            Some(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::ArchiveTaken { .. } | ErrorKind::ArchiveDiverged { .. }
+                ) =>
+            {
+                return Err(error.into());
+            }
+            Some(error) if !failing => {
+                warn(format_args!("{} (this command keeps trying)", Failure::from(error)))
+            }
+            None if failing => warn("the archive is up to date again"),
+            _ => {}
+        }
+        (printed, failing) = (stats.round, is_failing);
+        std::thread::sleep(LOOK);
+    }
+}
+
+/// List the rounds of an archive: the times to which the store can be restored
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead history /backup/archive
+  logstead history /backup/archive --round 17      what this round has
+  logstead history /backup/archive --verify        read every byte")]
+pub(crate) struct History {
+    archive: PathBuf,
+    /// List the partitions of this round instead
+    #[arg(long, value_name = "NUMBER", conflicts_with = "verify")]
+    round: Option<u64>,
+    /// Read every byte of the archive, and name each object that is damaged or missing
+    #[arg(long)]
+    verify: bool,
+}
+
+impl History {
+    fn run(&self, context: &Context<'_>) -> Done {
+        let archive = context.archive(&self.archive)?;
+        if let Some(number) = self.round {
+            return partitions(context, &archive, number);
+        }
+        let (history, times) = (archive.history()?, Times::local());
+        let damaged = if self.verify { archive.verify(progress("verifying").1)? } else { history.damaged };
+        if context.json {
+            output::json(&history.rounds.iter().map(round_json).collect())?;
+        } else {
+            let row =
+                |round: &Round| [round.number.to_string(), times.show(round.time_ms), size(round.bytes)];
+            output::table([">ROUND", "TIME", ">SIZE OF THE STORE"], history.rounds.iter().map(row))?;
+            if self.verify && damaged.is_empty() {
+                output::line("nothing is damaged")?;
+            }
+        }
+        let mut problems = Problems::default();
+        damaged.into_iter().for_each(|error| problems.tell(error));
+        problems.end()
+    }
+}
+
+fn partitions(context: &Context<'_>, archive: &Archive, round: u64) -> Done {
+    let partitions = archive.partitions(round)?.into_iter();
+    if context.json {
+        let object = |it: archive::ArchivedPartition| {
+            json!({
+                "topic": it.topic, "partition": it.partition, "start_offset": it.offsets.start,
+                "end_offset": it.offsets.end, "bytes": it.bytes,
+            })
+        };
+        return output::json(&partitions.map(object).collect());
+    }
+    let rows = partitions.map(|it| {
+        [
+            it.topic,
+            it.partition.to_string(),
+            it.offsets.start.to_string(),
+            it.offsets.end.to_string(),
+            size(it.bytes),
+        ]
+    });
+    output::table(["TOPIC", ">PARTITION", ">START", ">END", ">SIZE"], rows)
+}
+
+/// Make a new store from an archive, as it was last or at an earlier time
+///
+/// --dir names the new store. It must be empty or not exist: a restore never overwrites a store.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d new restore /backup/archive
+  logstead -d new restore /backup/archive --to \"2026-01-02 15:04\" --topic orders")]
+pub(crate) struct Restore {
+    archive: PathBuf,
+    /// Restore the last round at or before this time: "2026-01-02 15:04", 2026-01-02T15:04:00Z or -2h
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time, conflicts_with = "round")]
+    to: Option<i64>,
+    /// Restore this round of "logstead history"
+    #[arg(long, value_name = "NUMBER")]
+    round: Option<u64>,
+    /// Restore only this topic. It can be given several times
+    #[arg(long, value_name = "NAME")]
+    topic: Vec<String>,
+    /// Remove retention.ms and retention.bytes from the restored topics, so that their old records stay
+    #[arg(long)]
+    keep_all: bool,
+}
+
+fn time(text: &str) -> Result<i64, String> {
+    match text.parse() {
+        Ok(Point::Time(ms)) => Ok(ms),
+        Ok(Point::Offset(_)) => Err("this is no time; name a round with --round".to_owned()),
+        Err(_) => Err("write a time such as \"2026-01-02 15:04\", 2026-01-02T15:04:00Z or -2h".to_owned()),
+    }
+}
+
+impl Restore {
+    fn run(&self, context: &Context<'_>) -> Done {
+        let what = match (self.to, self.round) {
+            (Some(ms), _) => archive::Restore::at_ms(ms),
+            (None, Some(number)) => archive::Restore::round(number),
+            (None, None) => archive::Restore::latest(),
+        };
+        let what = self.topic.iter().fold(what, |what, name| what.topic(name));
+        let what =
+            what.keep_all(self.keep_all).options(context.options.clone()).progress(progress("restoring").1);
+        let restored = context.archive(&self.archive)?.restore(context.dir, what)?;
+        let dir = context.dir.display();
+        for topic in &restored.expiring {
+            warn(format_args!(
+                "retention deletes records of {topic} as soon as a program opens the store; to keep them, run \
+                 \"logstead -d {dir} alter {topic} retention.ms=-1 retention.bytes=-1\" first, or restore with --keep-all"
+            ));
+        }
+        let (round, partitions, bytes) =
+            (round_text(&restored.round), count(restored.partitions), size(restored.bytes));
+        let object = json!({
+            "round": restored.round.number, "time_ms": restored.round.time_ms, "partitions": restored.partitions,
+            "bytes": restored.bytes, "expiring": restored.expiring,
+        });
+        output::said(
+            context.json,
+            format_args!("{dir} is restored from {round}: {partitions} partitions, {bytes}"),
+            &object,
+        )
+    }
+}
+
+/// Repair a damaged store with the bytes of an archive or a backup
+///
+/// Without --execute this only shows its plan. Records that are newer than the backup stay. The exit code is 1 when
+/// damage remains, or would remain.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data repair --from /backup/archive
+  logstead -d data repair --from /backup/archive --execute
+  logstead -d data repair --execute --accept-loss      give up what cannot be read")]
+pub(crate) struct Repair {
+    /// An archive, or a directory of "logstead backup". Without it, only what can be computed is repaired
+    #[arg(long, value_name = "DIR")]
+    from: Option<PathBuf>,
+    /// Carry out the plan. The store must not be in use
+    #[arg(long)]
+    execute: bool,
+    /// Give up the records that are listed as lost, so that readers pass them without an error
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+impl Repair {
+    fn run(&self, context: &Context<'_>) -> Done {
+        let repair = match &self.from {
+            Some(dir) if is_store(dir) => archive::Repair::from_checkpoint(dir),
+            Some(place) => archive::Repair::from_archive(&context.archive(place)?),
+            None => archive::Repair::default(),
+        };
+        let repair = repair
+            .accept_loss(self.accept_loss)
+            .options(context.options.clone())
+            .progress(progress("reading").1);
+        let report = if self.execute { repair.execute(context.dir) } else { repair.plan(context.dir) }?;
+        drop(repair);
+        let is_mended = report.remaining.is_empty() && (report.lost.is_empty() || self.accept_loss);
+        if context.json {
+            output::json(&self.json(&report))?;
+        } else {
+            self.print(&report, is_mended)?;
+        }
+        if is_mended { Ok(()) } else { Err(Failure::Told) }
+    }
+
+    fn json(&self, report: &RepairReport) -> Value {
+        let lost = report.lost.iter().map(|loss| {
+            json!({
+                "topic": loss.topic, "partition": loss.partition, "start_offset": loss.offsets.start,
+                "end_offset": Some(loss.offsets.end).filter(|end| *end < i64::MAX), "transaction": loss.transaction,
+            })
+        });
+        json!({
+            "executed": self.execute, "repaired": findings_json(&report.repaired), "lost": lost.collect::<Value>(),
+            "remaining": findings_json(&report.remaining),
+        })
+    }
+
+    fn print(&self, report: &RepairReport, is_mended: bool) -> Done {
+        let (repaired, lost) = match (self.execute, self.accept_loss) {
+            (true, true) => ("repaired", "given up"),
+            (true, false) => ("repaired", "lost"),
+            (false, true) => ("to repair", "to give up"),
+            (false, false) => ("to repair", "lost"),
+        };
+        report.repaired.iter().try_for_each(|finding| output::line(format_args!("{repaired}: {finding}")))?;
+        report
+            .remaining
+            .iter()
+            .try_for_each(|finding| output::line(format_args!("stays damaged: {finding}")))?;
+        report.lost.iter().try_for_each(|loss| output::line(format_args!("{lost}: {loss}")))?;
+        if !report.lost.is_empty() && !self.accept_loss {
+            output::line(
+                "name a backup that has the lost records with --from, or give them up with --accept-loss",
+            )?;
+        }
+        match (self.execute, report.repaired.is_empty()) {
+            (_, true) if is_mended => output::line("nothing is damaged"),
+            (true, false) if is_mended => output::line("nothing is damaged any more"),
+            (false, false) => output::line("nothing was changed; add --execute to do this"),
+            _ => Ok(()),
+        }
+    }
+}
+
+pub(crate) fn findings_json(findings: &[Finding]) -> Value {
+    findings.iter().map(|it| json!({ "file": it.file, "position": it.position, "why": it.why })).collect()
 }

@@ -7,7 +7,8 @@ use logstead::{ErrorKind, Store, TopicConfig};
 use serde_json::json;
 
 use crate::Common;
-use crate::failure::{Done, Failure, not_a_store};
+use crate::archive::findings_json;
+use crate::failure::{Done, Failure, REPAIR, not_a_store};
 use crate::output::{self, count, size};
 
 /// Read every byte of the store, and name each damaged place
@@ -23,15 +24,10 @@ impl Verify {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let report = Store::verify(&common.dir)?;
         if common.json {
-            let places = |found: &[logstead::Finding]| {
-                let place =
-                    |f: &logstead::Finding| json!({ "file": f.file, "position": f.position, "why": f.why });
-                found.iter().map(place).collect::<Vec<_>>()
-            };
             output::json(&json!({
                 "sound": report.is_sound(), "partitions": report.partitions, "segments": report.segments,
-                "records": report.records, "bytes": report.bytes, "damaged": places(&report.damaged),
-                "damaged_more": report.damaged_more, "unchecked": places(&report.unchecked),
+                "records": report.records, "bytes": report.bytes, "damaged": findings_json(&report.damaged),
+                "damaged_more": report.damaged_more, "unchecked": findings_json(&report.unchecked),
             }))?;
         } else {
             let (partitions, segments) = (count(report.partitions), count(report.segments));
@@ -48,9 +44,7 @@ impl Verify {
             for finding in &report.unchecked {
                 output::line(format_args!("not checked: {finding}"))?;
             }
-            if report.is_sound() {
-                output::line("nothing is damaged")?;
-            }
+            output::line(if report.is_sound() { "nothing is damaged" } else { REPAIR })?;
         }
         if report.is_sound() { Ok(()) } else { Err(Failure::Told) }
     }

@@ -8,7 +8,6 @@ use std::process::ExitCode;
 use logstead::{Error, ErrorKind};
 
 use crate::output::text;
-use crate::rows::Refused;
 
 /// How a command ends.
 pub(crate) type Done = Result<(), Failure>;
@@ -36,12 +35,6 @@ impl From<Error> for Failure {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         Failure::Output(error)
-    }
-}
-
-impl From<Refused> for Failure {
-    fn from(why: Refused) -> Self {
-        Failure::Data(why.to_string())
     }
 }
 
@@ -85,6 +78,10 @@ impl Problems {
         if self.last.is_some() { Err(Failure::Told) } else { Ok(()) }
     }
 }
+
+/// What to do about damage in a store.
+pub(crate) const REPAIR: &str =
+    "\"logstead repair --from BACKUP\" shows what an archive or a backup can put back";
 
 const DATA: u8 = 1;
 const USAGE: u8 = 2;
@@ -140,10 +137,17 @@ fn explain(error: &Error) -> (String, u8) {
         | ErrorKind::GroupNotEmpty { .. }
         | ErrorKind::NotDeletable { .. }
         | ErrorKind::NotACheckpoint { .. }
+        | ErrorKind::ArchiveRefused { .. }
+        | ErrorKind::RestoreRefused { .. }
         | ErrorKind::TransferRefused { .. }
         | ErrorKind::ReadOnly { .. } => error.to_string(),
         ErrorKind::Damaged { topic, partition, why } => {
-            return (format!("{topic}-{partition} is damaged: {why}; restore its files from a backup"), DATA);
+            return (format!("{topic}-{partition} is damaged: {why}; {REPAIR}"), DATA);
+        }
+        ErrorKind::ArchiveDiverged { archive, why } => {
+            let next =
+                "use a new archive or --take-over, or run \"logstead repair\" if the store has lost records";
+            return (format!("the store does not continue the archive {archive}: {why}; {next}"), DATA);
         }
         ErrorKind::TopicDeleted { topic } => return (format!("topic {topic:?} was deleted"), DATA),
         ErrorKind::ProducerStopped { why, .. } => return (why.clone(), DATA),

@@ -100,6 +100,15 @@ impl Common {
         })
     }
 
+    fn for_archives(&self) -> Result<archive::Context<'_>, Failure> {
+        let remote = |url: &str| {
+            let other =
+                "for S3, use the program in examples/programs/s3_archive, which has the same commands";
+            Err(Failure::Usage(format!("{url} is no directory; {other}")))
+        };
+        Ok(archive::Context { dir: &self.dir, json: self.json, options: self.options()?, remote })
+    }
+
     /// Opens the store for reading. This takes no lock, so another program can write to the store at the same
     /// time.
     fn open_read_only(&self) -> Result<Store, Failure> {
@@ -126,6 +135,12 @@ impl Common {
     fn open_existing(&self) -> Result<Store, Failure> {
         drop(self.open_read_only()?);
         Ok(self.options()?.open(&self.dir)?)
+    }
+}
+
+impl From<rows::Refused> for Failure {
+    fn from(why: rows::Refused) -> Self {
+        Failure::Data(why.to_string())
     }
 }
 
@@ -204,7 +219,7 @@ fn main() -> ExitCode {
         Command::Verify(command) => command.run(&common),
         Command::DumpLog(command) => command.run(&common),
         Command::Backup(command) => command.run(&common),
-        Command::Archive(command) => command.run(&common),
+        Command::Archive(command) => common.for_archives().and_then(|context| command.run(&context)),
         Command::ToKafka(command) => command.run(&common),
         Command::FromKafka(command) => command.run(&common),
         Command::Report(command) => command.run(&common),

@@ -1,1 +1,8 @@
-//! Tests of archive.
+//! Archives on the simulated disk: rounds, their history, restores and repairs.
+
+mod archiver;
+mod history;
+mod repair;
+mod restore;
+pub(crate) mod support;
+mod traps;

@@ -4,12 +4,14 @@
 //! The table "what is lost with each file" in `docs/files.md` says for which files there must be no error either.
 //! [`Case::goes_unnoticed`] is the list of `docs/limits.md`.
 
-use std::sync::Mutex;
+use std::sync::{LazyLock, Mutex};
 
+use logstead::archive::{Archive, ArchiveConfig, Repair};
 use logstead::{Error, ErrorKind};
 
 use super::program::{self, Files, disk_of};
 use super::questions::{Answers, ask};
+use crate::archive::support::directory;
 use crate::common::{Random, cases, in_parallel, sample, seed, soak};
 
 const FILES: &str = include_str!("../../../docs/files.md");
@@ -97,6 +99,8 @@ struct Sound {
     answers: [[Answers; 2]; 3],
 }
 
+static SOUND: LazyLock<Sound> = LazyLock::new(Sound::new);
+
 impl Sound {
     const STATES: [State; 3] = [State::Closed, State::Killed, State::Checkpoint];
 
@@ -150,11 +154,65 @@ impl Sound {
         wrong.collect()
     }
 
-    fn check_all(&self, cases: &[Case]) {
+    /// Returns an archive of the data, as a second process makes it.
+    fn archive(&self, state: State) -> Archive {
+        let disk = disk_of(self.files(state));
+        let store = program::options(&disk).open_read_only("/home/data").unwrap();
+        let config = ArchiveConfig::default().interval(None);
+        store.archive_to(directory(&disk), config).unwrap().wait().unwrap();
+        Archive::new(directory(&disk))
+    }
+
+    /// Returns what is wrong after a repair from an archive that has everything.
+    fn check_repaired(&self, case: &Case, archive: &Archive) -> Vec<String> {
+        let disk = disk_of(&self.damaged(case).unwrap());
+        let repair = Repair::from_archive(archive).options(program::options(&disk));
+        let before = disk.content_hash();
+        let plan = repair.plan("/home/data").unwrap();
+        assert_eq!(disk.content_hash(), before, "a plan changes nothing");
+        let reports = [plan, repair.execute("/home/data").unwrap()];
+        let mut wrong =
+            Vec::from_iter(reports.iter().filter(|it| !it.is_complete()).map(|it| format!("{it:?}")));
+        let right = &self.answers[case.state as usize][0].0;
+        for (question, answer) in ask(&disk, false).unwrap().0 {
+            if answer.as_ref().ok() != right[&question].as_ref().ok() {
+                wrong.push(format!("{question}: {answer:?}"));
+            }
+        }
+        wrong
+    }
+
+    /// Returns what is wrong after the damage was given up.
+    fn check_given_up(&self, case: &Case) -> Vec<String> {
+        let disk = disk_of(&self.damaged(case).unwrap());
+        let report = Repair::default()
+            .accept_loss(true)
+            .options(program::options(&disk))
+            .execute("/home/data")
+            .unwrap();
+        let mut wrong = Vec::from_iter(report.remaining.iter().map(|finding| finding.to_string()));
+        let is_listed = |offset| {
+            report.lost.iter().any(|loss| loss.topic == "payments" && loss.offsets.contains(&offset))
+        };
+        let (answers, right) = (ask(&disk, true).unwrap().0, &self.answers[case.state as usize][1].0);
+        for offset in 0..47 {
+            let question = format!("payments: offset {offset:02}");
+            let answer = answers[&question].as_deref().ok();
+            if answer != right[&question].as_deref().ok() && !(answer == Some("None") && is_listed(offset)) {
+                wrong.push(format!("{question}: {:?} after {report:?}", answers[&question]));
+            }
+        }
+        let failed =
+            answers.iter().filter(|(question, answer)| question.ends_with("all records") && answer.is_err());
+        wrong.extend(failed.map(|(question, answer)| format!("{question}: {answer:?}")));
+        wrong
+    }
+
+    fn check_all(&self, cases: &[Case], check: impl Fn(&Case) -> Vec<String> + Sync) {
         let wrong = Mutex::new(Vec::new());
         in_parallel(cases.len(), |case| {
             let case = &cases[case];
-            let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| self.check(case)));
+            let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| check(case)));
             let found = found.unwrap_or_else(|_| vec!["it panics".to_owned()]);
             if let Some(first) = found.first() {
                 let text = format!("{case:?}, {} answers: {first}", found.len());
@@ -205,7 +263,7 @@ fn after_any_damage_every_answer_is_right_or_an_error() {
     use Damage::{Cut, Flipped, Missing, Older};
     use State::{Checkpoint, Closed, Killed};
 
-    let sound = Sound::new();
+    let sound = &*SOUND;
     for file in Sound::STATES.iter().flat_map(|state| sound.files(*state).keys()) {
         assert!(!lost_with(file).is_empty());
     }
@@ -237,5 +295,27 @@ fn after_any_damage_every_answer_is_right_or_an_error() {
     let (mut random, count) = (Random(seed()), if soak() { 5_000 } else { cases(0, 100) });
     let mut all = sample(fixed, 4);
     all.extend((0..count).map(|_| sound.random_case(&mut random)));
-    sound.check_all(&all);
+    sound.check_all(&all, |case| sound.check(case));
+}
+
+/// Returns random damage to the files of the data for which `is_wanted` returns true.
+fn damage_of_data(count: usize, is_wanted: impl Fn(&Case) -> bool) -> Vec<Case> {
+    let mut random = Random(seed());
+    let all = std::iter::repeat_with(|| SOUND.random_case(&mut random));
+    all.filter(|case| case.file.starts_with("data/") && is_wanted(case)).take(count).collect()
+}
+
+#[test]
+fn after_any_damage_a_repair_from_an_archive_gives_every_answer_back() {
+    let states = cases(&Sound::STATES[..1], &Sound::STATES[..2]);
+    let archives = Vec::from_iter(states.iter().map(|state| SOUND.archive(*state)));
+    let all = damage_of_data(if soak() { 1_000 } else { cases(2, 4) }, |case| states.contains(&case.state));
+    SOUND.check_all(&all, |case| SOUND.check_repaired(case, &archives[case.state as usize]));
+}
+
+#[test]
+fn an_accepted_loss_shows_no_aborted_record_and_hides_only_what_it_lists() {
+    let is_wanted = |case: &Case| case.state == State::Closed && case.file.ends_with(".log");
+    let all = damage_of_data(if soak() { 500 } else { cases(2, 4) }, is_wanted);
+    SOUND.check_all(&all, |case| SOUND.check_given_up(case));
 }

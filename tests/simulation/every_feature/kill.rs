@@ -15,7 +15,7 @@ fn count(store: &Store, topic: &str) -> usize {
     scans.map(|records| records.unwrap().iter().count()).sum()
 }
 
-fn check(disk: &SimDisk) {
+pub(super) fn check(disk: &SimDisk) {
     for read_only in [true, false] {
         let mut answers = ask(disk, read_only).unwrap().0;
         // The log may end before these.

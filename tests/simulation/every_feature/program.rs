@@ -144,7 +144,7 @@ pub(super) struct Left {
 }
 
 /// Runs the program twice. Also returns the files after each run.
-fn earlier_runs() -> Result<(SimDisk, Vec<Files>)> {
+pub(super) fn earlier_runs() -> Result<(SimDisk, Vec<Files>)> {
     let disk = SimDisk::new(7);
     let mut earlier = Vec::new();
     for run in 0..2 {
@@ -183,7 +183,12 @@ pub(super) fn run() -> Result<Left> {
     Ok(Left { closed: files_of(&disk, "/home"), killed, checkpoint, earlier })
 }
 
-fn work(home: &Home, run: i64) -> Result<()> {
+pub(super) fn work(home: &Home, run: i64) -> Result<()> {
+    work_in_steps(home, run, &mut || ())
+}
+
+/// Calls `pause` between the features, while nothing else happens in the store.
+pub(super) fn work_in_steps(home: &Home, run: i64, pause: &mut dyn FnMut()) -> Result<()> {
     let store = &home.store;
     let small = || TopicConfig::keep_all().segment_bytes(1_000).index_interval_bytes(200);
     store.open_topic("payments", small().index_keys(true))?;
@@ -193,10 +198,12 @@ fn work(home: &Home, run: i64) -> Result<()> {
     store.open_topic("visits", TopicConfig::keep_all().partitions(2))?;
     store.open_topic("popular", TopicConfig::keep_all())?;
 
-    transactions(store, run)?;
+    transactions(store, run, pause)?;
     records(store, run)?;
+    pause();
     for name in EVENT_STORES {
         events(store, name, run)?;
+        pause();
     }
     if run == 1 {
         home.keys.forget("cyd")?;
@@ -212,7 +219,7 @@ fn pay(txn: &Transaction, customer: &str, value: &str) -> Result<()> {
 }
 
 /// Transactions that overlap, reach over segments, and use their ids again.
-fn transactions(store: &Store, run: i64) -> Result<()> {
+fn transactions(store: &Store, run: i64, pause: &mut dyn FnMut()) -> Result<()> {
     let producer = store.producer()?;
     let long = producer.begin()?;
     pay(&long, "dan", &format!("long {run}"))?;
@@ -222,6 +229,7 @@ fn transactions(store: &Store, run: i64) -> Result<()> {
         pay(&txn, CUSTOMERS[n % 3], &value)?;
         if is_aborted { txn.abort() } else { txn.commit() }?;
     }
+    pause();
     if run == 1 { long.commit() } else { long.abort() }
 }
 

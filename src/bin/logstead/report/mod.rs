@@ -4,11 +4,16 @@
 mod chart;
 mod page;
 
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use logstead::archive::{Archive, Round};
 use logstead::inspect::without_values;
 use logstead::{GroupLag, IsolationLevel, Partition, RetentionReport, Store, Topic, TransactionDescription};
 use serde_json::{Value, json};
 
 use crate::Common;
+use crate::archive::round_json;
 use crate::decode::{Decoder, Decoding};
 use crate::failure::{Done, Failure};
 use crate::groups::lag_json;
@@ -17,6 +22,7 @@ use crate::owners::{Owner, Owners};
 use crate::settings::{ENCRYPTED, Settings};
 use crate::topics::{bytes_of, present_partitions, segments_json};
 use crate::transactions::transaction_json;
+use crate::when::now_ms;
 use chart::Sample;
 
 /// Write an HTML page that shows the store: topics, event stores, applications, groups and open transactions
@@ -34,6 +40,9 @@ pub(crate) struct Report {
     /// Leave out the keys and values of the newest records
     #[arg(long)]
     no_records: bool,
+    /// Show the age of this archive, and how much it lacks
+    #[arg(long, value_name = "DIR")]
+    archive: Option<PathBuf>,
 }
 
 /// The number of topics that are listed at once. The smaller ones are folded away.
@@ -41,12 +50,43 @@ const LISTED: usize = 100;
 /// How many records of a topic are shown.
 const NEWEST: usize = 5;
 
+#[derive(Default)]
 struct Facts {
     /// The largest first.
     topics: Vec<TopicView>,
     groups: Vec<GroupView>,
     transactions: Vec<TransactionDescription>,
+    archive: Option<ArchiveView>,
     problems: Vec<String>,
+}
+
+struct ArchiveView {
+    location: String,
+    round: Round,
+    age_ms: i64,
+    /// How many offsets of the store are newer than the round.
+    lacks: u64,
+}
+
+impl ArchiveView {
+    fn new(store: &Store, archive: &Archive) -> logstead::Result<ArchiveView> {
+        let (round, mut lacks) = (archive.latest()?, 0);
+        let archived = archive.partitions(round.number)?.into_iter();
+        let ends: BTreeMap<_, _> = archived.map(|it| ((it.topic, it.partition), it.offsets.end)).collect();
+        for partition in store.topics().iter().flat_map(present_partitions) {
+            let partition = partition?;
+            let archived = ends.get(&(partition.topic().name().to_owned(), partition.number()));
+            let from = partition.try_log_start_offset()?.max(archived.copied().unwrap_or(0));
+            lacks += u64::try_from(partition.try_high_watermark()? - from).unwrap_or(0);
+        }
+        let age_ms = now_ms().saturating_sub(round.time_ms);
+        Ok(ArchiveView { location: archive.location().to_owned(), round, age_ms, lacks })
+    }
+
+    fn json(&self) -> Value {
+        let ArchiveView { location, round, age_ms, lacks } = self;
+        json!({ "location": location, "latest": round_json(round), "age_ms": age_ms, "lacking_offsets": lacks })
+    }
 }
 
 struct TopicView {
@@ -103,6 +143,7 @@ impl Facts {
         json!({
             "topics": topics.collect::<Vec<_>>(), "groups": groups.collect::<Vec<_>>(), "problems": self.problems,
             "transactions": self.transactions.iter().map(transaction_json).collect::<Vec<_>>(),
+            "archive": self.archive.as_ref().map(ArchiveView::json),
         })
     }
 }
@@ -110,8 +151,11 @@ impl Facts {
 impl Report {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
-        let mut facts =
-            Facts { topics: Vec::new(), groups: Vec::new(), transactions: Vec::new(), problems: Vec::new() };
+        let mut facts = Facts::default();
+        if let Some(place) = &self.archive {
+            let archive = common.for_archives()?.archive(place)?;
+            facts.archive = facts.ok(ArchiveView::new(&store, &archive));
+        }
         facts.topics = self.topics(&store, &mut facts, !common.json);
         for name in facts.ok(store.group_names()).unwrap_or_default() {
             let lag = facts.ok(store.group(&name).lag());

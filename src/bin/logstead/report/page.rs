@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
+use std::time::Duration;
 
+use indicatif::HumanDuration;
 use logstead::{Fate, PartitionRetention};
 
 use super::chart::{Axis, svg};
-use super::{Facts, GroupView, LISTED, TopicView};
+use super::{ArchiveView, Facts, GroupView, LISTED, TopicView};
 use crate::groups::{lag_cells, topics_of, total};
 use crate::output::{self, count, or_dash, size};
 use crate::owners::Owner;
@@ -38,6 +40,7 @@ pub(super) fn write(dir: &Path, facts: &Facts, is_verified: bool) -> String {
     });
     let mut page = Page { html: String::new(), facts, times: Times::local(), scale };
     page.top(dir, is_verified);
+    page.archive();
     page.transactions();
     page.topics();
     let owners: BTreeSet<&Owner> = facts.topics.iter().map(|view| &view.owner).collect();
@@ -88,6 +91,21 @@ impl<'f> Page<'f> {
         } else if is_verified {
             *page += "<p class=\"soft\">Every byte was read: nothing is damaged.</p>\n";
         }
+    }
+
+    fn archive(&mut self) {
+        let Some(ArchiveView { location, round, age_ms, lacks }) = &self.facts.archive else { return };
+        let age = HumanDuration(Duration::from_millis(u64::try_from(*age_ms).unwrap_or(0)));
+        let lacks = match lacks {
+            0 => "It has all records.".to_owned(),
+            lacks => format!("It lacks the newest {} offsets.", count(*lacks)),
+        };
+        let (location, number, time) = (html(location), round.number, self.times.show_seconds(round.time_ms));
+        let _ = writeln!(
+            self.html,
+            "<h2>Archive</h2>\n<div class=\"card\"><b>{location}</b><p>Round {number} of {time} is {age} old. \
+             {lacks}</p></div>"
+        );
     }
 
     fn transactions(&mut self) {

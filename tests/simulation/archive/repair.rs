@@ -1,0 +1,133 @@
+//! A repair puts back what a backup has, keeps what is newer, and gives up records only on request.
+
+use logstead::archive::{Repair, RepairReport, Restore};
+use logstead::{ErrorKind, FaultKind, FaultOp};
+
+use super::support::{DATA, Site, append, append_numbered, assert_same, numbered, on_request};
+use crate::common::{cases, sample, seed};
+
+/// A closed store with 40 records in four segments. The archive and the checkpoint have the first 25.
+fn partly_saved() -> Site {
+    let site = Site::new();
+    site.disk.set_hard_links(false);
+    let (store, archiver) = site.archived(on_request());
+    append_numbered(&store, 0..25);
+    store.checkpoint("/copy").unwrap();
+    archiver.stop().unwrap();
+    append_numbered(&store, 25..40);
+    store.close().unwrap();
+    site
+}
+
+fn lost(report: &RepairReport) -> Vec<(i64, i64)> {
+    report.lost.iter().map(|loss| (loss.offsets.start, loss.offsets.end)).collect()
+}
+
+#[test]
+fn damaged_bytes_come_back_from_an_archive_or_a_checkpoint_and_newer_records_stay() {
+    let sound = partly_saved();
+    for from_archive in [true, false] {
+        let first = sound.files(DATA, ".log").remove(0);
+        let site = sound.without(|path| *path == first);
+        site.rot("record number 023");
+        site.disk.make_unreadable(&site.files(DATA, ".log")[0]).unwrap();
+        let repair = if from_archive {
+            site.repair()
+        } else {
+            Repair::from_checkpoint("/copy").options(site.options())
+        };
+        let report = repair.execute(DATA).unwrap();
+        assert!(report.is_complete() && report.repaired.len() == 3, "{report:?}");
+        assert_same(&site.contents(), &sound.contents());
+        assert_eq!(repair.execute(DATA).unwrap(), RepairReport::default());
+    }
+}
+
+#[test]
+fn what_no_source_has_is_listed_and_given_up_only_on_request() {
+    for (damaged, kept) in [(&[3, 31][..], [0..31, 32..40]), (&[39], [0..39, 0..0])] {
+        let site = partly_saved();
+        damaged.iter().for_each(|n| site.rot(&format!("record number {n:03}")));
+        let offsets = [(kept[0].end.into(), i64::from(kept[0].end) + 1)];
+        for report in [site.repair().plan(DATA).unwrap(), site.repair().execute(DATA).unwrap()] {
+            assert!(lost(&report) == offsets && !report.remaining.is_empty(), "{report:?}");
+        }
+        let report = site.repair().accept_loss(true).execute(DATA).unwrap();
+        assert!(lost(&report) == offsets && report.remaining.is_empty(), "{report:?}");
+        assert_eq!(site.values(), kept.map(numbered).concat());
+        assert_eq!(site.files(DATA, "-0").len(), 1, "the damaged file is kept");
+        let (store, archiver) = site.archived(on_request());
+        append(&store, "t", "later");
+        assert_eq!(store.topic("t").unwrap().partition(0).unwrap().log_end_offset(), 41);
+        archiver.wait().unwrap();
+        assert_same(&site.restore(Restore::latest()).unwrap().contents(), &site.contents());
+    }
+}
+
+#[test]
+fn a_lost_directory_comes_back_as_far_as_the_backup_reaches_and_no_offset_is_used_again() {
+    let sound = partly_saved();
+    let site = sound.without(|path| path.starts_with("/data/t-0"));
+    assert_eq!(lost(&site.repair().accept_loss(true).execute(DATA).unwrap()), [(25, 40)]);
+    assert_eq!(site.values(), numbered(0..25));
+    assert_eq!(site.open().topic("t").unwrap().partition(0).unwrap().log_end_offset(), 40);
+
+    // After a crash, the partition may have been longer than any other file says.
+    let site = sound.without(|path| path.starts_with("/data/t-0") || path.ends_with(".kafka_cleanshutdown"));
+    assert_eq!(lost(&site.repair().execute(DATA).unwrap()), [(25, i64::MAX)]);
+    assert!(site.files("/data/t-0", "").is_empty());
+}
+
+#[test]
+fn the_settings_of_topics_come_back() {
+    let sound = partly_saved();
+    let site = sound.without(|path| path.ends_with("data/logstead-topics"));
+    assert!(Repair::default().options(site.options()).execute(DATA).unwrap_err().is_corrupt());
+    assert!(site.repair().execute(DATA).unwrap().is_complete());
+    assert_same(&site.contents(), &sound.contents());
+}
+
+#[test]
+fn a_backup_with_another_history_is_not_used() {
+    let site = Site::new();
+    site.open().close().unwrap();
+    let other = site.with(site.disk.kill());
+    let (store, _) = other.archived(on_request());
+    append_numbered(&store, 100..105);
+    store.close().unwrap();
+    append_numbered(&site.open(), 0..5);
+    site.rot("record number 002");
+    let report = other.repair().options(site.options()).execute(DATA).unwrap();
+    assert!(lost(&report) == [(2, 3)] && report.remaining[0].why.contains("other records"), "{report:?}");
+}
+
+#[test]
+fn an_open_store_is_not_repaired() {
+    let site = partly_saved();
+    let _store = site.open();
+    assert!(matches!(site.repair().execute(DATA).unwrap_err().kind(), ErrorKind::Locked { .. }));
+    assert!(matches!(site.repair().execute("/nowhere").unwrap_err().kind(), ErrorKind::NotAStore { .. }));
+}
+
+#[test]
+fn a_repair_that_a_crash_or_a_full_disk_has_interrupted_can_be_repeated() {
+    let (site, seed) = (partly_saved(), seed());
+    ["record number 003", "record number 031"].iter().for_each(|value| site.rot(value));
+    let mut interrupted = Vec::new();
+    for nth in sample(1..12, 4) {
+        let full = site.with(site.disk.kill());
+        full.disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let _ = full.repair().accept_loss(true).execute(DATA);
+        interrupted.push(full.disk.kill());
+    }
+    site.disk.record_states(true);
+    site.repair().accept_loss(true).execute(DATA).unwrap();
+    interrupted.extend(
+        sample(site.disk.crash_points(), 15).iter().flat_map(|moment| moment.states(cases(1, 3), seed)),
+    );
+    for site in interrupted.into_iter().map(|disk| site.with(disk)) {
+        let report = site.repair().accept_loss(true).execute(DATA).unwrap();
+        assert!(report.remaining.is_empty(), "{report:?}");
+        assert_eq!(site.values(), [0..31, 32..40].map(numbered).concat());
+    }
+}

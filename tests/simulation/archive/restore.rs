@@ -1,0 +1,120 @@
+//! A restore gives the right store or an error, and overwrites nothing.
+
+use logstead::archive::Restore;
+use logstead::{ErrorKind, ProducerConfig, Record, SimDisk};
+
+use super::support::{DATA, Site, append_numbered, assert_same, numbered, on_request};
+use crate::common::{Random, cases, sample, seed};
+
+/// A closed store whose last round builds on two others.
+fn three_rounds() -> Site {
+    let site = Site::new();
+    let (store, archiver) = site.archived(on_request());
+    for numbers in [0..12, 12..15, 15..24] {
+        append_numbered(&store, numbers);
+        archiver.wait().unwrap();
+    }
+    store.close().unwrap();
+    site
+}
+
+#[test]
+fn a_damaged_cut_or_missing_object_is_named_and_never_gives_a_wrong_store() {
+    let (site, mut random) = (three_rounds(), Random(seed()));
+    let last = site.files("/archive/rounds", "").pop().unwrap();
+    for path in site.files("/archive", "") {
+        let (good, name) = (site.disk.read_file(&path).unwrap(), path.file_name().unwrap().to_str().unwrap());
+        let places =
+            (0..cases(3, 30)).map(|_| random.below(good.len() as u64) as usize).chain([0, good.len() - 1]);
+        let damaged = places.flat_map(|at| {
+            let flipped = [&good[..at], &[good[at] ^ 4], &good[at + 1..]].concat();
+            [Some(flipped), Some(good[..at].to_vec())]
+        });
+        // Nothing tells that the last round has existed.
+        for bytes in damaged.chain((path != last).then_some(None)) {
+            let site = site.without(|other| *other == path || other.starts_with(DATA));
+            bytes.iter().for_each(|bytes| site.disk.write_file(&path, bytes).unwrap());
+            let error = site.archive().restore(DATA, Restore::latest().options(site.options())).unwrap_err();
+            let is_named = |error: &logstead::Error| matches!(error.kind(), ErrorKind::ArchiveDamaged { object, .. } if object.ends_with(name));
+            assert!(is_named(&error), "{path:?}: {error}");
+            assert!(site.archive().verify(|_, _| ()).unwrap().iter().any(is_named), "{path:?}");
+            assert!(site.options().open_read_only(DATA).is_err());
+        }
+    }
+}
+
+#[test]
+fn an_archiver_that_cannot_read_the_last_round_sends_everything_again() {
+    let site = three_rounds();
+    for lost in site.files("/archive/rounds", "") {
+        let site = site.with(site.disk.kill());
+        site.disk.rot(&lost, 20, 1).unwrap();
+        assert_eq!(site.archived(on_request()).1.prune().unwrap().number, 4);
+        assert_eq!(site.restore(Restore::latest()).unwrap().values(), numbered(0..24));
+    }
+}
+
+#[test]
+fn a_newer_format_is_refused_and_not_taken_for_damage() {
+    let (site, path) = (three_rounds(), "/archive/rounds/00000000000000000003");
+    let mut bytes = site.disk.read_file(path).unwrap();
+    bytes[11] = 2;
+    let sum = crc32fast::hash(&bytes[..69]);
+    bytes[69..73].copy_from_slice(&sum.to_be_bytes());
+    site.disk.write_file(path, bytes).unwrap();
+    let started = site.open().archive_to(super::support::directory(&site.disk), on_request());
+    for error in [site.archive().latest().unwrap_err(), started.unwrap_err()] {
+        assert!(error.to_string().contains("has the format 2; use a newer version"), "{error}");
+    }
+}
+
+#[test]
+fn a_restore_overwrites_neither_a_store_nor_a_checkpoint_nor_other_files() {
+    let site = three_rounds();
+    site.open().checkpoint("/copy").unwrap();
+    site.disk.write_file("/home/notes.txt", "mine").unwrap();
+    let before = site.disk.content_hash();
+    for dir in [DATA, "/copy", "/home", "/archive"] {
+        let error = site.archive().restore(dir, Restore::latest().options(site.options())).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::RestoreRefused { .. }), "{error}");
+    }
+    for what in [Restore::round(9), Restore::latest().topic("other")] {
+        let error = site.archive().restore("/new", what.options(site.options())).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::ArchiveRefused { .. }), "{error}");
+    }
+    assert_eq!(site.disk.content_hash(), before);
+}
+
+#[test]
+fn an_interrupted_restore_leaves_no_part_of_a_store_and_can_be_repeated() {
+    let (site, seed) = (three_rounds(), seed());
+    let (target, whole) = (site.with(SimDisk::new(seed)), site.contents());
+    target.disk.record_states(true);
+    site.archive().restore(DATA, Restore::latest().options(target.options())).unwrap();
+    let moments = target.disk.crash_points();
+    for moment in sample(&moments, 10) {
+        for crashed in moment.states(cases(1, 3), seed).map(|disk| site.with(disk)) {
+            let has_topics =
+                crashed.options().open_read_only(DATA).is_ok_and(|store| !store.topics().is_empty());
+            if !has_topics {
+                assert!(moment.op() < moments.last().unwrap().op(), "a finished restore is durable");
+                site.archive().restore(DATA, Restore::latest().options(crashed.options())).unwrap();
+            }
+            assert_same(&crashed.contents(), &whole);
+        }
+    }
+}
+
+#[test]
+fn a_named_producer_continues_in_a_restored_store_although_its_records_are_deleted() {
+    let site = Site::new();
+    let (store, archiver) = site.archived(on_request());
+    let named = ProducerConfig::default().producer_name("import");
+    store.producer_with(named.clone()).unwrap().send(Record::to("t").value("first")).unwrap().wait().unwrap();
+    append_numbered(&store, 0..40);
+    store.delete_records("t", 0, 17).unwrap();
+    archiver.wait().unwrap();
+    let restored = site.restore(Restore::latest()).unwrap();
+    assert_eq!(restored.values(), numbered(16..40));
+    assert_eq!(restored.open().producer_with(named).unwrap().last_offset("t", 0).unwrap(), Some(0));
+}
