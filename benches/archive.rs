@@ -1,3 +1,174 @@
-//! Benchmarks of archive.
+//! An archive in a directory on the same device as the store.
+//!
+//! - `puts`: the puts and the time of a round in a store with 1,000 partitions, if none or one of them has changed.
+//! - `appends`: durable appends of 100 bytes beside an archiver with the default settings, and without one.
+//! - `restore`: a restore, compared with copying and syncing the files of the store. Both read from the page cache.
+//! - `memory`: the most memory that a first round and a restore add to the heap, for two sizes of the store.
+#![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the baseline accesses files directly"
+)]
 
-fn main() {}
+#[path = "support/heap.rs"]
+mod heap;
+mod support;
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use logstead::archive::{Archive, ArchiveConfig, Directory, Objects, Restore};
+use logstead::{Acks, Record, TopicConfig};
+use support::{Bench, MIB, Payload, Side, page_cache, plain, rate};
+
+#[global_allocator]
+static HEAP: heap::Counting = heap::Counting;
+
+struct Counted(Directory, AtomicU64);
+
+impl Objects for Counted {
+    fn location(&self) -> String {
+        self.0.location()
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.0.put_new(name, bytes)
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
+        self.0.get(name, range)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        self.0.list(folder)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        self.0.delete(name)
+    }
+}
+
+fn append(bench: &Bench, partition: i32) {
+    let record = Record::to(&bench.topic).value(&[7; 100]);
+    bench.topic.partition(partition).unwrap().append([record], None, Acks::All).unwrap();
+}
+
+fn puts() {
+    let bench = Bench::new(TopicConfig::default().partitions(1_000));
+    let objects = Arc::new(Counted(Directory::new(bench.beside("archive")), AtomicU64::new(0)));
+    let archiver =
+        bench.store.archive_to(Arc::clone(&objects), ArchiveConfig::default().interval(None)).unwrap();
+    archiver.wait().unwrap();
+    for changed in [0, 1] {
+        let (before, mut times) = (objects.1.load(Ordering::Relaxed), Vec::new());
+        for partition in 0..9 {
+            (0..changed).for_each(|_| append(&bench, partition));
+            let start = Instant::now();
+            archiver.wait().unwrap();
+            times.push(start.elapsed().as_secs_f64() * 1e3);
+        }
+        let puts = (objects.1.load(Ordering::Relaxed) - before) as f64 / times.len() as f64;
+        let ms = support::median(times).median;
+        println!(
+            "archive/puts: {changed} of 1,000 partitions changed: {puts} puts and {ms:.1} ms for a round"
+        );
+    }
+}
+
+fn appends() {
+    // Each run has at least one round with its bytes.
+    let time = Duration::from_millis(if support::is_quick() { 1_100 } else { 2_100 });
+    let run = |is_archived: bool| {
+        let bench = Bench::new(TopicConfig::default());
+        let start_archiver =
+            || bench.store.archive_to(Directory::new(bench.beside("archive")), ArchiveConfig::default());
+        let _archiver = is_archived.then(|| start_archiver().unwrap());
+        let (start, mut count) = (Instant::now(), 0);
+        while start.elapsed() < time {
+            append(&bench, 0);
+            count += 1;
+        }
+        rate(count, start.elapsed())
+    };
+    let sides =
+        vec![Side::new("beside an archiver", || run(true)), Side::new("the same without one", || run(false))];
+    support::print_ratios("archive/appends", "appends/s", 1.0, sides);
+}
+
+/// Runs some work, and returns the most MiB that it has added to the heap.
+fn peak_mib(work: impl FnOnce()) -> f64 {
+    let (before, is_done) = (heap::held(), AtomicBool::new(false));
+    let sample = || {
+        let mut most = before;
+        while !is_done.load(Ordering::Relaxed) {
+            most = most.max(heap::held());
+            std::thread::sleep(Duration::from_micros(100));
+        }
+        (most - before) as f64 / MIB as f64
+    };
+    std::thread::scope(|scope| {
+        let sampler = scope.spawn(sample);
+        work();
+        is_done.store(true, Ordering::Relaxed);
+        sampler.join().unwrap()
+    })
+}
+
+fn copy_and_sync(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let target = to.join(entry.file_name());
+        if entry.file_type().unwrap().is_dir() {
+            copy_and_sync(&entry.path(), &target);
+        } else {
+            fs::copy(entry.path(), &target).unwrap();
+            fs::OpenOptions::new().write(true).open(&target).unwrap().sync_data().unwrap();
+        }
+    }
+}
+
+/// Archives a store of this size and restores it.
+fn restore(bytes: u64, is_timed: bool) {
+    let config = page_cache().segment_bytes(64 * MIB);
+    let bench = Bench::filled(config, plain(Acks::Leader), &Payload::incompressible(1_024), bytes);
+    let (place, target) = (Directory::new(bench.beside("archive")), bench.beside("restored"));
+    let archiver = bench.store.archive_to(place.clone(), ArchiveConfig::default().interval(None)).unwrap();
+    let restore = || drop(Archive::new(place.clone()).restore(&target, Restore::latest()).unwrap());
+    let (round, restoring) = (peak_mib(|| assert!(archiver.wait().is_ok())), peak_mib(restore));
+    println!(
+        "archive/memory: {} MiB of records: {round:.1} MiB for the round, {restoring:.1} MiB for the restore",
+        bytes / MIB
+    );
+    let timed = |work: &dyn Fn()| {
+        fs::remove_dir_all(&target).unwrap();
+        let start = Instant::now();
+        work();
+        rate(bytes, start.elapsed())
+    };
+    if is_timed {
+        let sides = vec![
+            Side::new("ours", || timed(&restore)),
+            Side::new("copying and syncing the files", || timed(&|| copy_and_sync(&bench.path(), &target))),
+        ];
+        support::print_ratios("archive/restore", "MiB/s", MIB as f64, sides);
+    }
+}
+
+fn main() {
+    if support::wants("archive/puts") {
+        puts();
+    }
+    appends();
+    if support::wants("archive/memory") {
+        restore(64 * MIB, false);
+    }
+    if support::wants("archive/memory") || support::wants("archive/restore") {
+        restore(if support::is_quick() { 128 } else { 512 } * MIB, true);
+    }
+}

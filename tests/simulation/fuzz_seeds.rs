@@ -53,3 +53,8 @@ fn producers() {
 fn committed_offsets() {
     each_seed("offsets", logstead::fuzzing::offsets);
 }
+
+#[test]
+fn rounds_of_archives() {
+    each_seed("archive", logstead::fuzzing::archive);
+}

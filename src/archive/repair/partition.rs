@@ -279,6 +279,8 @@ impl PartitionRepair<'_> {
                 _ if range_of(&name).is_some() => {
                     self.report.note(finding.file.clone(), 0, "it is built again")
                 }
+                // These are written from the survey. They can be right, and only contradict a missing segment.
+                _ if topic_id.is_some() && [LEADER_EPOCHS, start::FILE_NAME].contains(&name.as_ref()) => {}
                 _ if finding.file == dir => {}
                 _ => self.report.remaining.push(finding.clone()),
             }

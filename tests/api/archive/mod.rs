@@ -1,1 +1,78 @@
-//! Tests of archive.
+//! Archives in real directories: one that an earlier version wrote, and one of a broker's directory.
+//!
+//! `tests/fixtures/archive-1` has the format 1. It is never replaced: a new format gets a new fixture beside it.
+
+use std::path::Path;
+
+use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
+use logstead::{IsolationLevel, ProducerConfig, Record, Store};
+
+use crate::common::copy_dir;
+
+fn values(store: &Store, topic: &str) -> Vec<String> {
+    let partition =
+        store.topic(topic).unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted);
+    let mut all = Vec::new();
+    for records in partition.scan(partition.log_start_offset()) {
+        all.extend(
+            records.unwrap().iter().map(|it| String::from_utf8_lossy(it.value().unwrap()).into_owned()),
+        );
+    }
+    all
+}
+
+#[test]
+fn an_archive_of_format_1_is_restored_and_continued() {
+    let home = tempfile::tempdir().unwrap();
+    copy_dir(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/archive-1"),
+        &home.path().join("archive"),
+    );
+    let place = Directory::new(home.path().join("archive"));
+    let archive = Archive::new(place.clone());
+    let times = Vec::from_iter(archive.history().unwrap().rounds.iter().map(|round| round.time_ms));
+    assert_eq!(times, [1, 2, 3, 4, 5].map(|n| 1_800_000_000_000 + n * 1_000));
+    let restored = |name: &str, what| {
+        archive.restore(home.path().join(name), what).unwrap();
+        Store::open(home.path().join(name)).unwrap()
+    };
+    let orders = |numbers: &[u32]| Vec::from_iter(numbers.iter().map(|n| format!("order {n}")));
+
+    let early = restored("early", Restore::at_ms(times[1]));
+    assert_eq!((values(&early, "orders"), values(&early, "prices").len()), (orders(&[0, 2, 3, 5]), 6));
+    assert_eq!(values(&early, "gone"), ["soon"]);
+    let store = restored("latest", Restore::latest());
+    assert_eq!(values(&store, "orders"), orders(&[8, 9, 11, 12, 14]));
+    assert_eq!(values(&store, "prices"), ["price 10", "price 11", "price 12", "price 13", "price 14"]);
+    assert_eq!(store.group("billing").committed().unwrap()[0].1.offset, 4);
+    let import = store.producer_with(ProducerConfig::default().producer_name("import")).unwrap();
+    assert!(import.last_offset("prices", 0).unwrap() == Some(14) && store.topic("gone").is_err());
+
+    import.send(Record::to("orders").value("order 15")).unwrap().wait().unwrap();
+    assert_eq!(
+        store.archive_to(place, ArchiveConfig::default().take_over(true)).unwrap().stop().unwrap().number,
+        6
+    );
+    assert_eq!(values(&restored("continued", Restore::latest()), "orders"), orders(&[8, 9, 11, 12, 14, 15]));
+}
+
+#[test]
+fn topics_without_a_catalog_are_archived_restored_and_repaired_like_those_of_a_broker() {
+    let home = tempfile::tempdir().unwrap();
+    let [data, new] = ["data", "new"].map(|name| home.path().join(name));
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.1/closed"), &data);
+    ["logstead-topics", "meta.properties"]
+        .iter()
+        .for_each(|name| std::fs::remove_file(data.join(name)).unwrap());
+    let (store, place) = (Store::open(&data).unwrap(), Directory::new(home.path().join("archive")));
+    store.archive_to(place.clone(), ArchiveConfig::default()).unwrap().wait().unwrap();
+    store.close().unwrap();
+    let (archive, log) = (Archive::new(place), Path::new("orders-0").join("00000000000000000050.log"));
+    assert_eq!(archive.restore(&new, Restore::latest()).unwrap().partitions, 3);
+    assert_eq!(Store::verify(&new).unwrap(), Store::verify(&data).unwrap());
+    let mut bytes = std::fs::read(data.join(&log)).unwrap();
+    bytes[100] ^= 1;
+    std::fs::write(data.join(&log), bytes).unwrap();
+    assert!(Repair::from_archive(&archive).execute(&data).unwrap().is_complete());
+    assert_eq!(std::fs::read(data.join(&log)).unwrap(), std::fs::read(new.join(&log)).unwrap());
+}
