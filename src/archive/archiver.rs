@@ -32,9 +32,9 @@ impl Store {
     /// Starts to copy the store to an archive: what is new every second, with a history of 30 days.
     ///
     /// Each round has what a kill of the process would have left at one instant. It syncs the topics with
-    /// [`Durability::PageCache`](crate::Durability::PageCache) too. Appends never wait for the archive. If it is slow or
-    /// away, [`Stats::archives`](crate::stats::Stats::archives) shows its age and the error, and the archiver catches up
-    /// later. This also works for a store that was opened read-only, so a second process can do the archiving.
+    /// [`Durability::PageCache`](crate::Durability::PageCache) too. Appends never wait for the archive. If it is slow
+    /// or away, [`Archiver::stats`] shows its age and the error, and the archiver catches up later. This also works for
+    /// a store that was opened read-only, so a second process can do the archiving.
     ///
     /// The archiver has threads of its own, also with [`Maintenance::Manual`](crate::admin::Maintenance::Manual). It
     /// runs until the store is closed or [`Archiver::stop`] is called, even if its handle is dropped.

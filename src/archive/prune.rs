@@ -105,7 +105,7 @@ impl Pruner {
         others.try_for_each(|name| self.archive.delete(name))
     }
 
-    /// Deletes the pieces that are no newer than the oldest round, and that no full round names. Then no other one does.
+    /// Deletes the pieces that are no newer than the oldest round, and that no full round names. No other one does.
     fn collect_pieces(&mut self) -> Result<()> {
         let Some(&oldest) = self.rounds.keys().next().filter(|oldest| **oldest != self.collected) else {
             return Ok(());

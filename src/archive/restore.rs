@@ -16,13 +16,13 @@ use super::progress::{Counter, Progress};
 use super::reader::{Archive, Round};
 use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, State};
 use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::log::offset_files::{HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets};
 use crate::log::producers::names::ProducerNames;
 use crate::segment::name;
-use crate::storage::{Open, check_sum, write_new};
-use crate::store::{ClosedStore, StoreOptions};
+use crate::storage::{Open, check_sum, is_device_name, write_new};
+use crate::store::{ClosedStore, PartitionRetention, StoreOptions};
 use crate::sync::{Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog};
 use crate::txn::STATE_TOPIC;
@@ -120,8 +120,8 @@ impl Archive {
     /// If this is interrupted, the directory cannot be opened. Call it again.
     ///
     /// # Errors
-    /// - [`ErrorKind::RestoreRefused`](crate::ErrorKind::RestoreRefused) if the directory contains something else
-    /// - [`ErrorKind::ArchiveRefused`](crate::ErrorKind::ArchiveRefused) if there is no such round or topic
+    /// - [`ErrorKind::RestoreRefused`] if the directory contains something else
+    /// - [`ErrorKind::ArchiveRefused`] if there is no such round or topic
     /// - the errors of [`Archive::latest`] and of the disk
     pub fn restore(&self, dir: impl AsRef<Path>, what: Restore) -> Result<RestoreReport> {
         let header = match what.point {
@@ -131,6 +131,13 @@ impl Archive {
         }?;
         let target = ClosedStore::new(&what.options, dir.as_ref())?;
         let (state, catalog) = self.select(&header, &what, &target.root)?;
+        if target.storage.has_windows_rules()
+            && let Some(id) = state.partitions.keys().find(|id| is_device_name(&id.to_string()))
+        {
+            let why = "Windows takes the part before its first dot for the name of a device; restore the other topics \
+                       by their names, or restore on another system";
+            return Err(ErrorKind::InvalidTopic { topic: id.topic.to_string(), why }.into());
+        }
         let lock = target.begin_restore()?;
         Restorer { archive: self, target: &target, state: &state }.fill(catalog, &what.progress)?;
         drop(lock);
@@ -148,7 +155,7 @@ impl Archive {
         }
         for topic in store.topics() {
             let report = store.explain_retention(topic.name())?;
-            let is_expiring = |partition: &crate::store::PartitionRetention| {
+            let is_expiring = |partition: &PartitionRetention| {
                 partition
                     .segments
                     .iter()

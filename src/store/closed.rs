@@ -88,7 +88,7 @@ impl ClosedStore {
     pub(crate) fn begin_restore(&self) -> Result<Box<dyn LockGuard>> {
         let (storage, root) = (self.storage.as_ref(), &self.root);
         let restoring = Marker { complete: false, tails: [(RESTORING.to_owned(), (0, 0))].into() };
-        let leftovers = || {
+        let leftovers = || -> Result<_> {
             let mut entries = list_root(storage, root)?;
             entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
             match entries.first() {
@@ -101,7 +101,7 @@ impl ClosedStore {
         };
         // The directory is checked before anything is written to it, including the lock file.
         match leftovers() {
-            Err(error) if crate::error::Error::is_not_found(&error) => storage.create_dir(root)?,
+            Err(error) if error.is_not_found() => storage.create_dir(root)?,
             checked => drop(checked?),
         }
         let lock = storage.lock(&root.join(LOCK))?;

@@ -4,8 +4,8 @@
 //! - The lock is taken before anything is written, and released after everything else is closed.
 //! - The marker of a clean shutdown is written last, and only if every partition was closed without an error.
 
-mod attached;
 mod archivers;
+mod attached;
 mod broker;
 mod checkpoint;
 mod closed;
@@ -54,8 +54,8 @@ use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use offset_files::OffsetFiles;
 
-pub(crate) use attached::Attachment;
 pub(crate) use archivers::{ArchivedStore, StoreArchiver};
+pub(crate) use attached::Attachment;
 pub use broker::{OpenTransaction, TransferReport};
 pub use checkpoint::Checkpoint;
 pub(crate) use checkpoint::{ChangingPartitions, Cut};
@@ -65,8 +65,8 @@ pub use maintenance::explain::{PartitionRetention, RetentionReport, SegmentReten
 pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
-pub(crate) use transactions::Deferred;
 pub use stats::{ArchiveStats, PartitionMetrics, PartitionStats, Stats, TopicStats};
+pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
 /// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything

@@ -76,7 +76,7 @@ impl Backup {
 }
 
 impl BackupSegment {
-    /// Fills `into`, which must end inside the segment. `fetched` keeps the last extent of an archive for the next call.
+    /// Fills `into`, which must end inside the segment. `fetched` keeps the last extent for the next call.
     pub(super) fn read(&self, mut into: &mut [u8], mut position: u64, fetched: &mut Fetched) -> Result<()> {
         let (archive, segment) = match &self.place {
             Place::Checkpoint(segment) => return segment.file(Open::Read)?.read_at(into, position).map(drop),

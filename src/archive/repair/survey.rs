@@ -96,17 +96,20 @@ pub(super) struct Survey<'f> {
 }
 
 impl Facts<'_> {
+    fn committed(&self) -> Option<Committed> {
+        Committed::read(self.storage, self.dir).unwrap_or_default().filter(|_| self.topic_id.is_some())
+    }
+
     /// Returns the committed end that the files of the store prove.
-    pub(super) fn own_end(&self) -> Result<Option<Offset>> {
-        let slot =
-            Committed::read(self.storage, self.dir).unwrap_or_default().filter(|_| self.topic_id.is_some());
+    fn own_end(&self) -> Option<Offset> {
+        let slot = self.committed();
         let stop = match self.is_clean && self.topic_id.is_some() {
             true => Stop::read(self.storage, self.dir, slot, self.end).unwrap_or_default(),
             false => None,
         };
         let told = slot.or(stop.map(|stop| stop.end)).map(|told| told.end_offset);
         // Unlike the offset file, that end has a checksum.
-        Ok(if stop.is_some() { told } else { self.end.max(told) })
+        if stop.is_some() { told } else { self.end.max(told) }
     }
 
     fn backup_end(&self) -> Option<Offset> {
@@ -114,8 +117,8 @@ impl Facts<'_> {
     }
 
     /// Returns true if the backup has records of which no file of the store knows.
-    pub(super) fn may_lack_end(&self) -> Result<bool> {
-        Ok(self.backup_end() > self.own_end()?.max(Some(0)))
+    pub(super) fn may_lack_end(&self) -> bool {
+        self.backup_end() > self.own_end().max(Some(0))
     }
 }
 
@@ -131,8 +134,7 @@ impl<'f> Survey<'f> {
             _ => None,
         });
         let logs: BTreeMap<Offset, u64> = logs.collect();
-        let (own_end, epochs) =
-            (facts.own_end()?, read_epochs(facts.storage, &facts.dir.join(LEADER_EPOCHS)));
+        let (own_end, epochs) = (facts.own_end(), read_epochs(facts.storage, &facts.dir.join(LEADER_EPOCHS)));
         let mut survey = Survey {
             facts,
             entries,
@@ -140,7 +142,7 @@ impl<'f> Survey<'f> {
             end: own_end.max(facts.backup_end()).unwrap_or(0),
             is_end_known: !logs.is_empty()
                 || own_end.is_some() && facts.is_clean
-                || Committed::read(facts.storage, facts.dir)?.is_some(),
+                || facts.committed().is_some(),
             cleaned: Cleaned::default(),
             is_same_compaction: false,
             epochs: epochs.unwrap_or_default(),
@@ -307,9 +309,7 @@ impl<'f> Survey<'f> {
         let first = self.segments.first().map(|first| first.base);
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
-        missing.extend(
-            Committed::read(self.facts.storage, self.facts.dir)?.map(|committed| committed.segment_base),
-        );
+        missing.extend(self.facts.committed().map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
         for backup in self.facts.backup.iter() {
             let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);

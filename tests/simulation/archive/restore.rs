@@ -1,7 +1,7 @@
 //! A restore gives the right store or an error, and overwrites nothing.
 
 use logstead::archive::Restore;
-use logstead::{ErrorKind, ProducerConfig, Record, SimDisk};
+use logstead::{ErrorKind, ProducerConfig, Record, SimDisk, TopicConfig};
 
 use super::support::{DATA, Site, append_numbered, assert_same, numbered, on_request};
 use crate::common::{Random, cases, sample, seed};
@@ -117,4 +117,16 @@ fn a_named_producer_continues_in_a_restored_store_although_its_records_are_delet
     let restored = site.restore(Restore::latest()).unwrap();
     assert_eq!(restored.values(), numbered(16..40));
     assert_eq!(restored.open().producer_with(named).unwrap().last_offset("t", 0).unwrap(), Some(0));
+}
+
+#[test]
+fn a_topic_that_windows_cannot_hold_is_refused_there_before_anything_is_written() {
+    let site = Site::new().with(SimDisk::new(1));
+    let (store, archiver) = site.archived(on_request());
+    store.create_topic("aux.log", TopicConfig::keep_all()).unwrap();
+    archiver.wait().unwrap();
+    let windows = site.with(SimDisk::windows(1));
+    let restore = |what: Restore| site.archive().restore(DATA, what.options(windows.options()));
+    assert!(matches!(restore(Restore::latest()).unwrap_err().kind(), ErrorKind::InvalidTopic { .. }));
+    assert!(windows.disk.files().is_empty() && restore(Restore::latest().topic("t")).is_ok());
 }

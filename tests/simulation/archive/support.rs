@@ -12,6 +12,8 @@ use logstead::{
     Acks, IsolationLevel, Maintenance, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig,
 };
 
+use crate::common::crash_disk;
+
 pub(crate) const DATA: &str = "/data";
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 
@@ -33,7 +35,7 @@ pub(crate) struct Site {
 
 impl Site {
     pub(crate) fn new() -> Site {
-        Site { disk: SimDisk::new(1), clock: ManualClock::new(1_800_000_000_000) }
+        Site { disk: crash_disk(1), clock: ManualClock::new(1_800_000_000_000) }
     }
 
     /// Returns a site with the same clock and another disk.
@@ -68,7 +70,7 @@ impl Site {
 
     /// Restores to another disk.
     pub(crate) fn restore(&self, what: Restore) -> logstead::Result<Site> {
-        let target = self.with(SimDisk::new(2));
+        let target = self.with(crash_disk(2));
         self.archive().restore(DATA, what.options(target.options())).map(|_| target)
     }
 
@@ -94,7 +96,7 @@ impl Site {
 
     /// Returns a copy in which the files are missing for which `is_lost` returns true.
     pub(crate) fn without(&self, is_lost: impl Fn(&PathBuf) -> bool) -> Site {
-        let copy = SimDisk::new(3);
+        let copy = crash_disk(3);
         for path in self.disk.files().into_iter().filter(|path| !is_lost(path)) {
             copy.write_file(&path, self.disk.read_file(&path).unwrap()).unwrap();
         }
