@@ -38,6 +38,7 @@ impl Error {
                 | ErrorKind::TooManyOpenFiles { .. }
                 | ErrorKind::Woken
                 | ErrorKind::Locked { .. }
+                | ErrorKind::ArchiveUnavailable { .. }
                 | ErrorKind::RemovedFromGroup { .. }
         )
     }
@@ -67,6 +68,7 @@ impl Error {
                 | ErrorKind::Damaged { .. }
                 | ErrorKind::OffsetsDamaged { .. }
                 | ErrorKind::Forged { .. }
+                | ErrorKind::ArchiveDamaged { .. }
         )
     }
 

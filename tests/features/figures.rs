@@ -356,6 +356,8 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         topic.partition(0).unwrap().append([record], None, Acks::All).unwrap();
         // The index is made by the first search.
         assert!(topic.last_of("key").unwrap().is_some());
+        let place = logstead::archive::Directory::with_options("/archive", Store::options().disk(&disk));
+        store.archive_to(place, logstead::archive::ArchiveConfig::default()).unwrap().wait().unwrap();
         store.close().unwrap();
     });
     let told = memory.0.lock().unwrap();
@@ -364,7 +366,7 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         let name = cells.get(1)?.strip_prefix('`')?.strip_suffix('`')?.strip_prefix("logstead_")?;
         let &[kind, unit, labels, meaning] = &cells[2..6] else { return None };
         assert!(meaning.len() > 5, "{name} has no meaning");
-        assert!(["partition", "store"].contains(&labels), "{name}: {labels}");
+        assert!(["partition", "store", "archive"].contains(&labels), "{name}: {labels}");
         Some((format!("logstead_{name}"), (kind, unit, labels)))
     };
     let documented: BTreeMap<_, _> = include_str!("../../docs/metrics.md").lines().filter_map(row).collect();
@@ -380,6 +382,7 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         let labels: Vec<_> = labels.iter().map(|(key, _)| key.as_str()).collect();
         let expected: &[&str] = match documented[name].2 {
             "store" => &["store"],
+            "archive" => &["store", "archive"],
             _ => &["store", "topic", "partition"],
         };
         assert_eq!(labels, expected, "{name}");
