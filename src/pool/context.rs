@@ -151,6 +151,8 @@ impl PoolContext {
             Err(panic) => {
                 // The pool stops, and the reader must not wait for this record. The next pool gets it again.
                 if let Some((task, _)) = last {
+                    // Its transaction may be committed, so the reader must not commit its offset.
+                    self.signal.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
                     self.change(|schedule| schedule.put_back(task));
                     self.state.lock().running[thread] = None;
                 }

@@ -1,13 +1,18 @@
 //! The kinds of handlers, and how each is called for the records of a task.
+//!
+//! Invariant: in a transactional pool, a note about crashes is committed only by the thread that has the records of its
+//! partition, and before their transaction. So it never moves an offset back.
 
+use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::attempt;
 use super::context::PoolContext;
 use super::exactly_once;
-use super::task::Item;
+use super::schedule::Schedule;
+use super::task::Task;
 use crate::workers::HandlerError;
-use crate::{Producer, RecordRef, Transaction};
+use crate::{OffsetAndMetadata, Producer, RecordRef, TopicPartition, Transaction};
 
 type Handled = Result<(), HandlerError>;
 type OfRecord = dyn Fn(RecordRef<'_>) -> Handled + Send + Sync;
@@ -34,33 +39,46 @@ impl Handler {
     }
 
     /// Calls the handler, and counts an attempt for each record that it gets.
-    pub(super) fn call(&self, context: &PoolContext, items: &mut [Item]) -> Result<(), Failed> {
-        let mut record = None;
-        // Unwind safety is the handler's responsibility: after a panic it is called again, for these records or for
-        // others.
-        let called = catch_unwind(AssertUnwindSafe(|| self.call_for(context, items, &mut record)));
-        let error = match called {
-            Ok(Ok(())) => return Ok(()),
-            Ok(Err(error)) => error,
-            Err(payload) => HandlerError::panicked(&*payload),
-        };
-        let tried = record.map_or(items.len(), |number| number + 1);
-        for item in &mut items[..tried] {
+    pub(super) fn call(&self, context: &PoolContext, thread: usize, task: &mut Task) -> Result<(), Failed> {
+        let record = Cell::new(None);
+        let Err(error) = caught(&|| self.call_for(context, thread, task, &record)) else { return Ok(()) };
+        let tried = record.get().map_or(task.items.len(), |number| number + 1);
+        for item in &mut task.items[..tried] {
             (item.attempts, item.crashes) = (item.attempts.saturating_add(1), 0);
         }
-        Err(Failed { error, record })
+        Err(Failed { error, record: record.get() })
     }
 
     /// `current` is the number of the record that the handler has, if it gets one at a time.
-    fn call_for(&self, context: &PoolContext, items: &[Item], current: &mut Option<usize>) -> Handled {
-        let mut each = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
-            for (number, item) in items.iter().enumerate() {
-                *current = Some(number);
-                attempt::set(item.attempts.saturating_add(1));
-                handler(item.record.record())?;
+    fn call_for(
+        &self,
+        context: &PoolContext,
+        thread: usize,
+        task: &Task,
+        current: &Cell<Option<usize>>,
+    ) -> Handled {
+        let items = &task.items;
+        // The beginning and the commit of a transaction are outside of the notes. A crash there is no fault of a
+        // record.
+        let with_notes = |call: &dyn Fn() -> Handled| {
+            if !task.needs_note {
+                return call();
             }
-            *current = None;
-            Ok(())
+            commit_notes(context, |schedule| schedule.note_begin(thread, task));
+            let handled = caught(call);
+            commit_notes(context, |schedule| schedule.note_end(thread, task));
+            handled
+        };
+        let each = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
+            with_notes(&|| {
+                for (number, item) in items.iter().enumerate() {
+                    current.set(Some(number));
+                    attempt::set(item.attempts.saturating_add(1));
+                    handler(item.record.record())?;
+                }
+                current.set(None);
+                Ok(())
+            })
         };
         match self {
             Handler::Record(handler) => each(handler),
@@ -69,8 +87,30 @@ impl Handler {
             }
             Handler::Batch(handler) => {
                 attempt::set(items.iter().map(|item| item.attempts).max().unwrap_or(0).saturating_add(1));
-                handler(&Vec::from_iter(items.iter().map(|item| item.record.record())))
+                with_notes(&|| handler(&Vec::from_iter(items.iter().map(|item| item.record.record()))))
             }
         }
+    }
+}
+
+/// Makes an error of a panic. Unwind safety is the handler's responsibility: after a panic it is called again, for
+/// these records or for others.
+fn caught(call: &dyn Fn() -> Handled) -> Handled {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|payload| Err(HandlerError::panicked(&*payload)))
+}
+
+/// Commits the offsets that `note` returns. Without them a crash is not counted, which is no reason to stop.
+pub(super) fn commit_notes(
+    context: &PoolContext,
+    note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
+) {
+    let _turn = context.committing.take();
+    let (offsets, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
+    let offsets =
+        Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
+    if let Some(Err(error)) =
+        member.filter(|_| !offsets.is_empty()).map(|member| member.commit_async(&offsets))
+    {
+        context.set_last_error(&error);
     }
 }

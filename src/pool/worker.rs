@@ -4,8 +4,6 @@
 //! - Every record that was taken gets an outcome, even if code of the user's panics. So no thread waits for
 //!   it forever.
 //! - Only a record that has failed alone is given up.
-//! - In a transactional pool, a note about crashes is committed only by the thread that has the records of its
-//!   partition, and only when it is known that their transaction is not committed. So it never moves an offset back.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -13,11 +11,10 @@ use std::time::{Duration, Instant};
 
 use super::context::{CLOCK_CHECK_INTERVAL, Failure, NextAction, Outcome, PoolContext};
 use super::exactly_once::{self, FailureKind};
-use super::handler::{Failed, Handler};
-use super::schedule::Schedule;
+use super::handler::{Failed, Handler, commit_notes};
 use super::task::Task;
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable, TurnGuard};
-use crate::{Error, ErrorKind, OffsetAndMetadata, Result, TopicPartition};
+use crate::{Error, ErrorKind, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
 const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -54,8 +51,11 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
             }
             (Failed { error: HandlerError::crashed(crashes), record: None }, FailureKind::Failed)
         } else {
-            let Err(failure) = attempt(context, thread, task, handler) else { return Outcome::Handled };
-            failure
+            let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
+            let Err(failed) = handler.call(context, thread, task) else { return Outcome::Handled };
+            let kind =
+                handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
+            (failed, kind)
         };
     let is_batch = task.items.len() > 1;
     let tries_again = !error.is_permanent() && context.config.tries_again(task.failures().saturating_add(1));
@@ -76,32 +76,6 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
     Outcome::Failed(Failure { text: error.to_string(), is_expected, panicked: error.is_panic(), next })
 }
 
-/// Calls the handler, with the notes about crashes before and after it.
-fn attempt(
-    context: &PoolContext,
-    thread: usize,
-    task: &mut Task,
-    handler: &Handler,
-) -> Result<(), (Failed, FailureKind)> {
-    let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
-    if task.needs_note {
-        commit_notes(context, |schedule| schedule.note_begin(thread, task));
-    }
-    let called = handler.call(context, &mut task.items).map_err(|failed| {
-        let kind = handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
-        (failed, kind)
-    });
-    // A transaction has committed a note without these records.
-    let may_be_committed =
-        handler.producer().is_some() && matches!(called, Ok(()) | Err((_, FailureKind::InDoubt)));
-    if task.needs_note && may_be_committed {
-        context.schedule(|schedule| schedule.note_end(thread, task));
-    } else if task.needs_note {
-        commit_notes(context, |schedule| schedule.note_end(thread, task));
-    }
-    called
-}
-
 /// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.
 fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
     let given_up = Instant::now() + SUSPECT_WAIT_MAX;
@@ -110,22 +84,6 @@ fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
         if turn.is_some() || context.is_stopping() || Instant::now() >= given_up {
             return turn;
         }
-    }
-}
-
-/// Commits the offsets that `note` returns. Without them a crash is not counted, which is no reason to stop.
-fn commit_notes(
-    context: &PoolContext,
-    note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
-) {
-    let _turn = context.committing.take();
-    let (offsets, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
-    let offsets =
-        Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
-    if let Some(Err(error)) =
-        member.filter(|_| !offsets.is_empty()).map(|member| member.commit_async(&offsets))
-    {
-        context.set_last_error(&error);
     }
 }
 

@@ -139,6 +139,29 @@ fn kills_while_a_record_waits_for_its_retry_do_not_count() {
 }
 
 #[test]
+fn kills_just_before_or_after_the_call_of_a_transactional_handler_do_not_count() {
+    for operations in [-3, 3] {
+        let mut world = with_records(1);
+        for _ in 0..6 {
+            let (disk, (sender, calls)) = (world.disk.clone(), std::sync::mpsc::channel());
+            disk.record_states(true);
+            let (pool, _) = start(&world, (Kind::Transactions, dead_letters()), move |numbers| {
+                sender.send((numbers[0], disk.op_count())).unwrap();
+                false
+            });
+            let (first, called_at) = calls.recv_timeout(PATIENCE).unwrap();
+            pool.stop().unwrap();
+            assert_eq!(first, 0, "{operations}");
+            // The transaction is beginning then, or is being committed.
+            let points = world.disk.crash_points();
+            let point = points.iter().find(|point| point.op() >= called_at.saturating_add_signed(operations));
+            world = World::on(point.unwrap().killed(1), world.clock.clone());
+        }
+        assert_eq!(world.numbers("dead"), [0; 0]);
+    }
+}
+
+#[test]
 fn without_a_dead_letter_topic_crashes_count_only_if_asked_and_stop_the_pool_once() {
     let (mut world, counting) = (with_records(1), || (Kind::Records, PoolConfig::default().crash_limit(2)));
     let plain = live(&world.killed(), (Kind::Records, PoolConfig::default()), |n| n == [5]).1.unwrap();
