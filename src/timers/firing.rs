@@ -14,7 +14,7 @@ use super::timer::{Timer, destination, partition_of};
 use crate::store::Attachment;
 use crate::{Error, ErrorKind, Record, Result, Transaction};
 
-/// Up to this many timers, and about this many bytes of values, fire together.
+/// Up to this many timers, and about this many bytes of records, fire together.
 const TIMERS_MAX: usize = 1_000;
 const BYTES_MAX: usize = 8 << 20;
 
@@ -131,13 +131,15 @@ impl<'s> Round<'s> {
     fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
         let mut by_topic: BTreeMap<String, Vec<(Entry, Timer)>> = BTreeMap::new();
         let (mut entries, mut bytes) = (entries.iter().copied(), 0);
-        while bytes < BYTES_MAX
+        // The records of a transaction that does not fit would be aborted, and take the room of the next one.
+        let bytes_max = (self.shared.room() / 4).clamp(1, BYTES_MAX);
+        while bytes < bytes_max
             && let Some(entry) = entries.next()
         {
             let damage = self.shared.state().index.damage_after(entry.offset);
             match damage.map_or_else(|| self.shared.read(entry.offset), Err) {
                 Ok(Some(timer)) => {
-                    bytes += timer.value().map_or(0, <[u8]>::len);
+                    bytes += timer.firing_bytes();
                     by_topic.entry(timer.topic().to_owned()).or_default().push((entry, timer));
                 }
                 Ok(None) => drop(self.shared.state().index.remove(entry)),

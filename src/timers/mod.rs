@@ -143,6 +143,7 @@ impl Timers {
     pub fn send_at(&self, id: &str, due: impl Into<DueTime>, record: Record<'_>) -> Result<()> {
         let shared = self.writable("Timers::send_at")?;
         let change = Change::set(&shared.store, &shared.topic, id, due.into(), record)?;
+        shared.check_room(std::slice::from_ref(&change))?;
         let _hold = Hold::begin(shared, vec![shared.hash(id.as_bytes())], false);
         self.append(&change)
     }

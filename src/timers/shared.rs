@@ -12,7 +12,7 @@ use siphasher::sip128::SipHasher13;
 use super::due::DueTime;
 use super::index::Index;
 use super::queue::{Entry, IdHash};
-use super::timer::{self, Timer};
+use super::timer::{self, Change, Timer};
 use crate::log::{Log, ReadOptions};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard};
 use crate::workers::Turn;
@@ -90,6 +90,26 @@ impl SharedTimers {
         // A part of the current millisecond has passed, and must not count for the delay.
         let passed = Duration::from_millis((self.store.has_system_clock() && !delay.is_zero()).into());
         DueTime(self.now_ms()).after(delay.saturating_add(passed))
+    }
+
+    // ───────── a store with a size limit
+
+    /// Refuses changes that set timers and would leave less than a sixteenth of `max_store_bytes`. Firing and
+    /// cancelling need room before they can free any.
+    pub(super) fn check_room(&self, changes: &[Change]) -> Result<()> {
+        let env = &self.topic.inner.env;
+        let bytes: usize = changes.iter().filter_map(Change::timer_bytes).sum();
+        let Some(limit) = env.quota.limit().filter(|_| bytes > 0) else { return Ok(()) };
+        let needed = bytes as u64 + limit / 16;
+        env.prepare_room(needed);
+        env.quota.admit(needed)
+    }
+
+    /// Returns how many bytes the store can still take.
+    pub(super) fn room(&self) -> usize {
+        let quota = &self.topic.inner.env.quota;
+        let room = quota.limit().and_then(|limit| limit.saturating_sub(quota.used()).try_into().ok());
+        room.unwrap_or(usize::MAX)
     }
 
     // ───────── the state

@@ -100,6 +100,13 @@ impl Timer {
         record
     }
 
+    /// Returns about how many bytes firing writes: the record, and a tombstone.
+    pub(super) fn firing_bytes(&self) -> usize {
+        const FRAMING: usize = 32;
+        let parts = [self.key(), self.value()].into_iter().flatten().map(<[u8]>::len);
+        FRAMING + self.id.len() + self.headers.bytes() + parts.sum::<usize>()
+    }
+
     /// Returns the reason why the timer could not fire now, such as a deleted topic.
     pub fn problem(&self) -> Option<&Error> {
         self.problem.as_ref()
@@ -209,6 +216,11 @@ impl Change {
         }
         let value = Some(record.value.unwrap_or_default().to_vec());
         Ok(Change { id: id.to_owned(), value, headers: OwnedHeaders::new(&headers) })
+    }
+
+    /// Returns the size of the timer, or `None` for a cancellation.
+    pub(super) fn timer_bytes(&self) -> Option<usize> {
+        Some(self.id.len() + self.value.as_ref()?.len() + self.headers.bytes())
     }
 
     pub(super) fn record<'r>(&'r self, timers: &'r Topic) -> Record<'r> {

@@ -76,6 +76,7 @@ struct Changes {
 impl Deferred for Changes {
     fn send(&self, producer: &Producer) -> Result<()> {
         let changes = std::mem::take(&mut *self.changes.lock());
+        self.shared.check_room(&changes)?;
         let ids = changes.iter().map(|change| self.shared.hash(change.id.as_bytes())).collect();
         let hold = Hold::begin(&self.shared, ids, true);
         *self.hold.lock() = Some(hold);

@@ -90,6 +90,27 @@ fn timers_that_do_not_fit_into_a_limited_store_together_fire_a_few_at_a_time() {
 }
 
 #[test]
+fn timers_cannot_fill_a_limited_store_so_far_that_they_could_not_be_cancelled_or_fired() {
+    for count in [75, usize::MAX] {
+        let World { clock, .. } = World::new();
+        let (disk, value) = (logstead::SimDisk::new(1), [7; 1_000]);
+        let store = manual(&clock).disk(&disk).max_store_bytes(150_000).open(DIR).unwrap();
+        let config = TopicConfig::default().retention_ms(3_600_000).file_delete_delay_ms(0);
+        let (topic, timers) = (store.create_topic("t", config).unwrap(), store.timers("d").unwrap());
+        let is_set =
+            |id: &usize| timers.send_at(&id.to_string(), 0, Record::to(&topic).value(&value)).is_ok();
+        let set = (0..count).take_while(is_set).count() as u64;
+        assert!(set >= 75 && timers.cancel("0").unwrap());
+        for _ in 0..10 {
+            let _ = timers.fire_due();
+            clock.advance(SECOND * 7_200);
+        }
+        let status = timers.status().unwrap();
+        assert_eq!((status.waiting, status.fired), (0, set - 1), "{count}: {status:?}");
+    }
+}
+
+#[test]
 fn a_timer_that_cannot_fire_stays_with_its_reason_and_delays_no_other() {
     let world = World::new();
     let timers = world.store.timers("d").unwrap();
