@@ -17,7 +17,7 @@ use super::objects::{Objects, random_id};
 use super::prune::Pruner;
 use super::reader::{Archive, Round};
 use super::timeout::WithTimeout;
-use super::writer::{WRITERS, Writer};
+use super::writer::{WRITERS, Wanted, Writer};
 use crate::error::{Error, ErrorKind, Result};
 use crate::store::{ArchiveStats, ArchivedStore, Store, StoreArchiver};
 use crate::sync::{Arc, Condvar, Mutex, Oneshot, callback};
@@ -136,7 +136,7 @@ struct Shared {
 struct Control {
     /// Those who wait for the next round.
     waiting: Vec<Arc<Outcome>>,
-    wants_full: bool,
+    wanted: Wanted,
     is_stopping: bool,
     /// The outcome of the last round of all.
     ended: Option<Result<Header>>,
@@ -166,7 +166,7 @@ impl Archiver {
     /// # Errors
     /// Returns [`ErrorKind::ArchiveUnavailable`] if the time is up, and the errors of [`Archiver::wait`].
     pub fn wait_timeout(&self, timeout: Duration) -> Result<Round> {
-        self.round(false, timeout).map(|header| Round::of(&header))
+        self.round(Wanted::Any, timeout).map(|header| Round::of(&header))
     }
 
     /// Like [`Archiver::wait`], for an async task. It works with any runtime.
@@ -174,7 +174,7 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].
     pub async fn wait_async(&self) -> Result<Round> {
-        self.shared.ask(&self.store, false)?.receive().await.map(|header| Round::of(&header))
+        self.shared.ask(&self.store, Wanted::Any)?.receive().await.map(|header| Round::of(&header))
     }
 
     /// Returns the age of the archive and the last error, as in [`Stats::archives`](crate::stats::Stats::archives).
@@ -200,6 +200,15 @@ impl Archiver {
         self.round_and_prune(true)
     }
 
+    /// Makes a round that sends the whole store again, and keeps the history. Call this after [`Archive::verify`] or a
+    /// restore has found a damaged object: later rounds would go on using it.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Archiver::wait`]. Call it again then.
+    pub fn resend(&self) -> Result<Round> {
+        self.round(Wanted::Resent, Duration::MAX).map(|header| Round::of(&header))
+    }
+
     /// Makes a last round and ends the archiver, as closing the store does. It waits at most for
     /// [`ArchiveConfig::close_timeout`]. After the store was closed, it returns the outcome of the round made then.
     ///
@@ -216,9 +225,9 @@ impl Archiver {
         ended.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
     }
 
-    fn round(&self, is_full: bool, timeout: Duration) -> Result<Header> {
+    fn round(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
         callback::check_outside("waiting for an archiver")?;
-        receive(self.shared.ask(&self.store, is_full)?.as_ref(), timeout).unwrap_or_else(|| {
+        receive(self.shared.ask(&self.store, wanted)?.as_ref(), timeout).unwrap_or_else(|| {
             let (archive, why) =
                 (self.shared.location.clone(), format!("no round has ended within {timeout:?}"));
             Err(ErrorKind::ArchiveUnavailable { archive, why }.into())
@@ -226,7 +235,7 @@ impl Archiver {
     }
 
     fn round_and_prune(&self, drops_history: bool) -> Result<Round> {
-        let header = self.round(drops_history, Duration::MAX)?;
+        let header = self.round(if drops_history { Wanted::Full } else { Wanted::Any }, Duration::MAX)?;
         self.shared.prune(&ArchivedStore::of(&self.store), &header, drops_history)?;
         Ok(Round::of(&header))
     }
@@ -280,7 +289,7 @@ fn without_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
 }
 
 impl Shared {
-    fn ask(&self, store: &Store, is_full: bool) -> Result<Arc<Outcome>> {
+    fn ask(&self, store: &Store, wanted: Wanted) -> Result<Arc<Outcome>> {
         // After a fork, the threads exist only in the parent process.
         ArchivedStore::of(store).env().storage.check_process()?;
         let outcome = Arc::new(Outcome::default());
@@ -289,7 +298,7 @@ impl Shared {
             return Err(ErrorKind::Closed.into());
         }
         control.waiting.push(Arc::clone(&outcome));
-        control.wants_full |= is_full;
+        control.wanted = control.wanted.max(wanted);
         self.changed.notify_all();
         Ok(outcome)
     }
@@ -301,7 +310,7 @@ impl Shared {
         checked.set(outcome);
         let mut due = self.config.interval.map(|_| Instant::now());
         let last = loop {
-            let (waiting, wants_full, is_last) = {
+            let (waiting, wanted, is_last) = {
                 let mut control = self.control.lock();
                 while control.waiting.is_empty() && !control.is_stopping && !is_useless {
                     if !self.changed.wait_until(&mut control, due) {
@@ -310,7 +319,7 @@ impl Shared {
                 }
                 (
                     std::mem::take(&mut control.waiting),
-                    std::mem::take(&mut control.wants_full),
+                    std::mem::take(&mut control.wanted),
                     control.is_stopping,
                 )
             };
@@ -318,7 +327,7 @@ impl Shared {
                 break Err(ErrorKind::Closed.into());
             }
             due = self.config.interval.and_then(|interval| Instant::now().checked_add(interval));
-            let outcome = self.round(store, &mut writer, wants_full);
+            let outcome = self.round(store, &mut writer, wanted);
             waiting.iter().for_each(|waiting| waiting.set(outcome.clone()));
             if is_last {
                 break outcome;
@@ -334,10 +343,10 @@ impl Shared {
         writer.leave();
     }
 
-    fn round(&self, store: &ArchivedStore, writer: &mut Writer, wants_full: bool) -> Result<Header> {
+    fn round(&self, store: &ArchivedStore, writer: &mut Writer, wanted: Wanted) -> Result<Header> {
         let outcome = without_panic(|| {
             let began = store.env().clock.monotonic();
-            Ok((writer.round(wants_full)?, began))
+            Ok((writer.round(wanted)?, began))
         });
         let mut control = self.control.lock();
         if control.latest.is_none() {

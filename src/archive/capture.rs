@@ -33,6 +33,8 @@ pub(super) struct Capture {
 }
 
 pub(super) struct CapturedPartition {
+    /// Whether the catalog has its topic.
+    pub(super) has_settings: bool,
     pub(super) summary: Summary,
     pub(super) segments: BTreeMap<Offset, CapturedSegment>,
 }
@@ -81,9 +83,13 @@ impl Capture {
             let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
             for (number, snapshot) in (0..).zip(snapshots) {
                 let id = PartitionId { topic: topic.name.clone(), number };
-                let known = known.partitions.get(&id).map(|known| &known.summary.files);
+                let known = known.partitions.get(&id).map(|known| &known.summary);
+                let known = known.filter(|known| known.is_ours == entry.is_some()).map(|known| &known.files);
+                let has_settings = catalog.contains_key(&topic.name);
                 match snapshot.and_then(|snapshot| partition(&snapshot, entry.map(|entry| entry.id), known)) {
-                    Ok(partition) => drop(capture.partitions.insert(id, partition)),
+                    Ok(partition) => {
+                        drop(capture.partitions.insert(id, CapturedPartition { has_settings, ..partition }))
+                    }
                     // This is a broker's topic, and the directory contains only some of its partitions.
                     Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
                     Err(error) => capture.failed.push((id, error)),
@@ -179,6 +185,7 @@ fn partition(
         files.extend(bytes.map(|bytes| (name, bytes)));
     }
     Ok(CapturedPartition {
+        has_settings: id.is_some(),
         summary: Summary { is_ours: id.is_some(), start, end: snapshot.end, files },
         segments,
     })

@@ -2,7 +2,8 @@
 //!
 //! A round stands for the time until the next one, so its age is that of the next one. It goes when no kept round
 //! builds on it, and it is older than `keep`, or a round of a higher level has its changes and it is an hour and 3,600
-//! rounds old (level 0), or a day and 86,400 rounds (level 1).
+//! rounds old (level 0), or a day and 86,400 rounds (level 1). In that case it must stand for less than a minute
+//! (level 0) or an hour (level 1), because the round of the higher level has later changes too.
 //!
 //! Invariants:
 //! - The last round stays. Rounds go newest first, and before their objects. So each one that exists can be restored.
@@ -20,8 +21,11 @@ use super::writer::WRITERS;
 use crate::error::{ErrorKind, Result};
 use crate::time::CheckedTime;
 
-/// How long rounds of the levels 0 and 1 are kept at least.
-const MERGED_AFTER: [Duration; 2] = [Duration::from_secs(3_600), Duration::from_secs(86_400)];
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// For the levels 0 and 1: how long a round is kept at least, and for how long it must stand to be kept beyond that.
+const MERGED: [(Duration, Duration); 2] =
+    [(HOUR, Duration::from_secs(60)), (Duration::from_secs(86_400), HOUR)];
 
 pub(super) struct Pruner {
     archive: Archive,
@@ -78,7 +82,10 @@ impl Pruner {
         for ((&number, header), own_age) in self.rounds.iter().zip(ages).rev() {
             let is_merged = |age: Duration| {
                 header.is_some_and(|Header { level, .. }| {
-                    MERGED_AFTER.get(usize::from(level)).is_some_and(|after| age >= *after)
+                    let lasted = own_age.map_or(Duration::MAX, |own| own.saturating_sub(age));
+                    MERGED
+                        .get(usize::from(level))
+                        .is_some_and(|(after, brief)| age >= *after && lasted < *brief)
                         && last - number >= self.config.period(level + 2)
                 })
             };

@@ -30,9 +30,6 @@ use crate::txn::STATE_TOPIC;
 /// How many objects are in memory at the same time.
 const THREADS: usize = 4;
 
-/// How many headers are requested together during the search for a time.
-const HEADERS_AT_ONCE: usize = 256;
-
 /// What [`Archive::restore`] restores.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
@@ -168,19 +165,18 @@ impl Archive {
         Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring })
     }
 
+    /// The time decides and not the number, so a round from a wrong clock hides no other one.
     fn header_at(&self, time_ms: i64) -> Result<Header> {
-        // The damage of the round after the one that is looked at. It may have been the right one.
-        let mut damage = None;
-        for numbers in self.some_numbers()?.rchunks(HEADERS_AT_ONCE) {
-            for header in self.headers(numbers)?.into_values().rev() {
-                match header {
-                    Ok(header) if header.time_ms <= time_ms => return damage.map_or(Ok(header), Err),
-                    header => damage = header.err(),
-                }
-            }
+        let headers = self.headers(&self.some_numbers()?)?;
+        let earlier = headers.values().flatten().filter(|header| header.time_ms <= time_ms);
+        let found = earlier.max_by_key(|header| (header.time_ms, header.number));
+        // If the next round is damaged, it may have been the right one.
+        let next = headers.iter().find(|(number, _)| found.is_none_or(|found| **number > found.number));
+        if let Some((_, Err(damage))) = next {
+            return Err(damage.clone());
         }
         let why = "all its rounds are later than this time; \"logstead history\" lists them";
-        Err(damage.unwrap_or_else(|| self.refused(why)))
+        found.copied().ok_or_else(|| self.refused(why))
     }
 
     /// Returns the state and the catalog of the new store.

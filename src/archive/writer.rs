@@ -30,6 +30,17 @@ const FULL_AFTER_MS: u64 = 86_400_000;
 /// How often a round begins again because the store or the archive has changed meanwhile.
 const ATTEMPTS: u32 = 10;
 
+/// What kind of round is asked for. Each kind is also one of those before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Wanted {
+    #[default]
+    Any,
+    /// It builds on no other round.
+    Full,
+    /// It uses no object that the archive has.
+    Resent,
+}
+
 #[derive(Clone)]
 struct Link {
     header: Header,
@@ -100,8 +111,8 @@ impl Writer {
     }
 
     /// Returns a round that has everything that was committed before the call.
-    pub(super) fn round(&mut self, wants_full: bool) -> Result<Header> {
-        let header = self.repeat(|writer, end| writer.try_round(end, wants_full))?;
+    pub(super) fn round(&mut self, wanted: Wanted) -> Result<Header> {
+        let header = self.repeat(|writer, end| writer.try_round(end, wanted))?;
         self.has_succeeded = true;
         Ok(header)
     }
@@ -193,7 +204,10 @@ impl Writer {
         let mut known = State::default();
         for (id, captured) in &capture.partitions {
             let is_same_topic = |archived: &&Arc<Partition>| {
-                archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
+                // A topic that was restored and taken back in keeps its id, but counts as a broker's.
+                let is_taken_in =
+                    archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
+                !is_taken_in && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
             };
             let Some(archived) = last.partitions.get(id).filter(is_same_topic) else {
                 is_changed = true;
@@ -222,13 +236,19 @@ impl Writer {
     }
 
     /// Returns `None` if another writer has changed the archive.
-    fn try_round(&mut self, end: &mut End, wants_full: bool) -> Result<Option<Header>> {
-        let Compared { capture, known, is_changed, takes_over } = self.compare(end)?;
+    fn try_round(&mut self, end: &mut End, wanted: Wanted) -> Result<Option<Header>> {
+        let Compared { capture, mut known, is_changed, takes_over } = self.compare(end)?;
+        if wanted == Wanted::Resent {
+            (known, self.sent) = Default::default();
+        }
         let number =
             end.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
         let mut level = FULL;
-        if let (Some(last), Some(full), false) = (end.links.first(), end.links.last(), takes_over) {
-            let is_full_due = wants_full || capture.time_ms.abs_diff(full.header.time_ms) >= FULL_AFTER_MS;
+        if let (Some(last), Some(full), false) =
+            (end.links.first(), end.links.last(), takes_over || wanted == Wanted::Resent)
+        {
+            let is_full_due =
+                wanted == Wanted::Full || capture.time_ms.abs_diff(full.header.time_ms) >= FULL_AFTER_MS;
             if !is_changed && (!is_full_due || last.header.level == FULL) {
                 return Ok(Some(last.header));
             }

@@ -559,7 +559,7 @@ pub enum ErrorKind {
     },
     /// An object of an archive is damaged, cut or missing.
     #[error(
-        "the object {object} of the archive {archive} cannot be used: {why}; use another round or another backup"
+        "the object {object} of the archive {archive} cannot be used: {why}; use another round or another backup, and if the store still exists, send it again with \"logstead archive --resend\""
     )]
     ArchiveDamaged {
         /// Where the archive is.

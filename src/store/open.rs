@@ -253,7 +253,7 @@ fn read_marker(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Marke
     match Marker::read(env.storage.as_ref(), root) {
         Ok(Some(marker)) if !marker.complete => {
             let why =
-                "the checkpoint in it is not finished; call Store::checkpoint again, or delete the directory"
+                "the checkpoint in it is not finished; repeat the checkpoint or the restore, or delete the directory"
                     .to_owned();
             Err(ErrorKind::NotAStore { path: root.clone(), why }.into())
         }

@@ -99,8 +99,7 @@ impl Root<'_> {
         let marker =
             readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
         if marker.as_ref().is_some_and(|marker| !marker.complete) {
-            let why =
-                "the checkpoint in it is not finished; call Store::checkpoint again, or delete the directory";
+            let why = "the checkpoint in it is not finished; repeat the checkpoint or the restore, or delete the directory";
             return Err(ErrorKind::NotAStore { path: root.to_owned(), why: why.to_owned() }.into());
         }
         let clean = entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN);

@@ -10,7 +10,7 @@ use crate::shell::{assert_has, flip_last_byte, orders, words};
 fn a_deleted_topic_comes_back_from_an_earlier_round() {
     let shell = orders();
     let records = shell.good(&words("read orders"));
-    assert_has(&shell.good(&words("archive safe")), &["safe has everything: round 1 of "]);
+    assert_has(&shell.good(&words("archive safe")), &["safe is up to date: round 1 of "]);
     assert_eq!(shell.json(&words("archive safe"))["round"], 1);
     shell.good(&words("delete orders"));
     shell.good(&words("archive safe"));

@@ -1,16 +1,18 @@
 //! The files of an archive or a checkpoint, in one form.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use crate::archive::capture::Capture;
+use crate::archive::capture::{Capture, store_id};
 use crate::archive::reader::Archive;
 use crate::archive::state::{ArchivedSegment, Files, PartitionId, State, Summary, Version};
 use crate::error::Result;
+use crate::log::origin;
 use crate::segment::Segment;
-use crate::storage::Open;
-use crate::store::{ArchivedStore, METADATA, StoreOptions};
+use crate::storage::{Open, read_small};
+use crate::store::{ArchivedStore, ClosedStore, METADATA, StoreOptions};
 use crate::sync::Arc;
+use crate::topic::catalog::Catalog;
 use crate::types::Offset;
 
 #[derive(Default)]
@@ -67,6 +69,20 @@ impl Backup {
             (id, BackupPartition { summary: partition.summary, segments: segments.collect() })
         });
         Ok(Backup { files: capture.files, partitions: partitions.collect() })
+    }
+
+    /// Returns true if it is a backup of this store, or of one that shares a topic with it.
+    pub(super) fn is_of(&self, store: &ClosedStore) -> bool {
+        let (storage, root) = (store.storage.as_ref(), &store.root);
+        let read = |path: PathBuf| read_small(storage, &path).ok().flatten();
+        let mut metas = read(root.join(origin::FILE_NAME)).into_iter().zip(self.files.get(origin::FILE_NAME));
+        let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
+        let is_shared = |id: &PartitionId| {
+            let listed = catalog.topics.get(&id.topic).map(|entry| entry.id.metadata().into_bytes());
+            let mut both = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
+            both.any(|metadata| self.partition(id, Some(&metadata)).is_some())
+        };
+        metas.any(|(own, saved)| store_id(&own) == store_id(saved)) || self.partitions.keys().any(is_shared)
     }
 
     /// Returns a partition if it is of the topic with this `partition.metadata`.

@@ -173,7 +173,8 @@ impl Repair {
     /// Returns what [`Repair::execute`] would do. This changes nothing and takes no lock.
     ///
     /// # Errors
-    /// Returns the errors of [`Store::verify`](crate::Store::verify), and those of reading the backup.
+    /// Returns the errors of [`Store::verify`](crate::Store::verify), and those of reading the backup. A backup
+    /// of another store is [`ErrorKind::ArchiveRefused`].
     pub fn plan(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         store.check_exists()?;
@@ -231,10 +232,18 @@ impl Repair {
             Some(Source::Checkpoint(dir)) => Backup::of_checkpoint(&self.options, dir)?,
             None => Backup::default(),
         };
+        if let Some(source) = self.source.as_ref().filter(|_| !backup.is_of(store)) {
+            let archive = match source {
+                Source::Archive(archive) => archive.location().to_owned(),
+                Source::Checkpoint(dir) => dir.display().to_string(),
+            };
+            let why = "it is a backup of another store; name one of this store, or none".to_owned();
+            return Err(ErrorKind::ArchiveRefused { archive, why }.into());
+        }
         let (verified, report) = (self.verify(store)?, RepairReport::default());
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let (catalog, names) = (root.catalog()?, root.names()?);
-        let is_same_store = root.meta(&catalog)?;
+        let is_same_store = root.meta()?;
         let (storage, mut report) = (store.storage.as_ref(), root.finish());
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
         let (starts, ends, is_clean) = (offsets(LOG_STARTS), offsets(RECOVERY_POINTS), store.is_clean()?);
@@ -370,20 +379,16 @@ impl RootRepair<'_> {
     }
 
     /// Returns true if the backup is of this very store, and not only of one with the same past.
-    fn meta(&mut self, catalog: &Catalog) -> Result<bool> {
+    fn meta(&mut self) -> Result<bool> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
-        let saved = parse_catalog(&self.backup.files, &self.store.root);
-        let mut saved = saved.into_iter().flat_map(|saved| saved.topics);
-        let is_related =
-            saved.any(|(name, entry)| catalog.topics.get(&name).is_some_and(|own| own.id == entry.id));
         Ok(match own.filter(|_| !self.is_damaged(origin::FILE_NAME)) {
             Some(own) => self
                 .backup
                 .files
                 .get(origin::FILE_NAME)
                 .is_some_and(|saved| store_id(saved) == store_id(&own)),
-            None => is_related && self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some(),
+            None => self.copy(origin::FILE_NAME, origin::FILE_NAME)?.is_some(),
         })
     }
 

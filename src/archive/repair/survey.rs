@@ -202,7 +202,7 @@ impl<'f> Survey<'f> {
         self.cleaned = own.or(saved).unwrap_or_default();
         self.is_same_compaction = saved == Some(self.cleaned);
         for ((&base, &len), &next) in logs.iter().zip(logs.keys().skip(1)) {
-            if next > self.cleaned.sparse_below
+            if base >= self.cleaned.sparse_below
                 && matches!(self.digest(base, len), Some(Digested::Compacted(_)))
             {
                 (self.cleaned.sparse_below, self.is_same_compaction) = (next, false);

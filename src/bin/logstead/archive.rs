@@ -113,6 +113,9 @@ pub(crate) struct AddRounds {
     /// Delete all earlier rounds, and with them everything that the store has erased or deleted
     #[arg(long)]
     drop_history: bool,
+    /// Send the whole store again and keep the history, after "logstead history --verify" has found damage
+    #[arg(long, conflicts_with = "drop_history")]
+    resend: bool,
 }
 
 impl AddRounds {
@@ -123,16 +126,17 @@ impl AddRounds {
         let config = config.interval(self.follow.then_some(self.every));
         let archiver = store.archive_to(context.objects(&self.archive)?, config)?;
         let round = match (self.drop_history, self.follow) {
+            _ if self.resend => archiver.resend(),
             (true, _) => archiver.drop_history(),
             (false, true) => archiver.wait(),
             (false, false) => archiver.prune(),
         };
         bar.finish_and_clear();
-        if self.follow && (round.is_ok() || !self.drop_history) {
+        if self.follow && (round.is_ok() || !self.drop_history && !self.resend) {
             return follow(context, &archiver);
         }
         let (round, place) = (round?, self.archive.display());
-        let text = format!("{place} has everything: {}, {}", round_text(&round), size(round.bytes));
+        let text = format!("{place} is up to date: {}, {}", round_text(&round), size(round.bytes));
         output::said(context.json, text, &round_json(&round))
     }
 }

@@ -200,3 +200,44 @@ fn each_kept_round_of_a_random_history_restores_to_its_cut() {
         telling(|| format!("LOGSTEAD_SEED={seed}"), || random_history(seed, if soak() { 15 } else { 5 }));
     }
 }
+
+#[test]
+fn a_round_that_a_pause_has_followed_stays_although_a_later_one_has_its_changes() {
+    for last in [5, 6] {
+        let site = Site::new();
+        let (store, archiver) = site.archived(on_request().rounds_per_level(2).keep(DAY * 10));
+        let mut paused = 0;
+        for n in 1..=last + 100 {
+            append_numbered(&store, n..n + 1);
+            archiver.wait().unwrap();
+            if n == last {
+                site.clock.advance(DAY * 15);
+                paused = site.clock.now_ms() - 1;
+            }
+        }
+        site.clock.advance(DAY * 4);
+        archiver.prune().unwrap();
+        assert_eq!(site.restore(Restore::at_ms(paused)).unwrap().values(), numbered(1..last + 1));
+    }
+}
+
+#[test]
+fn a_round_from_a_wrong_clock_hides_no_other_round_from_a_restore_to_a_time() {
+    for wrong in [-365, 365].map(|days| days * DAY.as_millis() as i64) {
+        let site = Site::new();
+        let (store, archiver) = site.archived(on_request());
+        let mut times = Vec::new();
+        for (n, jump) in (0..).zip([0, 0, wrong, -wrong]) {
+            site.clock.jump(jump);
+            site.clock.advance(DAY);
+            append_numbered(&store, n..n + 1);
+            times.push(archiver.wait().unwrap().time_ms);
+        }
+        for n in [0, 1, 3] {
+            assert_eq!(
+                site.restore(Restore::at_ms(times[n] + 1)).unwrap().values(),
+                numbered(0..n as u32 + 1)
+            );
+        }
+    }
+}

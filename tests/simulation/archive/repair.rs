@@ -1,7 +1,7 @@
 //! A repair puts back what a backup has, keeps what is newer, and gives up records only on request.
 
 use logstead::archive::{Repair, RepairReport, Restore};
-use logstead::{ErrorKind, FaultKind, FaultOp};
+use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, TopicConfig};
 
 use super::support::{DATA, Site, append, append_numbered, assert_same, numbered, on_request};
 use crate::common::{cases, sample, seed};
@@ -130,4 +130,34 @@ fn a_repair_that_a_crash_or_a_full_disk_has_interrupted_can_be_repeated() {
         assert!(report.remaining.is_empty(), "{report:?}");
         assert_eq!(site.values(), [0..31, 32..40].map(numbered).concat());
     }
+}
+
+#[test]
+fn each_lost_segment_of_a_compacted_topic_comes_back() {
+    let sound = Site::new();
+    let (store, _) = sound.archived(on_request());
+    store
+        .create_topic("c", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(500))
+        .unwrap();
+    for (n, value) in numbered(0..24).iter().enumerate() {
+        append(&store, "c", value);
+        if n == 10 {
+            store.compact_now("c").unwrap();
+        }
+    }
+    store.close().unwrap();
+    for log in sound.files("/data/c-0", ".log") {
+        let site = sound.without(|path| *path == log);
+        assert!(site.repair().execute(DATA).unwrap().is_complete(), "{log:?}");
+        assert_same(&site.contents(), &sound.contents());
+    }
+}
+
+#[test]
+fn a_backup_of_another_store_is_refused_before_anything_is_given_up() {
+    let (site, other) = (partly_saved(), partly_saved());
+    site.rot("record number 003");
+    let error = other.repair().accept_loss(true).options(site.options()).execute(DATA).unwrap_err();
+    assert!(error.to_string().contains("a backup of another store"), "{error}");
+    assert!(site.repair().execute(DATA).unwrap().is_complete());
 }

@@ -130,3 +130,26 @@ fn a_topic_that_windows_cannot_hold_is_refused_there_before_anything_is_written(
     assert!(matches!(restore(Restore::latest()).unwrap_err().kind(), ErrorKind::InvalidTopic { .. }));
     assert!(windows.disk.files().is_empty() && restore(Restore::latest().topic("t")).is_ok());
 }
+
+#[test]
+fn sending_the_store_again_replaces_a_damaged_piece_and_keeps_the_history() {
+    let site = three_rounds();
+    site.disk.rot(&site.files("/archive/pieces", "")[0], 70, 1).unwrap();
+    assert!(site.restore(Restore::latest()).err().unwrap().to_string().contains("--resend"));
+    site.archived(on_request()).1.resend().unwrap();
+    assert_eq!(
+        (site.rounds(), site.restore(Restore::latest()).unwrap().values()),
+        (vec![1, 2, 3, 4], numbered(0..24))
+    );
+}
+
+#[test]
+fn the_archive_continues_after_a_restored_topic_is_taken_back_into_the_store() {
+    let site = three_rounds();
+    let (store, archiver) = site.archived(on_request());
+    store.delete_topic("t").unwrap();
+    site.archive().restore("/new", Restore::round(2).topic("t").options(site.options())).unwrap();
+    store.take_from_broker("/new", "t", TopicConfig::keep_all()).unwrap();
+    archiver.wait().unwrap();
+    assert_eq!(site.restore(Restore::latest()).unwrap().values(), numbered(0..15));
+}

@@ -1,0 +1,140 @@
+//! Keeps the archive of a logstead store in S3-compatible storage.
+//!
+//! Pass a [`Bucket`] to `Store::archive_to` or `Archive::new`. The storage must support conditional writes
+//! (`If-None-Match`). An archiver refuses it otherwise.
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use logstead::archive::Objects;
+use object_store::aws::AmazonS3Builder;
+use object_store::path::Path;
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig};
+use tokio::runtime::{Builder, Runtime};
+
+/// The objects below a prefix in a bucket. It has a runtime of its own, so any thread can use it.
+pub struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    prefix: Path,
+    location: String,
+    /// `None` only while this is dropped.
+    runtime: Option<Runtime>,
+}
+
+impl Bucket {
+    /// Uses `s3://bucket/prefix`, with the settings of the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
+    /// `AWS_REGION`, and for other providers `AWS_ENDPOINT`. Without keys, the client asks for those of the machine's
+    /// role. An endpoint without TLS needs `AWS_ALLOW_HTTP=true`.
+    ///
+    /// # Errors
+    /// Returns an error if the name or a setting is invalid. No request is sent yet.
+    pub fn from_env(url: &str) -> io::Result<Bucket> {
+        let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidInput, why);
+        let rest = url.strip_prefix("s3://").unwrap_or_default();
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        if bucket.is_empty() {
+            return Err(invalid("write s3://BUCKET or s3://BUCKET/PREFIX".to_owned()));
+        }
+        // This fails if the program has chosen a provider already, which is then used.
+        #[allow(deprecated, reason = "ring lacks post-quantum algorithms, but builds much faster than aws-lc")]
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        // An archiver tries again by itself, and reports the error meanwhile.
+        let retry =
+            RetryConfig { max_retries: 4, retry_timeout: Duration::from_secs(30), ..Default::default() };
+        let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build();
+        let store = store.map_err(|error| invalid(error.to_string()))?;
+        let prefix = Path::parse(prefix).map_err(|error| invalid(error.to_string()))?;
+        Bucket::new(Arc::new(store), prefix, url)
+    }
+
+    /// Uses a client that the program has configured. `location` names it in errors and metrics.
+    ///
+    /// # Errors
+    /// Returns an error if no thread can be started.
+    pub fn new(store: Arc<dyn ObjectStore>, prefix: Path, location: &str) -> io::Result<Bucket> {
+        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
+        Ok(Bucket { store, prefix, location: location.to_owned(), runtime: Some(runtime) })
+    }
+
+    /// Runs a request for a name. Unlike `block_on`, this does not panic in a task of another runtime.
+    fn request<T, F>(
+        &self,
+        name: &str,
+        request: impl FnOnce(Arc<dyn ObjectStore>, Path) -> F,
+    ) -> io::Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let path = self.prefix.parts().chain(name.split('/').map(Into::into)).collect();
+        let ((sender, answer), request) = (mpsc::channel(), request(Arc::clone(&self.store), path));
+        if let Some(runtime) = &self.runtime {
+            runtime.spawn(async move { drop(sender.send(request.await)) });
+        }
+        answer.recv().map_err(|_| io::Error::other("the request has panicked"))?.map_err(to_io)
+    }
+}
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        // Waiting for its threads would panic in a task of another runtime.
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+fn to_io(error: Error) -> io::Error {
+    let kind = match error {
+        Error::NotFound { .. } => io::ErrorKind::NotFound,
+        Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
+        Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => io::ErrorKind::PermissionDenied,
+        Error::NotSupported { .. } | Error::NotImplemented { .. } => io::ErrorKind::Unsupported,
+        _ => io::ErrorKind::Other,
+    };
+    io::Error::new(kind, error)
+}
+
+impl Objects for Bucket {
+    fn location(&self) -> String {
+        self.location.clone()
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        let payload = PutPayload::from(bytes.to_vec());
+        self.request(name, |store, path| async move {
+            match store.put_opts(&path, payload, PutMode::Create.into()).await {
+                // S3 also answers this while another put of the name is under way, which may still fail.
+                Err(error @ Error::AlreadyExists { .. }) => store.head(&path).await.and(Err(error)),
+                put => put.map(drop),
+            }
+        })
+    }
+
+    fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
+        self.request(name, |store, path| async move {
+            match store.get_range(&path, range.clone()).await {
+                Ok(bytes) => Ok(bytes.into()),
+                Err(error @ Error::NotFound { .. }) => Err(error),
+                // A range that begins after the end of the object is an error in S3.
+                Err(error) => match store.head(&path).await {
+                    Ok(object) if object.size <= range.start => Ok(Vec::new()),
+                    _ => Err(error),
+                },
+            }
+        })
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        let listed =
+            self.request(folder, |store, path| async move { store.list_with_delimiter(Some(&path)).await })?;
+        Ok(listed.objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        match self.request(name, |store, path| async move { store.delete(&path).await }) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            deleted => deleted,
+        }
+    }
+}
