@@ -1115,7 +1115,9 @@ fn records_of_a_reader_stay_readable_after_a_recovery_that_cuts_them_off() {
     assert_eq!(offsets(&log), [0, 1]);
     let sevens = |value: &[u8]| value.iter().filter(|byte| **byte == 7).count();
     let values = held.iter().filter_map(|record| record.value());
-    assert_eq!(values.map(sevens).collect::<Vec<_>>(), [20_000, 19_999, 19_999]);
+    // Windows maps no active segment, so there the records are a copy from before the damage.
+    let damaged = 19_999 + usize::from(crate::sys::HAS_WINDOWS_RULES);
+    assert_eq!(values.map(sevens).collect::<Vec<_>>(), [20_000, damaged, damaged]);
 }
 
 #[test]

@@ -377,8 +377,10 @@ impl File for DiskFile {
         self.pool.writer.check_locks(|| slot.path())?;
         let names = slot.with(&self.pool, |file| {
             let covered = slot.writes();
-            let second =
-                || sys::fs::handle_for_sync(file).map_err(|error| Error::io(&slot.path(), "open", &error));
+            let second = || {
+                sys::fs::handle_for_sync(file, slot.id())
+                    .map_err(|error| Error::io(&slot.path(), "open", &error))
+            };
             let second = if slot.is_writable() { second().unwrap_or(None) } else { patiently(second)? };
             sys::fs::sync_once(second.as_ref().unwrap_or(file), false)
                 .map_err(|error| sync_error(&slot.path(), "sync", &error))?;

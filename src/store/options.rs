@@ -73,7 +73,7 @@ impl Default for StoreOptions {
             offsets_retention: OffsetsRetention::default(),
             index_memory_bytes: 32 << 20,
             index_run_entries: RUN_ENTRIES,
-            keyring: SharedKeyring::default(),
+            keyring: Default::default(),
             clock: Arc::new(SystemClock),
             has_system_clock: true,
             disk: None,
@@ -156,6 +156,8 @@ impl StoreOptions {
     /// By default, new files get the mode and the owner of most files in the same directory, or `0o600` in a
     /// new store. So a mode that was set once is kept, and a store that root opens once still belongs to its
     /// owner.
+    ///
+    /// On Windows this has no effect: files inherit the rights of their directory.
     #[must_use]
     pub fn file_mode(mut self, mode: u32) -> Self {
         self.file_mode = Some(mode);

@@ -5,7 +5,7 @@ use std::io::Write;
 use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{self, Random};
-use crate::shell::{KEY, Running, Shell, assert_has, words};
+use crate::shell::{Running, Shell, assert_has, words};
 
 const FOLLOW: &str = "write t --follow app.log";
 
@@ -201,7 +201,7 @@ fn a_table_keeps_its_header_over_restarts_and_rotations() {
 #[test]
 fn the_position_outlasts_a_full_disk_deleted_records_and_more_partitions() {
     let shell = Shell::new();
-    shell.file("key", KEY);
+    shell.file("key", crate::shell::KEY);
     let lines: Vec<String> = (0..3_000).map(|n| format!("{{\"n\":{n},\"text\":\"{:0900}\"}}", 0)).collect();
     shell.file("app.log", lines.join("\n") + "\n");
     let options = "--format jsonl --key n --key-file key";

@@ -212,7 +212,8 @@ impl Watcher {
 
     /// Returns when the next check is due, if there is no thread for it.
     pub(crate) fn next_due(&self) -> Option<Duration> {
-        (!self.state.lock().others.is_empty()).then_some(FOLLOW_INTERVAL)
+        let state = self.state.lock();
+        (state.thread.is_none() && !state.others.is_empty()).then_some(FOLLOW_INTERVAL)
     }
 }
 

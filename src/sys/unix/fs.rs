@@ -86,7 +86,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
 
 /// Returns another handle of the file if it is better to sync that one. Here every descriptor will do.
 #[inline]
-pub(crate) fn handle_for_sync(_file: &File) -> io::Result<Option<File>> {
+pub(crate) fn handle_for_sync(_file: &File, _id: (u64, u64)) -> io::Result<Option<File>> {
     Ok(None)
 }
 

@@ -1,6 +1,6 @@
 //! Files and directories. Every handle lets others read, write, rename and delete the file.
 
-use std::fs::{DirEntry, File, ReadDir};
+use std::fs::{DirEntry, File};
 use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::os::windows::fs::{FileExt, OpenOptionsExt};
@@ -9,9 +9,10 @@ use std::path::Path;
 
 use windows_sys::Win32::Foundation::{FILETIME, GENERIC_WRITE, INVALID_HANDLE_VALUE};
 use windows_sys::Win32::Storage::FileSystem::{
-    BY_HANDLE_FILE_INFORMATION, FILE_ATTRIBUTE_DIRECTORY, FILE_ATTRIBUTE_REPARSE_POINT,
-    FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_SHARE_DELETE, FILE_SHARE_READ,
-    FILE_SHARE_WRITE, GetFileInformationByHandle, ReOpenFile,
+    BY_HANDLE_FILE_INFORMATION, FILE_ATTRIBUTE_DIRECTORY, FILE_ATTRIBUTE_REPARSE_POINT, FILE_BASIC_INFO,
+    FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_INFO_BY_HANDLE_CLASS, FILE_SHARE_DELETE,
+    FILE_SHARE_READ, FILE_SHARE_WRITE, FILE_STANDARD_INFO, FileBasicInfo, FileStandardInfo,
+    GetFileInformationByHandle, GetFileInformationByHandleEx, ReOpenFile,
 };
 
 use crate::sys::{FileInfo, OpenMode};
@@ -30,6 +31,20 @@ fn information(file: &File) -> io::Result<BY_HANDLE_FILE_INFORMATION> {
     let mut found = BY_HANDLE_FILE_INFORMATION::default();
     // SAFETY: the handle is open, and the pointer leads to a value of the type that the call fills in.
     match unsafe { GetFileInformationByHandle(file.as_raw_handle(), &raw mut found) } {
+        0 => Err(io::Error::last_os_error()),
+        _ => Ok(found),
+    }
+}
+
+/// Asks the file system for one structure. Unlike [`information`], this does not ask the volume too.
+///
+/// # Safety
+/// `T` must be the structure of `class`.
+unsafe fn query<T: Default>(file: &File, class: FILE_INFO_BY_HANDLE_CLASS) -> io::Result<T> {
+    let mut found = T::default();
+    let (into, size) = ((&raw mut found).cast(), size_of::<T>() as u32);
+    // SAFETY: the handle is open, and the call writes a `T` of at most `size` bytes.
+    match unsafe { GetFileInformationByHandleEx(file.as_raw_handle(), class, into, size) } {
         0 => Err(io::Error::last_os_error()),
         _ => Ok(found),
     }
@@ -87,8 +102,9 @@ pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
 }
 
 pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {
-    information(file)
-        .map(|found| (joined(found.nFileSizeHigh, found.nFileSizeLow), found.nNumberOfLinks.into()))
+    // SAFETY: the structure is that of the class.
+    let found: FILE_STANDARD_INFO = unsafe { query(file, FileStandardInfo) }?;
+    Ok((found.EndOfFile.cast_unsigned(), found.NumberOfLinks.into()))
 }
 
 pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
@@ -96,10 +112,11 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     options.read(true).write(mode != OpenMode::Read);
     options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
     let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
+    // SAFETY: the structure is that of the class.
+    let found: FILE_BASIC_INFO = unsafe { query(&file, FileBasicInfo) }?;
     // Files that the system has compressed, deduplicated or moved to a server are reparse points too. Their content is
     // only found by following them.
-    if information(&file)?.dwFileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file()
-    {
+    if found.FileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file() {
         return options.custom_flags(0).open(path);
     }
     Ok(file)
@@ -120,9 +137,10 @@ pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
     File::options().write(true).custom_flags(ANY_KIND).open(dir)
 }
 
-pub(crate) fn read_dir(dir: &Path) -> io::Result<ReadDir> {
-    std::fs::read_dir(dir)
-        .map_err(|error| if dir.is_file() { io::ErrorKind::NotADirectory.into() } else { error })
+/// Reads the whole listing at once, because an open directory may refuse to be renamed or removed.
+pub(crate) fn read_dir(dir: &Path) -> io::Result<Vec<io::Result<DirEntry>>> {
+    let listing = std::fs::read_dir(dir).map(Iterator::collect);
+    listing.map_err(|error| if dir.is_file() { io::ErrorKind::NotADirectory.into() } else { error })
 }
 
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
@@ -133,7 +151,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
 
 /// Returns another handle of the file for a sync. Only a handle that may write can sync, and the calls on one handle
 /// run one after the other, so reads and writes would wait.
-pub(crate) fn handle_for_sync(file: &File) -> io::Result<Option<File>> {
+pub(crate) fn handle_for_sync(file: &File, id: (u64, u64)) -> io::Result<Option<File>> {
     let sharing = FILE_SHARE_READ | FILE_SHARE_WRITE | FILE_SHARE_DELETE;
     // SAFETY: the handle is open, and the other arguments are numbers.
     let handle = unsafe { ReOpenFile(file.as_raw_handle(), GENERIC_WRITE, sharing, 0) };
@@ -143,7 +161,7 @@ pub(crate) fn handle_for_sync(file: &File) -> io::Result<Option<File>> {
     // SAFETY: the handle is new, so nothing else owns it.
     let second = unsafe { File::from_raw_handle(handle) };
     // Wine opens the file by the name that it once had.
-    match info_of(&second)?.id == info_of(file)?.id {
+    match info_of(&second)?.id == id {
         true => Ok(Some(second)),
         false => Err(io::ErrorKind::NotFound.into()),
     }
