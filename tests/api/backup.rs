@@ -791,7 +791,7 @@ fn verify_names_every_flipped_byte_and_changes_none() {
             if vouched {
                 let found =
                     report.damaged.first().unwrap_or_else(|| panic!("{} at {at}, {mask:#x}", file.display()));
-                assert_eq!(found.file, file, "{report}");
+                assert_eq!(found.file, std::path::absolute(&file).unwrap(), "{report}");
                 assert!(!log || found.position <= at && at - found.position < 1_000, "{at}: {report}");
             }
             disk.rot(&file, at, mask).unwrap();
@@ -971,7 +971,7 @@ fn committed_in(copy: &Store) -> usize {
 fn committed_offsets_in_a_copy_are_never_past_the_end_of_its_partitions() {
     // One name sorts before `__consumer_offsets`, the other after it, since the order in which topics are
     // copied matters here.
-    let (home, topics) = (tempfile::tempdir().unwrap(), ["Orders", "orders"]);
+    let (home, topics) = (tempfile::tempdir().unwrap(), ["Orders", "payments"]);
     let store = Store::open(home.path().join("data")).unwrap();
     for (name, durability) in topics.iter().zip([Durability::Disk, Durability::PageCache]) {
         store.create_topic(name, topic_config(durability)).unwrap();
@@ -1014,7 +1014,7 @@ fn groups_and_named_producers_continue_in_a_copy_after_an_interrupted_update() {
     let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
     let options = |disk: &SimDisk| manual(&clock).disk(disk);
     let store = options(&disk).open(DATA).unwrap();
-    let topics = ["Orders", "orders"];
+    let topics = ["Orders", "payments"];
     let send = |store: &Store| {
         let config = logstead::ProducerConfig::default().producer_name("import");
         let producer = store.producer_with(config).unwrap();

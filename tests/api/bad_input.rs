@@ -24,7 +24,7 @@ use crate::common::{self, used};
 fn refused<T: std::fmt::Debug>(result: Result<T>, kind: fn(&ErrorKind) -> bool, words: &[&str]) -> Error {
     let error = result.unwrap_err();
     assert!(kind(error.kind()), "{error:?}");
-    let said = error.to_string();
+    let said = common::with_slashes(&error);
     for word in words {
         assert!(said.contains(word), "{word:?} is not in {said:?}");
     }
@@ -539,7 +539,7 @@ fn a_new_segment_without_space_or_descriptors_fails_only_the_append() {
             _ => matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }),
         };
         assert!(expected, "{op:?} {kind:?}: {error:?}");
-        assert!(error.to_string().contains("/s/t-0/"), "{error}");
+        assert!(common::with_slashes(&error).contains("/s/t-0/"), "{error}");
         disk.clear_faults();
         assert_eq!(partition.log_end_offset(), end);
         still_works(&store);
@@ -584,7 +584,8 @@ fn a_file_where_the_store_should_be_is_refused_and_left_as_it_is() {
     refused(Store::open_read_only(&file), not_ours, &["data", "it is a file"]);
     // A path below a file cannot be a store either.
     let error = Store::open(file.join("deeper")).unwrap_err();
-    assert!(error.to_string().contains("data/deeper"), "{error}");
+    // Windows does not tell that from a missing directory, so there the error is about creating the first one.
+    assert!(error.to_string().contains(if cfg!(windows) { "data" } else { "data/deeper" }), "{error}");
     assert_eq!(fs::read(&file).unwrap(), b"precious");
 }
 

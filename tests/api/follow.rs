@@ -55,6 +55,11 @@ impl Writer {
     }
 }
 
+/// Removes a file that is open. On Windows it may keep its name, so there it is moved to another directory.
+fn remove_open_file(file: &Path, other_dir: &Path) {
+    if cfg!(windows) { fs::rename(file, other_dir.join("removed")) } else { fs::remove_file(file) }.unwrap();
+}
+
 fn value(number: u64) -> Vec<u8> {
     let mut value = number.to_be_bytes().to_vec();
     value.resize(200, number as u8);
@@ -243,7 +248,7 @@ fn a_reader_reports_the_records_of_a_lost_first_segment_as_the_writer_does() {
         let partition = before.topic("t").unwrap().partition(0).unwrap();
         assert_eq!(partition.high_watermark(), 40);
         let logs = log_files(&writer.dir());
-        fs::remove_file(&logs[0]).unwrap();
+        remove_open_file(&logs[0], writer.home.path());
         clock.advance(Duration::from_secs(1));
         let after = writer.reader();
         let dir = writer.dir();
@@ -483,6 +488,7 @@ fn a_replaced_segment_file_is_opened_again() {
     let first = &log_files(&writer.dir())[0];
     let swap = first.with_extension("swap");
     fs::copy(first, &swap).unwrap();
+    remove_open_file(first, writer.home.path());
     fs::rename(&swap, first).unwrap();
     let all = partition.scan(1).map(|records| records.unwrap().len()).sum::<usize>();
     assert_eq!(all, 199);

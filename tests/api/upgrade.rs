@@ -100,7 +100,7 @@ fn files(dir: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn sum(files: &[(PathBuf, Vec<u8>)]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     for (path, bytes) in files {
-        sum.update(path.to_str().unwrap().as_bytes());
+        sum.update(crate::common::with_slashes(path.display()).as_bytes());
         sum.update(bytes);
     }
     sum.finalize()

@@ -118,6 +118,11 @@ pub(crate) fn used(disk: &SimDisk) -> u64 {
     disk.files().iter().map(|file| disk.read_file(file).unwrap().len() as u64).sum()
 }
 
+/// Returns a message or a path with `/` between the names, on all systems.
+pub(crate) fn with_slashes(text: impl std::fmt::Display) -> String {
+    text.to_string().replace(std::path::MAIN_SEPARATOR, "/")
+}
+
 pub(crate) fn sorted(mut lines: Vec<String>) -> Vec<String> {
     lines.sort();
     lines

@@ -1,0 +1,32 @@
+# Runs the tests on real Windows and macOS machines. On Linux, .ci/platforms can only imitate these systems.
+name: platforms
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  test:
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest]
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 90
+    env:
+      RUST_BACKTRACE: 1
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.90 --profile minimal
+      - run: cargo +1.90 run --example quickstart
+      - name: Tests
+        run: >-
+          cargo +1.90 test --all-features --no-fail-fast
+          --lib --test api --test cli --test features --test process --test simulation
+      - name: Fifty kills while a reader follows
+        run: cargo +1.90 test --all-features --test process -- --ignored fifty_kills
