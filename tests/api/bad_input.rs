@@ -26,7 +26,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T>, kind: fn(&ErrorKind) -> bool, 
     assert!(kind(error.kind()), "{error:?}");
     let said = common::with_slashes(&error);
     for word in words {
-        assert!(said.contains(word), "{word:?} is not in {said:?}");
+        assert!(said.contains(&common::with_slashes(word)), "{word:?} is not in {said:?}");
     }
     error
 }

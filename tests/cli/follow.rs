@@ -252,7 +252,8 @@ fn each_line_is_stored_once_whenever_the_command_is_killed() {
             std::thread::yield_now();
         }
         let ran = follower.kill();
-        assert_eq!((ran.code, ran.err.as_str()), (-1, ""));
+        // On Windows a killed process has an exit code.
+        assert_eq!((ran.code, ran.err.as_str()), (if cfg!(windows) { 1 } else { -1 }, ""));
     }
     append(&shell, "app.log", "the end\n");
     assert_has(&shell.bad(1, &words(&format!("{FOLLOW} --format jsonl --key n"))), &["not a JSON object"]);

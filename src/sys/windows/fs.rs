@@ -7,7 +7,7 @@ use std::os::windows::fs::{FileExt, OpenOptionsExt};
 use std::os::windows::io::{AsRawHandle, FromRawHandle};
 use std::path::Path;
 
-use windows_sys::Win32::Foundation::{FILETIME, GENERIC_WRITE, INVALID_HANDLE_VALUE};
+use windows_sys::Win32::Foundation::{GENERIC_WRITE, INVALID_HANDLE_VALUE};
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_ATTRIBUTE_DIRECTORY, FILE_ATTRIBUTE_REPARSE_POINT, FILE_BASIC_INFO,
     FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_INFO_BY_HANDLE_CLASS, FILE_SHARE_DELETE,
@@ -50,13 +50,18 @@ unsafe fn query<T: Default>(file: &File, class: FILE_INFO_BY_HANDLE_CLASS) -> io
     }
 }
 
+fn times_and_attributes(file: &File) -> io::Result<FILE_BASIC_INFO> {
+    // SAFETY: the structure is that of the class.
+    unsafe { query(file, FileBasicInfo) }
+}
+
 fn joined(high: u32, low: u32) -> u64 {
     u64::from(high) << 32 | u64::from(low)
 }
 
 /// Windows counts in steps of 100 ns from the year 1601.
-fn ns_since_1970(time: FILETIME) -> i128 {
-    (i128::from(joined(time.dwHighDateTime, time.dwLowDateTime)) - 116_444_736_000_000_000) * 100
+fn ns_since_1970(time: i64) -> i128 {
+    (i128::from(time) - 116_444_736_000_000_000) * 100
 }
 
 /// Describes an open file.
@@ -67,14 +72,14 @@ pub fn info_of(file: &File) -> io::Result<FileInfo> {
         0 => true,
         _ => file.metadata()?.is_file(),
     };
-    let modified_ns = ns_since_1970(found.ftLastWriteTime);
+    let times = times_and_attributes(file)?;
     Ok(FileInfo {
         id: (found.dwVolumeSerialNumber.into(), joined(found.nFileIndexHigh, found.nFileIndexLow)),
         links: found.nNumberOfLinks.into(),
         len: joined(found.nFileSizeHigh, found.nFileSizeLow),
         is_file,
-        modified_ns,
-        changed_s: (modified_ns.max(ns_since_1970(found.ftCreationTime)) / 1_000_000_000) as i64,
+        modified_ns: ns_since_1970(times.LastWriteTime),
+        changed_s: (ns_since_1970(times.ChangeTime.max(times.CreationTime)) / 1_000_000_000) as i64,
     })
 }
 
@@ -112,8 +117,7 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     options.read(true).write(mode != OpenMode::Read);
     options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
     let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
-    // SAFETY: the structure is that of the class.
-    let found: FILE_BASIC_INFO = unsafe { query(&file, FileBasicInfo) }?;
+    let found = times_and_attributes(&file)?;
     // Files that the system has compressed, deduplicated or moved to a server are reparse points too. Their content is
     // only found by following them.
     if found.FileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file() {
