@@ -161,7 +161,12 @@ records_only() {
 
 # Runs the code that synchronizes threads under many schedules, each of which can be repeated.
 schedules() {
-  with_cfg logstead_shuttle test --lib --features testing schedules "$@"
+  with_checkers schedules "$@"
+}
+
+# with_checkers FILTER…: runs unit tests in the build that has shuttle and an independent codec of the record format.
+with_checkers() {
+  with_cfg logstead_shuttle+logstead_interop test --lib --features gzip,snappy,testing "$@"
 }
 
 # with_cfg CFG ARGUMENT…: runs cargo with a cfg that changes the dev-dependencies: see Cargo.toml.

@@ -152,16 +152,16 @@ impl Output {
 }
 
 /// Keeps a few codec contexts for reuse, because they are expensive to create. Their number does not depend on the
-/// number of threads.
+/// number of threads. The lock is held only to take or add one, so it needs no rank.
 #[cfg(any(feature = "snappy", feature = "lz4", feature = "zstd"))]
-struct Pool<T>(crate::sync::Mutex<Vec<T>>);
+struct Pool<T>(parking_lot::Mutex<Vec<T>>);
 
 #[cfg(any(feature = "snappy", feature = "lz4", feature = "zstd"))]
 impl<T> Pool<T> {
     const KEPT: usize = 2;
 
     const fn new() -> Self {
-        Pool(crate::sync::Mutex::new(Vec::new()))
+        Pool(parking_lot::Mutex::new(Vec::new()))
     }
 
     fn take(&self) -> Option<T> {
