@@ -58,8 +58,13 @@ fn write_length(mut length: usize, out: &mut Vec<u8>) {
     out.push(length as u8);
 }
 
+#[inline]
 fn shared_by(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+    let (mut shared, shorter) = (0, a.len().min(b.len()));
+    while shared < shorter && a[shared] == b[shared] {
+        shared += 1;
+    }
+    shared
 }
 
 impl Block {
@@ -76,8 +81,19 @@ impl Block {
         }
     }
 
-    #[inline]
-    fn row(&self, mut at: usize) -> Row {
+    #[inline(always)]
+    fn row(&self, at: usize) -> Row {
+        match self.bytes[at..] {
+            // Most numbers have one byte.
+            [shared, key, value, ..] if (shared | key | value) < 0x80 => {
+                let (key_at, value_at) = (at + 3, at + 3 + usize::from(key));
+                Row { shared: shared.into(), key_at, value_at, end: value_at + usize::from(value) }
+            }
+            _ => self.long_row(at),
+        }
+    }
+
+    fn long_row(&self, mut at: usize) -> Row {
         let shared = self.length(&mut at);
         let key = self.length(&mut at);
         let value = self.length(&mut at);
@@ -94,6 +110,7 @@ impl Block {
     }
 
     /// Returns true if the first key is at most `key`, which begins with `start`.
+    #[inline]
     pub(super) fn begins_by(&self, start: Head, key: &[u8]) -> bool {
         self.head < start || (self.head == start && self.first_key() <= key)
     }
@@ -142,7 +159,11 @@ impl Block {
         if grown > self.bytes.capacity() {
             self.bytes.reserve_exact(grown.next_multiple_of(GROWS_BY) - self.bytes.len());
         }
-        self.bytes.splice(from..to, with.iter().copied());
+        let before = self.bytes.len();
+        self.bytes.resize(grown.max(before), 0);
+        self.bytes.copy_within(to..before, from + with.len());
+        self.bytes[from..from + with.len()].copy_from_slice(with);
+        self.bytes.truncate(grown);
         if self.bytes.capacity() > grown + 4 * GROWS_BY {
             self.bytes.shrink_to(grown.next_multiple_of(GROWS_BY));
         }
@@ -180,37 +201,39 @@ impl Block {
         self.replace(position.at, end, new);
     }
 
-    /// Removes the row at a place.
-    pub(super) fn remove(&mut self, position: &Position) {
+    /// Removes the row at a place. `new` is a buffer.
+    pub(super) fn remove(&mut self, position: &Position, new: &mut Vec<u8>) {
         let row = self.row(position.at);
-        let (mut new, mut end) = (Vec::new(), row.end);
+        let mut end = row.end;
+        new.clear();
         if row.end < self.bytes.len() {
             let next = self.row(row.end);
             if next.shared > row.shared {
                 let lost = &self.rest_of_key(row)[..next.shared - row.shared];
                 let rest = [lost, self.rest_of_key(next)].concat();
-                write_row(row.shared, &rest, &self.bytes[next.value_at..next.end], &mut new);
+                write_row(row.shared, &rest, &self.bytes[next.value_at..next.end], new);
                 end = next.end;
             }
         }
-        self.replace(position.at, end, &new);
+        self.replace(position.at, end, new);
     }
 
-    /// Calls `visit` with the rows from a place on, until it returns `false`. Returns whether it went to the
+    /// Calls `visit` with the rows from the key `from` on, until it returns `false`. Returns whether it went to the
     /// end. `key` is a buffer.
     pub(super) fn scan(
         &self,
-        from: &Position,
+        from: &[u8],
         key: &mut Vec<u8>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> bool {
-        let mut at = 0;
-        key.clear();
+        // What the first of these rows shares with the row before it, it also shares with `from`.
+        let mut at = self.find(from).at;
+        from.clone_into(key);
         while at < self.bytes.len() {
             let row = self.row(at);
             key.truncate(row.shared);
             key.extend_from_slice(self.rest_of_key(row));
-            if at >= from.at && !visit(key, &self.bytes[row.value_at..row.end]) {
+            if !visit(key, &self.bytes[row.value_at..row.end]) {
                 return false;
             }
             at = row.end;

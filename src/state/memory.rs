@@ -76,7 +76,7 @@ impl MemoryStore {
         if !position.is_there {
             return;
         }
-        block.remove(&position);
+        block.remove(&position, &mut self.new);
         if block.is_empty() {
             if self.groups[group].len() > 1 {
                 self.groups[group].remove(at);
@@ -89,9 +89,9 @@ impl MemoryStore {
     fn scan_forward(&self, from: &[u8], visit: &mut Visit<'_>) {
         let (group, block) = self.find(from);
         let blocks = self.groups[group][block..].iter().chain(self.groups[group + 1..].iter().flatten());
-        let mut key = Vec::new();
+        let mut key = Vec::with_capacity(2 * from.len());
         for block in blocks {
-            if !block.scan(&block.find(from), &mut key, visit) {
+            if !block.scan(from, &mut key, visit) {
                 return;
             }
         }

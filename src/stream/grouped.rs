@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use super::edge::{Edge, Records};
 use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
 use super::serde::{Data, Stored, copy};
-use super::steps::Stream;
+use super::steps::{Stream, decode};
 use super::table::{Table, TableNode, rows_getter};
 
 /// Records grouped by key, for an aggregation over all of them or over windows.
@@ -15,13 +16,33 @@ pub struct GroupedStream<'b, K, V> {
     pub(super) stream: Stream<'b, K, V>,
     /// The internal topic that the records came through.
     pub(super) fed_by: Option<TopicId>,
+    /// Those steps after `stream` that only need to know whether a record has a value.
+    counts: Arc<Records<K, Option<()>>>,
 }
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.
     pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
-        let (stream, fed_by) = self.by_key(false);
-        GroupedStream { stream, fed_by }
+        let counts: Arc<Records<K, Option<()>>> = Edge::new();
+        if !self.rekeyed {
+            return GroupedStream { stream: self.clone(), fed_by: None, counts };
+        }
+        // If only counts follow, the values are neither encoded nor decoded.
+        let out: Arc<Records<K, V>> = Edge::new();
+        let (all, counted) = (Arc::clone(&out), Arc::clone(&counts));
+        let needs_values = move || all.functions().len() > counted.functions().len();
+        let topic = self.send_by_key(false, needs_values.clone());
+        let (all, counted) = (Arc::clone(&out), Arc::clone(&counts));
+        let step = self.app.read_raw(topic, move |task, key, value, time| {
+            let key = decode(key, K::Inner::load, "the key cannot be decoded")?;
+            match value.is_none() || needs_values() {
+                true => {
+                    all.send(task, &key, &decode(value, V::Inner::load, "the value cannot be decoded")?, time)
+                }
+                false => counted.send(task, &key, &Some(()), time),
+            }
+        });
+        GroupedStream { stream: Stream::new(self.app, step, out, false), fed_by: Some(topic), counts }
     }
 
     /// Groups the records by another key, for an aggregation. The records are repartitioned, so
@@ -97,7 +118,19 @@ pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> StepResult<D> {
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Counts the records of each key. Records without a value are left out.
     pub fn count(&self) -> Table<'b, K::Inner, u64> {
-        self.fold("KSTREAM-AGGREGATE", Fold::count())
+        self.without_values().fold("KSTREAM-AGGREGATE", Fold::count())
+    }
+
+    /// Returns the same records for a step that only needs to know whether they have a value.
+    pub(super) fn without_values(&self) -> GroupedStream<'b, K, Option<()>> {
+        let out: Arc<Records<K, Option<()>>> = Edge::new();
+        let (of_all, of_counts) = (Arc::clone(&out), Arc::clone(&out));
+        self.stream.out.add(Box::new(move |task, key, value, time| {
+            of_all.send(task, key, &value.inner().map(drop), time)
+        }));
+        self.counts.add(Box::new(move |task, key, value, time| of_counts.send(task, key, value, time)));
+        let stream = Stream::new(self.stream.app, self.stream.step, out, false);
+        GroupedStream { stream, fed_by: self.fed_by, counts: Edge::new() }
     }
 
     /// Combines the values of each key into one of the same type. The first value is the result as it is.
@@ -152,6 +185,6 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
 
 impl<K, V> Clone for GroupedStream<'_, K, V> {
     fn clone(&self) -> Self {
-        GroupedStream { stream: self.stream.clone(), fed_by: self.fed_by }
+        GroupedStream { stream: self.stream.clone(), fed_by: self.fed_by, counts: Arc::clone(&self.counts) }
     }
 }

@@ -57,6 +57,7 @@ struct Entry {
 }
 
 impl Messages {
+    #[inline]
     pub(super) fn push(&mut self, message: &Message<'_>) {
         let Message { topic, partition, order, key, value, headers, time, erased, is_of_timer } = *message;
         let mut copy = |part: &[u8]| {
@@ -70,6 +71,7 @@ impl Messages {
 
     /// Adds a message whose key and value are written by these functions. They return `None` if there is no key or
     /// no value.
+    #[inline]
     pub(super) fn write(
         &mut self,
         topic: TopicId,
@@ -102,6 +104,7 @@ impl Messages {
         start..self.bytes.len()
     }
 
+    #[inline]
     pub(super) fn get(&self, index: usize) -> Option<Message<'_>> {
         let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_of_timer } =
             *self.entries.get(index)?;
@@ -109,6 +112,10 @@ impl Messages {
         let (order, key, value) = (part(order), key.as_ref().map(part), value.as_ref().map(part));
         let headers = Headers::from_appended(part(headers));
         Some(Message { topic, partition, order, key, value, headers, time, erased, is_of_timer })
+    }
+
+    pub(super) fn time(&self, index: usize) -> Option<i64> {
+        self.entries.get(index).map(|entry| entry.time)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Message<'_>> {
@@ -119,6 +126,7 @@ impl Messages {
         self.entries.len()
     }
 
+    #[inline]
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -129,6 +137,7 @@ impl Messages {
         self.entries.sort_by(|a, b| bytes[a.order.clone()].cmp(&bytes[b.order.clone()]));
     }
 
+    #[inline]
     pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.entries.clear();

@@ -76,7 +76,9 @@ where
 
     /// Counts the records of each session.
     pub fn count(&self) -> Table<'b, Windowed<K::Inner>, u64> {
-        self.fold(Fold::count(), Box::new(|a, b| Ok(Some(a.unwrap_or(0) + b))))
+        let SessionWindowedStream { session, retention, on_close, .. } = *self;
+        SessionWindowedStream { grouped: self.grouped.without_values(), session, retention, on_close }
+            .fold(Fold::count(), Box::new(|a, b| Ok(Some(a.unwrap_or(0) + b))))
     }
 
     /// Combines the values of each session into one of the same type. `reduce` also combines the results of
@@ -183,29 +185,37 @@ where
             task.count_late();
             return Ok(());
         }
-        let mut result = None;
+        let (mut result, mut has_same_times) = (None, false);
         for (span, old, _) in merged {
+            let stays = span == Span(end, start);
+            has_same_times |= stays;
             // A session that was and remains a single point is replaced without being deleted.
             if (start, end) != (time, time) {
-                self.delete(task, key, span, copied(&old)?)?;
+                match stays {
+                    true => self.rows.replace(task, key, span, None, end)?,
+                    false => self.rows.put(task, key, span, None, span.0)?,
+                }
+                self.emit_deleted(task, key, span, &old)?;
             }
             result = (self.merge)(result, old)?;
         }
         let result = (self.fold.add)(key, value, result)?;
-        self.rows.put(task, key, Span(end, start), result.as_ref(), end)?;
+        match has_same_times && result.is_some() {
+            true => self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?,
+            false => self.rows.put(task, key, Span(end, start), result.as_ref(), end)?,
+        }
         match self.on_close {
             true => Ok(()),
             false => self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &None, end),
         }
     }
 
-    fn delete(&self, task: &mut Task, key: &K::Inner, span: Span, old: R) -> StepResult {
-        self.rows.put(task, key, span, None, span.0)?;
+    fn emit_deleted(&self, task: &mut Task, key: &K::Inner, span: Span, old: &R) -> StepResult {
         if self.on_close {
             return Ok(());
         }
         let session = Windowed::session(copied(key)?, span.1, span.0);
-        self.node.send(task, &session, &None, &Some(old), span.0)
+        self.node.send(task, &session, &None, &Some(copied(old)?), span.0)
     }
 
     fn emit_closed(&self, task: &mut Task) -> StepResult {

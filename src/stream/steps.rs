@@ -45,14 +45,22 @@ impl Builder {
         let out: Arc<Records<K, V>> = Edge::new();
         let next = Arc::clone(&out);
         let step = self.read_raw(topic, move |task, raw_key, raw_value, time| {
-            let key = raw_key.map(key).transpose().and_then(K::from_inner);
-            let key = key.map_err(|error| Fault::record("the key cannot be decoded", &error))?;
-            let value = raw_value.map(value).transpose().and_then(V::from_inner);
-            let value = value.map_err(|error| Fault::record("the value cannot be decoded", &error))?;
+            let key = decode(raw_key, key, "the key cannot be decoded")?;
+            let value = decode(raw_value, value, "the value cannot be decoded")?;
             next.send(task, &key, &value, time)
         });
         Stream::new(self, step, out, false)
     }
+}
+
+/// Decodes a key or a value. `failure` begins the text of the error.
+#[inline]
+pub(super) fn decode<D: Data>(
+    bytes: Option<&[u8]>,
+    read: fn(&[u8]) -> Result<D::Inner, HandlerError>,
+    failure: &str,
+) -> StepResult<D> {
+    bytes.map(read).transpose().and_then(D::from_inner).map_err(|error| Fault::record(failure, &error))
 }
 
 impl<K, V> Clone for Stream<'_, K, V> {
@@ -290,6 +298,16 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 
     /// Also returns the internal topic. `keep_all` tells whether records without a key are kept.
     pub(super) fn repartitioned(&self, keep_all: bool) -> (Stream<'b, K, V>, TopicId) {
+        let topic = self.send_by_key(keep_all, || true);
+        (self.app.read_topic(topic, K::Inner::load, V::Inner::load), topic)
+    }
+
+    /// Sends the records to a new internal topic. Their values are empty unless `needs_values` returns `true`.
+    pub(super) fn send_by_key(
+        &self,
+        keep_all: bool,
+        needs_values: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> TopicId {
         let topic = {
             let mut graph = self.app.graph();
             let name = format!("KSTREAM-REPARTITION-{:010}-repartition", graph.steps.len());
@@ -302,9 +320,16 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 return Ok(());
             }
             let key = |out: &mut Vec<u8>| key.inner().map(|key| key.store(out));
-            task.send(topic, key, |out| value.inner().map(|value| value.store(out)), time)
+            let value = |out: &mut Vec<u8>| {
+                value.inner().map(|value| {
+                    if needs_values() {
+                        value.store(out);
+                    }
+                })
+            };
+            task.send(topic, key, value, time)
         }));
-        (self.app.read_topic(topic, K::Inner::load, V::Inner::load), topic)
+        topic
     }
 
     /// Returns this stream if its records are where their keys belong, and repartitions it otherwise.

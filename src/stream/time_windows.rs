@@ -86,7 +86,9 @@ where
 
     /// Counts the records of each key and window.
     pub fn count(&self) -> Table<'b, Windowed<K::Inner>, u64> {
-        self.fold(Fold::count())
+        let TimeWindowedStream { windows, retention, on_close, .. } = *self;
+        TimeWindowedStream { grouped: self.grouped.without_values(), windows, retention, on_close }
+            .fold(Fold::count())
     }
 
     /// Combines the values of each key and window into one of the same type: see [`GroupedStream::reduce`].
@@ -161,7 +163,10 @@ where
             if results.on_close && closed > clock.closed {
                 let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
                 clock.closed = closed;
-                results.emit_closed(task, windows.between(task, first, closed - size)?)?;
+                // Windows begin at multiples of `advance`, so most of the time none closes.
+                if (closed - size).div_euclid(advance) * advance >= first {
+                    results.emit_closed(task, windows.between(task, first, closed - size)?)?;
+                }
             }
             Ok(())
         }));

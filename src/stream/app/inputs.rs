@@ -235,7 +235,7 @@ impl<'a> Inputs<'a> {
     /// Lets the next record of an input compete with the others. If there is none, the consumer reads on there.
     fn offer(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
-        let Some(message) = input.messages.get(input.taken) else {
+        let Some(time) = input.messages.time(input.taken) else {
             input.messages.clear();
             input.offsets.clear();
             (input.taken, input.polled) = (0, Rc::default());
@@ -245,7 +245,7 @@ impl<'a> Inputs<'a> {
             return Ok(false);
         };
         // A record with a wrong time must not make the records behind it wait.
-        let time = if message.time > input.latest.min(TIME_MAX) { i64::MIN } else { message.time };
+        let time = if time > input.latest.min(TIME_MAX) { i64::MIN } else { time };
         self.heads.push(Reverse((input.rank, time, input.id, input.offsets[input.taken], index)));
         Ok(true)
     }

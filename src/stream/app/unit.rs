@@ -104,8 +104,9 @@ impl<'a> Routes<'a> {
     }
 
     pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
-        let slots = &self.slots[part];
-        slots[partition.unsigned_abs() as usize % slots.len()]
+        let (slots, partition) = (&self.slots[part], partition.unsigned_abs() as usize);
+        // A division takes longer than everything else here.
+        slots.get(partition).copied().unwrap_or_else(|| slots[partition % slots.len()])
     }
 
     /// The place of the task that reads a partition.
@@ -218,16 +219,17 @@ impl Unit {
     fn route(&mut self, routes: &Routes<'_>, slot: usize, of_record: usize) {
         let UnitTask { task, partition: from, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
-        if !task.sent.is_empty() {
-            Order::descend(&mut self.order);
+        if task.sent.is_empty() {
+            return;
         }
+        Order::descend(&mut self.order);
         for (index, mut message) in task.sent.iter().enumerate() {
             let topic = &routes.plan.topics[message.topic.0];
             (message.order, message.is_of_timer) = (&self.order, index >= of_record);
             if topic.is_passed_on {
-                let keyless = from.unsigned_abs() % topic.partitions;
+                let keyless = || from.unsigned_abs() % topic.partitions;
                 message.partition =
-                    message.key.map_or(keyless, |key| partition_of(key, topic.partitions)) as i32;
+                    message.key.map_or_else(keyless, |key| partition_of(key, topic.partitions)) as i32;
                 let is_own = routes.reader(message.topic, message.partition).0 == self.index;
                 if is_own { self.own.push(&message) } else { self.passed_on.push(&message) }
             }

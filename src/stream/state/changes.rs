@@ -1,35 +1,46 @@
 //! The rows that have changed since the last commit, in front of the store that holds all rows.
 //!
 //! Most applications change the same rows again and again. A hash map finds these faster than a sorted store,
-//! and the store gets each row once for each commit. A scan needs the store, so it first writes the changes
-//! there. From then until the next commit every change is written there at once, so that the next scans have
-//! nothing to write.
+//! and the store gets each row once for each commit. A scan needs the store, so it first writes the rows there
+//! that have changed since the last scan.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
-use std::hash::{BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 
 use super::StateStore;
 use crate::HandlerError;
 
-/// The current value of each changed row, or `None` if it was removed. The hash is always the same, so that an
-/// application does the same in each run of a test.
-type Changed = HashMap<Box<[u8]>, Option<Vec<u8>>, BuildHasherDefault<DefaultHasher>>;
-
 pub(super) struct Changes {
     store: RefCell<Box<dyn StateStore>>,
-    /// `None` if nobody asks for the changes.
-    changed: Option<Changed>,
-    /// Whether the store has all changes.
-    written: Cell<bool>,
+    /// If nobody asks for the changes, they are written to the store at once.
+    is_logged: bool,
+    /// In the order of their first change, so that an application does the same in each run of a test.
+    rows: Vec<Row>,
+    /// Where each key is in `rows`.
+    places: HashMap<Arc<[u8]>, usize>,
+    /// The place that was found last. Most steps write the row that they have just read.
+    last: Cell<usize>,
+    /// The places of the rows that the store lacks.
+    unwritten: RefCell<Vec<usize>>,
+}
+
+struct Row {
+    key: Arc<[u8]>,
+    /// `None` if the row was removed.
+    value: Option<Vec<u8>>,
+    is_unwritten: Cell<bool>,
 }
 
 impl Changes {
-    pub(super) fn new(store: Box<dyn StateStore>, logged: bool) -> Self {
+    pub(super) fn new(store: Box<dyn StateStore>, is_logged: bool) -> Self {
         Changes {
             store: RefCell::new(store),
-            changed: logged.then(Changed::default),
-            written: Cell::new(!logged),
+            is_logged,
+            rows: Vec::new(),
+            places: HashMap::new(),
+            last: Cell::new(0),
+            unwritten: RefCell::default(),
         }
     }
 
@@ -40,32 +51,37 @@ impl Changes {
 
     /// The number of rows that have changed since the last commit.
     pub(super) fn len(&self) -> usize {
-        self.changed.as_ref().map_or(0, HashMap::len)
+        self.rows.len()
     }
 
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     pub(super) fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
-        match self.changed.as_ref().and_then(|changed| changed.get(key)) {
-            Some(Some(now)) => value.extend_from_slice(now),
-            Some(None) => return Ok(false),
-            None => return self.store.borrow().get(key, value),
-        }
-        Ok(true)
+        let Some(place) = self.places.get(key) else { return self.store.borrow().get(key, value) };
+        self.last.set(*place);
+        Ok(self.rows[*place].value.as_ref().map(|now| value.extend_from_slice(now)).is_some())
     }
 
     /// Writes a row, or removes it.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
-        if self.written.get() {
-            write(self.store(), key, value)?;
+        if !self.is_logged {
+            return write(self.store(), key, value);
         }
-        let Some(changed) = &mut self.changed else { return Ok(()) };
-        match (changed.get_mut(key), value) {
-            (Some(Some(old)), Some(value)) => {
-                old.clear();
-                old.extend_from_slice(value);
-            }
-            (Some(old), value) => *old = value.map(<[u8]>::to_vec),
-            (None, value) => drop(changed.insert(key.into(), value.map(<[u8]>::to_vec))),
+        let is_last = self.rows.get(self.last.get()).is_some_and(|row| *row.key == *key);
+        let place = if is_last { Some(self.last.get()) } else { self.places.get(key).copied() };
+        let place = place.unwrap_or_else(|| {
+            let key: Arc<[u8]> = key.into();
+            self.places.insert(Arc::clone(&key), self.rows.len());
+            self.rows.push(Row { key, value: None, is_unwritten: Cell::new(false) });
+            self.rows.len() - 1
+        });
+        self.last.set(place);
+        let row = &mut self.rows[place];
+        match (&mut row.value, value) {
+            (Some(old), Some(value)) => value.clone_into(old),
+            (old, value) => *old = value.map(<[u8]>::to_vec),
+        }
+        if !row.is_unwritten.replace(true) {
+            self.unwritten.get_mut().push(place);
         }
         Ok(())
     }
@@ -73,8 +89,8 @@ impl Changes {
     /// Writes or removes a row that is restored, or that can be derived from others. This is no change that
     /// [`take`](Changes::take) returns.
     pub(super) fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
-        if let Some(changed) = self.changed.as_mut().and_then(|changed| changed.get_mut(key)) {
-            *changed = value.map(<[u8]>::to_vec);
+        if let Some(place) = self.places.get(key) {
+            self.rows[*place].value = value.map(<[u8]>::to_vec);
         }
         write(self.store(), key, value)
     }
@@ -85,14 +101,18 @@ impl Changes {
         from: &[u8],
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), HandlerError> {
-        if !self.written.get() {
-            let mut store = self.store.borrow_mut();
-            for (key, value) in self.changed.iter().flatten() {
-                write(&mut **store, key, value.as_deref())?;
-            }
-            self.written.set(true);
-        }
+        self.write_all()?;
         self.store.borrow().scan(from, visit)
+    }
+
+    /// Gives the store all changes. After an error, the next call writes all of them again.
+    fn write_all(&self) -> Result<(), HandlerError> {
+        let mut unwritten = self.unwritten.borrow_mut();
+        for row in unwritten.iter().map(|place| &self.rows[*place]) {
+            write(&mut **self.store.borrow_mut(), &row.key, row.value.as_deref())?;
+        }
+        unwritten.drain(..).for_each(|place| self.rows[place].is_unwritten.set(false));
+        Ok(())
     }
 
     /// Calls `visit` with each row that has changed since the last call. The store has all changes then.
@@ -101,16 +121,9 @@ impl Changes {
         mut visit: impl FnMut(&[u8], Option<&[u8]>) -> Result<(), E>,
         fault: impl Fn(HandlerError) -> E,
     ) -> Result<(), E> {
-        let Some(changed) = &mut self.changed else { return Ok(()) };
-        let store = &mut **self.store.get_mut();
-        for (key, value) in changed.drain() {
-            if !self.written.get() {
-                write(store, &key, value.as_deref()).map_err(&fault)?;
-            }
-            visit(&key, value.as_deref())?;
-        }
-        self.written.set(false);
-        Ok(())
+        self.write_all().map_err(fault)?;
+        self.places.clear();
+        self.rows.drain(..).try_for_each(|row| visit(&row.key, row.value.as_deref()))
     }
 }
 

@@ -75,6 +75,21 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(())
     }
 
+    /// Replaces the value of a row that exists. With `None` the row is hidden, and the caller is going to replace or
+    /// remove it. This is faster than [`Spans::put`], because the second row stays. That alone is never returned.
+    pub(in crate::stream) fn replace(
+        &self,
+        task: &impl StateLookup,
+        key: &K,
+        span: Span,
+        value: Option<&V>,
+        time: i64,
+    ) -> StepResult {
+        let state = &mut *task.state(self.state);
+        state.set_key(|out| by_key(out, key, span));
+        state.put(value, time)
+    }
+
     /// Adds a row after all others with the same key and time, and returns its number.
     pub(in crate::stream) fn add(
         &self,

@@ -3,6 +3,7 @@
 mod apps;
 mod backlog;
 mod changes;
+mod counts;
 mod database;
 mod headers;
 mod nexmark;
