@@ -170,7 +170,7 @@ impl LogCipher {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             let timestamp = header.timestamp(record.timestamp_delta);
             if let Some(found) = opener.look(offset, &record)? {
-                let (old, codec) = (found.key.id(), found.codec);
+                let (old, codec) = (found.key, found.codec);
                 content.resize(found.content_size(), 0);
                 opener.decrypt(header, offset, &record, found, &mut content)?;
                 let key = self.new_key(header, &record, codec, &content)?;
@@ -289,9 +289,9 @@ struct Opener<'c> {
     last: Option<(KeyId, KeyLookup)>,
 }
 
-/// The envelope of a record, and its key.
+/// The envelope of a record, whose key is the last one of the [`Opener`].
 struct Envelope<'r> {
-    key: Key,
+    key: KeyId,
     codec: Compression,
     bytes: &'r [u8],
 }
@@ -340,6 +340,7 @@ impl Opener<'_> {
     }
 
     /// Finds the envelope of a record and its key. Returns `None` if the key was deleted.
+    #[inline]
     fn look<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
         let changed = || self.cipher.changed(offset);
         let bytes = envelope_of(record).ok_or_else(changed)?;
@@ -349,9 +350,7 @@ impl Opener<'_> {
         }
         let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), record.key));
         match &self.last {
-            Some((_, KeyLookup::Key(key))) if key.id() == id => {
-                Ok(Some(Envelope { key: key.clone(), codec, bytes }))
-            }
+            Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
             // The subject of a row of a changelog can be in the part that cannot be read any more.
             Some((_, KeyLookup::Erased)) if self.cipher.has_subjects() => Ok(None),
             Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
@@ -364,6 +363,7 @@ impl Opener<'_> {
     }
 
     /// Decrypts the content, which may be compressed, into a slice of its size.
+    #[inline]
     fn decrypt(
         &mut self,
         header: &BatchHeader,
@@ -374,7 +374,11 @@ impl Opener<'_> {
     ) -> Result<()> {
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible = Visible { offset, timestamp, key: record.key };
-        let opened = self.envelopes.open(&found.key, visible, found.bytes, into);
+        let key = match &self.last {
+            Some((id, KeyLookup::Key(key))) if *id == found.key => key,
+            _ => return Err(self.cipher.changed(offset)),
+        };
+        let opened = self.envelopes.open(key, visible, found.bytes, into);
         opened.map_err(|_| self.cipher.changed(offset))
     }
 }

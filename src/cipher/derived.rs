@@ -24,6 +24,7 @@ pub(super) struct DerivedKey {
 
 impl DerivedKey {
     /// Returns true if this was derived from this key with this salt.
+    #[inline]
     pub(super) fn is_of(&self, from: KeyId, salt: &[u8; SALT_BYTES]) -> bool {
         self.from == from && self.salt == *salt
     }

@@ -30,6 +30,8 @@ const ID_AT: usize = 1;
 const SALT_AT: usize = ID_AT + KeyId::BYTES;
 const CONTENT_AT: usize = SALT_AT + SALT_BYTES;
 const TAG_BYTES: usize = 16;
+/// The authenticated bytes of the timestamp, and the one that tells whether there is a key.
+const FIXED_BYTES: usize = size_of::<i64>() + 1;
 
 /// How much longer a record becomes by its encryption, except for longer length fields.
 pub(super) const OVERHEAD: usize = CONTENT_AT + TAG_BYTES;
@@ -48,19 +50,47 @@ pub(super) struct Changed;
 /// Makes and opens the envelopes of one partition. Records that are written with one `Envelopes` must have different
 /// offsets.
 pub(super) struct Envelopes<'l> {
-    topic: &'l str,
-    partition: i32,
     keys: &'l DerivedKeys,
     /// The salt for new envelopes.
     salt: Option<[u8; SALT_BYTES]>,
     /// The derived key that was used last.
     last: Option<Arc<DerivedKey>>,
-    authenticated: Vec<u8>,
+    authenticated: Authenticated,
+}
+
+/// The bytes that are authenticated with the content of an envelope.
+struct Authenticated {
+    bytes: Vec<u8>,
+    /// Where the timestamp begins. The topic and the partition before it are the same for all records.
+    timestamp_at: usize,
+}
+
+impl Authenticated {
+    fn new(topic: &str, partition: i32) -> Authenticated {
+        let length = (topic.len() as u32).to_be_bytes();
+        let parts: [&[u8]; 5] =
+            [&[0; SALT_AT], &length, topic.as_bytes(), &partition.to_be_bytes(), &[0; FIXED_BYTES]];
+        let bytes = parts.concat();
+        Authenticated { timestamp_at: bytes.len() - FIXED_BYTES, bytes }
+    }
+
+    #[inline]
+    fn of(&mut self, head: &[u8], record: Visible<'_>) -> aead::Aad<&[u8]> {
+        let (bytes, at) = (&mut self.bytes, self.timestamp_at);
+        bytes.truncate(at + FIXED_BYTES);
+        bytes[..SALT_AT].copy_from_slice(&head[..SALT_AT]);
+        bytes[at..at + size_of::<i64>()].copy_from_slice(&record.timestamp.to_be_bytes());
+        bytes[at + size_of::<i64>()] = u8::from(record.key.is_some());
+        if let Some(key) = record.key {
+            bytes.extend_from_slice(key);
+        }
+        aead::Aad::from(bytes)
+    }
 }
 
 impl<'l> Envelopes<'l> {
-    pub(super) fn new(topic: &'l str, partition: i32, keys: &'l DerivedKeys) -> Self {
-        Envelopes { topic, partition, keys, salt: None, last: None, authenticated: Vec::new() }
+    pub(super) fn new(topic: &str, partition: i32, keys: &'l DerivedKeys) -> Self {
+        Envelopes { keys, salt: None, last: None, authenticated: Authenticated::new(topic, partition) }
     }
 
     /// Writes an envelope. `into` must be longer than the content by [`OVERHEAD`]. `write` writes the content at the
@@ -77,14 +107,14 @@ impl<'l> Envelopes<'l> {
             Some(salt) => salt,
             None => *self.salt.insert(random()?),
         };
-        let derived = self.derive(key, &salt);
+        let derived = derive(&mut self.last, self.keys, key, &salt);
         let (head, content) = into.split_at_mut(CONTENT_AT);
         head[0] = FORMAT | codec.id();
         head[ID_AT..SALT_AT].copy_from_slice(&key.id().0);
         head[SALT_AT..].copy_from_slice(&salt);
         write(content);
         let (content, tag) = content.split_at_mut(content.len() - TAG_BYTES);
-        let aad = self.authenticate(head, record);
+        let aad = self.authenticated.of(head, record);
         let sealed = derived.key.seal_in_place_separate_tag(nonce(record.offset), aad, content);
         tag.copy_from_slice(sealed.expect("the content is shorter than 64 GiB").as_ref());
         Ok(())
@@ -92,6 +122,7 @@ impl<'l> Envelopes<'l> {
 
     /// Decrypts the content of an envelope into `into`, which must be shorter than the envelope by [`OVERHEAD`]. `key`
     /// must be the one with the envelope's id.
+    #[inline]
     pub(super) fn open(
         &mut self,
         key: &Key,
@@ -102,41 +133,35 @@ impl<'l> Envelopes<'l> {
         let (head, content) = envelope.split_at_checked(CONTENT_AT).ok_or(Changed)?;
         let (content, tag) = content.split_at_checked(into.len()).ok_or(Changed)?;
         let salt = head.get(SALT_AT..).and_then(|salt| salt.try_into().ok()).ok_or(Changed)?;
-        let derived = self.derive(key, salt);
+        let derived = derive(&mut self.last, self.keys, key, salt);
         into.copy_from_slice(content);
-        let (tag, aad) = (tag.try_into().map_err(|_| Changed)?, self.authenticate(head, record));
+        let (tag, aad) = (tag.try_into().map_err(|_| Changed)?, self.authenticated.of(head, record));
         let opened = derived.key.open_in_place_separate_tag(nonce(record.offset), aad, tag, into, 0..);
         opened.map(drop).map_err(|_| Changed)
     }
+}
 
-    fn derive(&mut self, key: &Key, salt: &[u8; SALT_BYTES]) -> Arc<DerivedKey> {
-        let last = self.last.take().filter(|last| last.is_of(key.id(), salt));
-        let derived = last.unwrap_or_else(|| self.keys.get(key, salt));
-        self.last = Some(Arc::clone(&derived));
-        derived
-    }
-
-    fn authenticate(&mut self, head: &[u8], record: Visible<'_>) -> aead::Aad<&[u8]> {
-        let bytes = &mut self.authenticated;
-        bytes.clear();
-        bytes.extend_from_slice(&head[..SALT_AT]);
-        bytes.extend_from_slice(&(self.topic.len() as u32).to_be_bytes());
-        bytes.extend_from_slice(self.topic.as_bytes());
-        bytes.extend_from_slice(&self.partition.to_be_bytes());
-        bytes.extend_from_slice(&record.timestamp.to_be_bytes());
-        bytes.push(u8::from(record.key.is_some()));
-        bytes.extend_from_slice(record.key.unwrap_or_default());
-        aead::Aad::from(bytes)
-    }
+/// Returns the key that is derived with this salt, and keeps it in `last`.
+#[inline]
+fn derive<'k>(
+    last: &'k mut Option<Arc<DerivedKey>>,
+    keys: &DerivedKeys,
+    key: &Key,
+    salt: &[u8; SALT_BYTES],
+) -> &'k DerivedKey {
+    last.take_if(|last| !last.is_of(key.id(), salt));
+    last.get_or_insert_with(|| keys.get(key, salt))
 }
 
 /// Returns the id of the key that an envelope was made with, and how its content is compressed.
+#[inline]
 pub(super) fn look(envelope: &[u8]) -> Option<(KeyId, Compression)> {
     let first = envelope.first().filter(|first| **first & !CODEC == FORMAT && envelope.len() >= OVERHEAD)?;
     let id = envelope.get(ID_AT..SALT_AT)?.try_into().ok()?;
     Some((KeyId(id), Compression::from_id(first & CODEC)?))
 }
 
+#[inline]
 fn nonce(offset: Offset) -> aead::Nonce {
     let mut nonce = [0; aead::NONCE_LEN];
     nonce[4..].copy_from_slice(&offset.to_be_bytes());

@@ -251,6 +251,7 @@ impl BatchBuilder {
 
     /// Adds a record in which `fill` writes `len` bytes. If it fails, the record is not added.
     #[cfg(feature = "encryption")]
+    #[inline]
     pub(crate) fn push_filled<E: From<Invalid>>(
         &mut self,
         (offset_delta, timestamp, key): (i32, i64, Option<&[u8]>),
