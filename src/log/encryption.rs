@@ -71,6 +71,10 @@ pub(super) fn is_marker(header: &BatchHeader, batch: &[u8]) -> bool {
 }
 
 impl Log {
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.encryption.is_some()
+    }
+
     /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
     #[cfg(feature = "encryption")]
     pub(crate) fn check_keyring(&self) -> Result<()> {

@@ -1,6 +1,5 @@
 //! Reads records: selects a segment, finds the batch, reads its bytes, and verifies and unpacks them.
 
-use std::cell::OnceCell;
 use std::ops::Range;
 
 use super::encryption::{Encryption, is_marker};
@@ -11,7 +10,7 @@ use super::{Log, Records, SharedRecord};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
+use crate::record::{BatchHeader, Compression, Invalid, RecordIter, check_records, decompress, unpack, verify_crc};
 use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, FoundBatch, RecordStart, Segment};
 use crate::storage::{Region, prefetch};
 use crate::sync::{Arc, Weak};
@@ -157,6 +156,7 @@ impl Log {
         {
             return Ok(Some(record));
         }
+        self.segments.of(offset).inspect(|chosen| chosen.segment.will_read_offset(offset));
         let options = ReadOptions {
             isolation_level,
             decrypt_to: offset.saturating_add(1),
@@ -203,6 +203,7 @@ impl Log {
         // The segment may have been rewritten. Then this can be the middle of a record, whose content must not be
         // taken for a batch.
         let chosen = self.segment_of(from).filter(|chosen| chosen.segment.can_check_positions())?;
+        chosen.segment.will_read_position(position.into());
         let landing = chosen.segment.batch_at(position.into()).ok()??;
         let header = &landing.header;
         if !(header.base_offset..header.next_offset()).contains(&from) {
@@ -448,7 +449,8 @@ impl Log {
             check_crcs: options.check_crcs,
             decrypt_to: options.decrypt_to,
             isolation_level: options.isolation_level,
-            txn_ends: OnceCell::new(),
+            txn_ends: TxnEnds::default(),
+            txn_offsets: 0..0,
             region,
             at: 0,
             landing,
@@ -510,7 +512,7 @@ impl Log {
     }
 }
 
-/// Returns a record close before the one at `from`, in a batch of a map that has no gaps between its offsets.
+/// Returns a record close before the one at `from`, in a batch of a map.
 fn record_start(
     segment: &Segment,
     position: u64,
@@ -523,8 +525,26 @@ fn record_start(
         return RecordStart::default();
     }
     let count = u32::try_from(header.count).unwrap_or(0);
-    segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, skipped)
+    let before = |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
+    if header.is_full() {
+        return before(skipped);
+    }
+    // A compaction has removed records, so the number of the wanted one is not known.
+    let (mut found, mut low, mut high) = (RecordStart::default(), 0, count);
+    while high - low > LINEAR_SEARCH_MAX {
+        let middle = low + (high - low) / 2;
+        let start = before(middle);
+        let record = RecordIter::new(section.bytes().get(start.position..).unwrap_or_default()).next();
+        match record.is_some_and(|record| header.base_offset + Offset::from(record.offset_delta) <= from) {
+            true => (found, low) = (start, middle),
+            false => high = middle,
+        }
+    }
+    found
 }
+
+/// Up to this many records are decoded one after the other to find an offset.
+const LINEAR_SEARCH_MAX: u32 = 32;
 
 /// For reads of this size, checking the length of the file first costs no measurable time.
 const LARGE_READ_BYTES: usize = 256 * 1024;
@@ -534,6 +554,9 @@ const RETRIES_MAX: usize = 100;
 
 /// This many bytes stay in the CPU's cache until they are used.
 const CACHED_BYTES: usize = 64 * 1024;
+
+/// Each lookup of the outcomes of transactions covers this many times the offsets of the one before.
+const TXN_OFFSETS_GROWTH: Offset = 8;
 
 /// How many bytes a search by time reads at once.
 const SEARCH_BYTES: usize = 256 * 1024;
@@ -554,8 +577,9 @@ struct BatchWalk<'l> {
     check_crcs: bool,
     decrypt_to: Offset,
     isolation_level: IsolationLevel,
-    /// Looked up when the first batch of a transaction is found.
-    txn_ends: OnceCell<TxnEnds>,
+    /// The outcomes of the transactions in `txn_offsets`. They are looked up when a batch of a transaction is found.
+    txn_ends: TxnEnds,
+    txn_offsets: Range<Offset>,
     region: Region,
     at: usize,
     landing: FoundBatch,
@@ -613,6 +637,7 @@ impl BatchWalk<'_> {
         if header.max_timestamp < self.not_older_than || self.is_aborted(&header)? {
             return Ok(Step::LeftOut(header.next_offset()));
         }
+        let (segment, batch) = (&self.chosen.segment, &self.region.bytes()[start..start + size]);
         let (header, section) = if header.is_legacy() {
             let (header, section) = unpack(&header, batch).map_err(fault)?;
             // The first offset of a wrapper (old message formats) is known only now.
@@ -645,7 +670,7 @@ impl BatchWalk<'_> {
         {
             return self.decrypt(encryption, (position, header), section.bytes());
         }
-        let known = match section.is_mapped() && header.is_full() {
+        let known = match section.is_mapped() {
             true => record_start(segment, position, &header, &section, self.from),
             false => RecordStart::default(),
         };
@@ -671,22 +696,28 @@ impl BatchWalk<'_> {
     }
 
     /// Returns true if a data batch is left out because its transaction was aborted.
-    fn is_aborted(&self, header: &BatchHeader) -> Result<bool> {
+    fn is_aborted(&mut self, header: &BatchHeader) -> Result<bool> {
         if self.isolation_level == IsolationLevel::ReadUncommitted
             || !header.is_transactional()
             || header.is_control()
         {
             return Ok(false);
         }
-        let ends = match self.txn_ends.get() {
-            Some(ends) => ends,
-            None => {
-                let ends =
-                    self.log.producers.ends_in(header.base_offset..self.end.min(self.chosen.next_base))?;
-                self.txn_ends.get_or_init(|| ends)
+        if !self.txn_offsets.contains(&header.base_offset) {
+            // The range grows with what was read, so the cost follows the size of the read and not that of the log.
+            let before = self.txn_offsets.end - self.txn_offsets.start;
+            let count =
+                before.max(header.next_offset() - header.base_offset).saturating_mul(TXN_OFFSETS_GROWTH);
+            let end = header.base_offset.saturating_add(count).min(self.end).min(self.chosen.next_base);
+            self.txn_ends = self.log.producers.ends_in(header.base_offset..end)?;
+            self.txn_offsets = header.base_offset..end;
+            // Retention may have removed the segment meanwhile, and with it the list of its aborted transactions.
+            let start = self.log.log_start();
+            if header.last_offset() < start {
+                return Err(self.log.out_of_range(header.base_offset, start..self.log.high_watermark()));
             }
-        };
-        ends.is_aborted(header.producer_id, header.base_offset..header.next_offset())
+        }
+        self.txn_ends.is_aborted(header.producer_id, header.base_offset..header.next_offset())
     }
 
     /// The bytes may end inside any batch but the first, which was requested as a whole.

@@ -58,12 +58,13 @@ impl Part {
             Part { source: Arc::clone(source), header, section, start: 0, len, next, position, erased: None };
         let before = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
         if before == 0 {
-            part
-        } else if part.header.is_full() {
-            let start = u32::try_from(known.position).unwrap_or(u32::MAX);
-            Part { start, len: len - known.number.min(len), ..part }.behind(before - known.number.min(before))
-        } else {
-            part.split(|record| record.offset() < from).1
+            return part;
+        }
+        let start = u32::try_from(known.position).unwrap_or(u32::MAX);
+        let part = Part { start, len: len - known.number.min(len), ..part };
+        match part.header.is_full() {
+            true => part.behind(before - known.number.min(before)),
+            false => part.split(|record| record.offset() < from).1,
         }
     }
 
@@ -377,10 +378,13 @@ impl fmt::Debug for RecordsIter<'_> {
 impl<'a> Iterator for RecordsIter<'a> {
     type Item = RecordRef<'a>;
 
-    #[inline]
+    // Otherwise a program that iterates in several places gets a function call, which doubles the time of a scan.
+    #[inline(always)]
     fn next(&mut self) -> Option<RecordRef<'a>> {
         loop {
-            if let Some(record) = self.current.as_mut().and_then(Iterator::next) {
+            if let Some(current) = &mut self.current
+                && let Some(record) = current.next()
+            {
                 return Some(record);
             }
             let part = self.parts.by_ref().find(|part| !part.header.is_control())?;

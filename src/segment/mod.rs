@@ -15,6 +15,7 @@ mod digest;
 mod index;
 pub(crate) mod name;
 pub(crate) mod offset_index;
+mod point_read;
 mod preallocation;
 mod read;
 mod scan;
@@ -35,6 +36,7 @@ use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, OnceLock, Ordering, Ran
 use crate::types::Offset;
 use digest::Digest;
 use index::{GrowingIndex, Index};
+use point_read::Requests;
 use preallocation::Preallocation;
 use read::LogMap;
 use txn_index::{Aborted, Findings};
@@ -113,6 +115,7 @@ pub(crate) struct Segment {
     stand_in: Option<Box<Path>>,
     log: OnceLock<Arc<dyn File>>,
     map: LogMap,
+    requests: OnceLock<Box<Requests>>,
     index: RwLock<Index>,
     /// For a closed segment whose offsets may have gaps.
     digest: OnceLock<Option<Box<Digest>>>,
@@ -203,6 +206,7 @@ impl Segment {
             stand_in: None,
             log: OnceLock::new(),
             map: LogMap::default(),
+            requests: OnceLock::new(),
             index: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
             digest: OnceLock::new(),
             compacted_len: None,

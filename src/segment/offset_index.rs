@@ -106,6 +106,16 @@ pub(crate) fn lookup_end(bytes: &[u8], base: Offset, target: Offset) -> Option<O
     entries.get(count_below(entries, target.saturating_sub(base))).map(|entry| decode(entry, base))
 }
 
+/// Returns the positions of the first entry at or after `target`, and of the entries before and after it, in the order
+/// of the file. The start and the `end` of the file stand for those that do not exist.
+pub(crate) fn lookup_around(bytes: &[u8], base: Offset, target: Offset, end: u64) -> [u64; 3] {
+    let entries = entries(bytes);
+    let at = count_below(entries, target.saturating_sub(base));
+    let position =
+        |at: usize| entries.get(at).map_or(end, |entry| end.min(decode(entry, base).position.into()));
+    [at.checked_sub(1).map_or(0, position), position(at), position(at + 1)]
+}
+
 /// Like [`lookup_end`], with an estimate of how far the record at `target` lies behind the header of its batch. It is
 /// good if the batch begins where the one before it in the index ends, and if its records have similar sizes.
 pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<(OffsetPosition, usize)> {

@@ -55,7 +55,7 @@ fn orphan(map: &Arc<Map>, pins: &Arc<Pins>) {
 /// Values for the parts of a file, by number. They are in groups that are created on demand: the first group
 /// has 16 values, and each other group has as many as all groups before it.
 #[derive(Debug)]
-struct Table<T>([OnceLock<Box<[T]>>; GROUPS]);
+pub(super) struct Table<T>([OnceLock<Box<[T]>>; GROUPS]);
 
 const FIRST_GROUP: usize = 16;
 
@@ -82,7 +82,7 @@ impl<T: Default> Table<T> {
         self.0.get(group)?.get()?.get(at)
     }
 
-    fn get_or_create(&self, number: usize) -> Option<&T> {
+    pub(super) fn get_or_create(&self, number: usize) -> Option<&T> {
         let (group, len, at) = Self::place(number);
         self.0.get(group)?.get_or_init(|| (0..len).map(|_| T::default()).collect()).get(at)
     }
@@ -179,6 +179,10 @@ impl Segment {
         [record, 0, record + CACHE_LINE].into_iter().filter_map(|at| bytes.get(at)).for_each(prefetch);
         let start = self.map.starts.get().and_then(|starts| starts.get(kib(position + record as u64)));
         start.into_iter().for_each(prefetch);
+        // A batch that was not read yet may not be in memory. See `point_read`.
+        if !self.was_checked(position, KIB) {
+            return None;
+        }
         let header = BatchHeader::parse(bytes).ok()?;
         let is_plain = !header.is_legacy()
             && !header.is_control()

@@ -81,19 +81,28 @@ pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
     bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
 }
 
+fn is_sane(bytes: &[u8], base: Offset) -> bool {
+    sane_prefix(bytes, base).len() / ENTRY_BYTES == bytes.len() / ENTRY_BYTES
+}
+
 /// The aborted transactions of a segment.
 #[derive(Debug)]
 pub(super) enum Aborted {
     /// They are in the file and were not read yet.
     InFile,
     /// The encoded entries, and how many of their bytes are in the file. `None` means that the file is wrong.
-    Known { bytes: Vec<u8>, in_file: Option<usize> },
+    /// `is_sane` says that all entries can be right.
+    Known { bytes: Vec<u8>, in_file: Option<usize>, is_sane: bool },
 }
 
 impl Aborted {
+    fn known(bytes: Vec<u8>, in_file: Option<usize>, base: Offset) -> Self {
+        Aborted::Known { is_sane: is_sane(&bytes, base), bytes, in_file }
+    }
+
     /// No aborted transactions, and no file.
     pub(super) fn none() -> Self {
-        Aborted::Known { bytes: Vec::new(), in_file: Some(0) }
+        Aborted::known(Vec::new(), Some(0), 0)
     }
 }
 
@@ -116,7 +125,7 @@ pub(crate) struct Findings {
     pub(crate) doubts: Vec<Doubt>,
 }
 
-/// The largest file of a closed segment that is kept in memory.
+/// The largest file of a closed segment that is kept in memory although no reader has searched it.
 const KEPT_BYTES_MAX: usize = 4_096;
 
 impl Segment {
@@ -158,11 +167,10 @@ impl Segment {
         upper: Offset,
         into: &mut Vec<AbortedTxn>,
     ) -> Result<Option<bool>> {
-        self.with_aborted(|bytes| {
-            if sane_prefix(bytes, self.base).len() / ENTRY_BYTES != bytes.len() / ENTRY_BYTES {
-                return None;
-            }
-            for entry in entries(bytes).filter(|entry| entry.last_offset >= from) {
+        self.with_entries(usize::MAX, |bytes, is_sane| {
+            let all = is_sane.then_some(bytes.as_chunks::<ENTRY_BYTES>().0)?;
+            let first = all.partition_point(|entry| AbortedTxn::decode(entry).last_offset < from);
+            for entry in all[first..].iter().map(AbortedTxn::decode) {
                 if entry.first_offset < upper {
                     into.push(entry);
                 }
@@ -180,21 +188,28 @@ impl Segment {
     }
 
     fn with_aborted<T>(&self, ask: impl FnOnce(&[u8]) -> T) -> Result<T> {
-        if let Aborted::Known { bytes, .. } = &*self.aborted.read() {
-            return Ok(ask(bytes));
+        self.with_entries(KEPT_BYTES_MAX, |bytes, _| ask(bytes))
+    }
+
+    /// Calls `ask` with the entries, and whether all of them can be right. Those of a closed segment stay in memory if
+    /// they have up to `kept_max` bytes.
+    fn with_entries<T>(&self, kept_max: usize, ask: impl FnOnce(&[u8], bool) -> T) -> Result<T> {
+        if let Aborted::Known { bytes, is_sane, .. } = &*self.aborted.read() {
+            return Ok(ask(bytes, *is_sane));
         }
         // The file is never mapped, because a repair may cut it.
         let file = read_small(self.storage.as_ref(), &self.current_path(name::txn_index(self.base)))?;
         let bytes = file.unwrap_or_default();
         let mut aborted = self.aborted.write();
-        if let Aborted::Known { bytes, .. } = &*aborted {
-            return Ok(ask(bytes));
+        if let Aborted::Known { bytes, is_sane, .. } = &*aborted {
+            return Ok(ask(bytes, *is_sane));
         }
-        let answer = ask(&bytes);
-        if !self.is_sealed() || bytes.len() <= KEPT_BYTES_MAX {
+        let is_sane = is_sane(&bytes, self.base);
+        let answer = ask(&bytes, is_sane);
+        if !self.is_sealed() || bytes.len() <= kept_max {
             let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
             self.aborted_is_due.store(in_file.is_none(), Ordering::Release);
-            *aborted = Aborted::Known { bytes, in_file };
+            *aborted = Aborted::Known { bytes, in_file, is_sane };
         }
         Ok(answer)
     }
@@ -204,7 +219,7 @@ impl Segment {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         match &mut *self.aborted.write() {
             Aborted::Known { in_file, .. } => *in_file = None,
-            aborted => *aborted = Aborted::Known { bytes, in_file: None },
+            aborted => *aborted = Aborted::known(bytes, None, self.base),
         }
         Ok(())
     }
@@ -212,7 +227,7 @@ impl Segment {
     /// Removes the entries from memory if the file has all of them.
     pub(super) fn forget_aborted(&self) {
         let mut aborted = self.aborted.write();
-        if matches!(&*aborted, Aborted::Known { bytes, in_file } if *in_file == Some(bytes.len())) {
+        if matches!(&*aborted, Aborted::Known { bytes, in_file, .. } if *in_file == Some(bytes.len())) {
             *aborted = Aborted::InFile;
         }
     }
@@ -231,8 +246,10 @@ impl Segment {
     }
 
     pub(crate) fn add_aborted(&self, txn: &AbortedTxn) {
-        if let Aborted::Known { bytes, .. } = &mut *self.aborted.write() {
+        if let Aborted::Known { bytes, is_sane: were_sane, .. } = &mut *self.aborted.write() {
+            let last = (bytes.len() / ENTRY_BYTES).saturating_sub(1) * ENTRY_BYTES;
             bytes.extend_from_slice(&txn.encode());
+            *were_sane &= is_sane(&bytes[last..], self.base);
             self.aborted_is_due.store(true, Ordering::Release);
         }
     }
@@ -247,7 +264,7 @@ impl Segment {
             _ => None,
         };
         self.aborted_is_due.store(in_file != Some(bytes.len()), Ordering::Release);
-        *self.aborted.write() = Aborted::Known { bytes, in_file };
+        *self.aborted.write() = Aborted::known(bytes, in_file, self.base);
         Ok(())
     }
 
@@ -263,7 +280,7 @@ impl Segment {
                     Err(error) if error.is_full() => None,
                     Err(error) => return Err(error),
                 };
-            *self.aborted.write() = Aborted::Known { bytes, in_file };
+            *self.aborted.write() = Aborted::known(bytes, in_file, self.base);
             self.aborted_is_due.store(in_file.is_none(), Ordering::Release);
         }
         self.flush_aborted(true)
@@ -275,7 +292,7 @@ impl Segment {
             return Ok(());
         }
         let (bytes, at) = match &*self.aborted.read() {
-            Aborted::Known { bytes, in_file } if *in_file != Some(bytes.len()) => {
+            Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
                 (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)
             }
             _ => return Ok(()),
@@ -304,7 +321,7 @@ impl Segment {
             }
             false => file.write_hint(&bytes, from as u64)?,
         }
-        if let Aborted::Known { bytes: known, in_file } = &mut *self.aborted.write()
+        if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.write()
             && sync
             && *in_file == at
         {

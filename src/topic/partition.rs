@@ -3,10 +3,11 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use super::appender::Appender;
+use super::appender::seal;
 use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
+use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::{Log, ReadOptions, Records, SharedRecord};
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, callback};
@@ -139,7 +140,10 @@ impl Partition {
         topic.check_user_topic()?;
         let now = topic.env.clock.now_ms();
         let records = records.into_iter();
-        let mut builder = BatchBuilder::new(records.size_hint().0.clamp(1, 1_000) * TYPICAL_RECORD_BYTES);
+        // With room for more than one record, a single one seldom makes the buffer grow.
+        let mut builder = BatchBuilder::new(
+            BATCH_HEADER_BYTES + records.size_hint().0.clamp(3, 1_000) * TYPICAL_RECORD_BYTES,
+        );
         let mut wrong_times = Vec::new();
         for record in records {
             topic.check_key(record.key)?;
@@ -158,10 +162,9 @@ impl Partition {
             return Err(ErrorKind::InvalidRecord { why: "an append needs at least one record" }.into());
         }
         let codec = topic.codec(Compression::None, None);
-        let mut appender = Appender::default();
-        appender.seal(&mut builder, codec, None, ()).map_err(|((), error)| error)?;
+        let mut batch = seal(&mut builder, codec, &mut Vec::new())?;
         let log = self.log()?;
-        let appended = appender.append_making_room(&log, expected_end).or_else(|error| {
+        log.append_making_room(std::slice::from_mut(&mut batch), expected_end).or_else(|error| {
             if let ErrorKind::OffsetMismatch { actual, .. } = error.kind()
                 && !callback::is_inside()
             {
@@ -170,7 +173,6 @@ impl Partition {
             }
             Err(error)
         })?;
-        let (batch, ()) = appender.take(appended).next().ok_or(ErrorKind::Closed)?;
         let offsets = batch.header().base_offset..batch.header().next_offset();
         let durability = match acks {
             Acks::All => {
@@ -231,11 +233,23 @@ impl Partition {
     /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the
     /// records are damaged. The latter tells where reading can continue.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Records> {
+        self.log()?.read(from, self.read_options(max_bytes))
+    }
+
+    fn read_options(&self, max_bytes: usize) -> ReadOptions {
         let options = match self.without_values {
             true => ReadOptions::without_values(max_bytes),
             false => ReadOptions::max_bytes(max_bytes),
         };
-        self.log()?.read(from, ReadOptions { isolation_level: self.isolation_level, ..options })
+        ReadOptions { isolation_level: self.isolation_level, ..options }
+    }
+
+    /// Reads the records of one step of a [`Scan`].
+    fn read_step(&self, from: Offset) -> Result<Records> {
+        let log = self.log()?;
+        // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
+        let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
+        log.read(from, ReadOptions { records_at_once, ..self.read_options(SCAN_BYTES) })
     }
 
     /// Returns an iterator over the records from `from` to the current end of the log. It is empty if `from`
@@ -387,7 +401,7 @@ impl Iterator for Scan {
             return Some(Err(failure));
         }
         while self.next < self.end {
-            let records = match self.partition.read(self.next, SCAN_BYTES) {
+            let records = match self.partition.read_step(self.next) {
                 Ok(records) => records,
                 Err(error) => {
                     self.next = match error.kind() {

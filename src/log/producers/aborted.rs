@@ -25,20 +25,37 @@ use crate::types::Offset;
 /// The transactions in a range of offsets that are not known to be committed.
 #[derive(Debug, Default)]
 pub(in crate::log) struct TxnEnds {
-    /// In the order of their first offsets.
-    aborted: Vec<AbortedTxn>,
+    /// The producers, first offsets and markers of aborted transactions, sorted. Those of a producer do not overlap.
+    aborted: Vec<(i64, Offset, Offset)>,
     doubts: Vec<Doubt>,
 }
 
 impl TxnEnds {
+    fn new(aborted: &[AbortedTxn], doubts: Vec<Doubt>) -> TxnEnds {
+        let mut aborted: Vec<_> =
+            aborted.iter().map(|txn| (txn.producer_id, txn.first_offset, txn.last_offset)).collect();
+        aborted.sort_unstable();
+        aborted.dedup_by(|(id, first, last), (id_before, _, last_before)| {
+            let overlaps = id == id_before && first < last_before;
+            if overlaps {
+                *last_before = (*last).max(*last_before);
+            }
+            overlaps
+        });
+        TxnEnds { aborted, doubts }
+    }
+
     /// Returns whether a transactional batch of this producer is aborted. The epoch of the producer is not compared.
     pub(in crate::log) fn is_aborted(&self, producer_id: i64, batch: Range<Offset>) -> Result<bool> {
         let mut doubts = self.doubts.iter().filter(|doubt| doubt.producer_id == producer_id);
         if let Some(doubt) = doubts.find(|doubt| doubt.offsets.contains(&batch.start)) {
             return Err(unknown(doubt, batch));
         }
-        let mut aborted = self.aborted.iter().filter(|txn| txn.producer_id == producer_id);
-        Ok(aborted.any(|txn| (txn.first_offset..txn.last_offset).contains(&batch.start)))
+        let after =
+            self.aborted.partition_point(|(id, first, _)| (*id, *first) <= (producer_id, batch.start));
+        Ok(self.aborted[..after]
+            .last()
+            .is_some_and(|(id, _, last)| *id == producer_id && batch.start < *last))
     }
 }
 
@@ -140,21 +157,27 @@ impl Producers {
     /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets. Returns an
     /// error if the outcome of one is not known.
     pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
-        let TxnEnds { aborted, doubts } = self.ends_in(offsets)?;
+        let (mut aborted, doubts) = self.collect_ends(offsets)?;
+        aborted.sort_unstable_by_key(|txn| txn.first_offset);
         doubts.first().map_or(Ok(aborted), |doubt| Err(unknown(doubt, doubt.offsets.clone())))
     }
 
     /// Returns how the transactions that overlap these offsets have ended.
     pub(in crate::log) fn ends_in(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
+        self.collect_ends(offsets).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
+    }
+
+    /// Returns the transactions that overlap these offsets and are aborted, and those whose outcome is not known.
+    fn collect_ends(&self, offsets: Range<Offset>) -> Result<(Vec<AbortedTxn>, Vec<Doubt>)> {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
         let matters =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
-        let mut ends = TxnEnds::default();
+        let (mut aborted, mut unknown) = (Vec::new(), Vec::new());
         // The marker of a transaction may be in a later segment than its records.
         for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
             let segment = &chosen.segment;
-            let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut ends.aborted);
+            let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
                 self.compare(chosen)?;
@@ -162,7 +185,7 @@ impl Producers {
             }
             let findings = segment.findings();
             let doubts = findings.iter().flat_map(|findings| &findings.doubts);
-            ends.doubts.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
+            unknown.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
             let open = findings.as_ref().and_then(|findings| findings.open.as_ref());
             let are_ended = open.is_some_and(|open| open.iter().all(|(first, ..)| *first >= offsets.end));
             if is_complete == Some(true) || are_ended && chosen.next_base >= offsets.end {
@@ -171,10 +194,9 @@ impl Producers {
         }
         if self.env.is_read_only() {
             let presumed = self.presumed.lock();
-            ends.aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
+            aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
         }
-        ends.aborted.sort_unstable_by_key(|txn| txn.first_offset);
-        Ok(ends)
+        Ok((aborted, unknown))
     }
 
     /// Reads a segment, and corrects its entries and its file.
