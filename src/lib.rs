@@ -210,8 +210,9 @@ pub mod groups {
 pub mod reading {
     pub use crate::consumer::{Batches, Gap, Waker};
     pub use crate::log::key_index::KeyRecords;
-    pub use crate::log::{BatchRef, RecordsIter, SharedRecord};
+    pub use crate::log::{BatchRef, RecordsIter, SharedRecord, StoredBatch, StoredBatches};
     pub use crate::record::{ControlType, HeaderIter};
+    pub use crate::storage::SendTarget;
     pub use crate::topic::Scan;
     pub use crate::types::ReadVisibility;
 }

@@ -204,6 +204,7 @@ impl Assigned {
             isolation_level: config.isolation_level,
             up_to: self.up_to.unwrap_or(Offset::MAX),
             decrypt_to: Offset::MAX,
+            keeps_stored: false,
         };
         loop {
             let records = match log.read_on(&mut self.place, position, options) {

@@ -41,6 +41,7 @@ mod segments;
 mod settings;
 mod sizes;
 mod stats;
+mod stored;
 #[cfg(test)]
 mod tests;
 mod unopened;
@@ -81,6 +82,7 @@ pub(crate) use recovery::open::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{AgeBasis, GroupPositions, RetentionDecision};
 pub(crate) use stats::LogStats;
+pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
 pub(crate) use verify::findings::readable;
 pub use verify::findings::{Finding, VerifyReport};

@@ -6,13 +6,16 @@ use super::encryption::{Encryption, is_marker};
 use super::producers::TxnEnds;
 use super::records::Part;
 use super::segments::Chosen;
+use super::stored::SharedFile;
 use super::{Log, Records, SharedRecord};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::record::{BatchHeader, Compression, Invalid, RecordIter, check_records, decompress, unpack, verify_crc};
+use crate::record::{
+    BatchHeader, Compression, Invalid, RecordIter, check_records, decompress, unpack, verify_crc,
+};
 use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, FoundBatch, RecordStart, Segment};
-use crate::storage::{Region, prefetch};
+use crate::storage::{Open, Region, prefetch};
 use crate::sync::{Arc, Weak};
 use crate::types::Offset;
 
@@ -29,6 +32,8 @@ pub(crate) struct ReadOptions {
     pub(crate) up_to: Offset,
     /// In an encrypted log, the records from this offset on have neither value nor headers.
     pub(crate) decrypt_to: Offset,
+    /// Whether the result also has the batches as they are stored.
+    pub(crate) keeps_stored: bool,
 }
 
 impl ReadOptions {
@@ -40,6 +45,7 @@ impl ReadOptions {
             isolation_level: IsolationLevel::ReadUncommitted,
             up_to: Offset::MAX,
             decrypt_to: Offset::MAX,
+            keeps_stored: false,
         }
     }
 
@@ -386,7 +392,14 @@ impl Log {
         };
         while records.stored_bytes() < enough && !is_in_use(records) {
             match walk.next(records) {
-                Ok(Some(part)) => records.push(part),
+                Ok(Some(part)) => {
+                    if options.keeps_stored {
+                        let file = chosen.segment.file(Open::Read).ok().filter(|_| is_mapped);
+                        let bytes = walk.region.slice(walk.last_at..walk.at);
+                        records.keep_stored(&part, bytes, file.cloned().map(SharedFile));
+                    }
+                    records.push(part);
+                }
                 Ok(None) => break,
                 // Returns what comes before the damage. The next read starts at the damage.
                 Err(Fault::Bytes { .. }) if records.next_offset().is_some() => return Ok(None),
@@ -453,6 +466,7 @@ impl Log {
             txn_offsets: 0..0,
             region,
             at: 0,
+            last_at: 0,
             landing,
             expected,
             not_older_than: i64::MIN,
@@ -525,7 +539,8 @@ fn record_start(
         return RecordStart::default();
     }
     let count = u32::try_from(header.count).unwrap_or(0);
-    let before = |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
+    let before =
+        |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
     if header.is_full() {
         return before(skipped);
     }
@@ -581,7 +596,9 @@ struct BatchWalk<'l> {
     txn_ends: TxnEnds,
     txn_offsets: Range<Offset>,
     region: Region,
+    /// Where in the region the next batch begins, and where the one before it does.
     at: usize,
+    last_at: usize,
     landing: FoundBatch,
     /// The offset after the previous batch.
     expected: Option<Offset>,
@@ -632,7 +649,7 @@ impl BatchWalk<'_> {
             segment.check_digest(position, batch)?;
         }
         let start = self.at;
-        self.at += size;
+        (self.last_at, self.at) = (start, start + size);
         self.expected = Some(header.next_offset());
         if header.max_timestamp < self.not_older_than || self.is_aborted(&header)? {
             return Ok(Step::LeftOut(header.next_offset()));

@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use super::stored::{SharedFile, StoredBatch, StoredBatches};
 use crate::limits::UNPACKED_PER_STORED_BYTE;
 use crate::metrics::{Pins, TrafficCounter};
 use crate::record::{BatchHeader, ControlType, Headers, RawRecord, RecordIter, TimestampType};
@@ -222,9 +223,20 @@ pub struct Records {
     len: usize,
     bytes: usize,
     next: Option<Offset>,
+    /// Filled only for `ReadOptions::keeps_stored`.
+    stored: Vec<StoredBatch>,
 }
 
 impl Records {
+    /// Keeps the stored bytes of a part.
+    pub(super) fn keep_stored(&mut self, part: &Part, bytes: Region, file: Option<SharedFile>) {
+        self.stored.push(StoredBatch { header: part.header, bytes, file, position: part.position.into() });
+    }
+
+    pub(crate) fn into_stored(self) -> StoredBatches {
+        StoredBatches { batches: self.stored, next: self.next }
+    }
+
     pub(crate) fn push(&mut self, part: Part) {
         self.len += part.visible_len();
         self.bytes += part.header.size().max(part.section.len() / UNPACKED_PER_STORED_BYTE);

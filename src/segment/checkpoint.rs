@@ -13,7 +13,7 @@ use super::scan::Step;
 use super::time_index::TimeIndex;
 use super::{Found, IndexDraft, Segment};
 use crate::error::Result;
-use crate::storage::{File, Open};
+use crate::storage::{File, Open, ReadOnce};
 use crate::types::Offset;
 
 /// The result of [`Segment::check`].
@@ -33,6 +33,7 @@ impl Segment {
         let (mut next, mut has_markers) = (self.base, false);
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
+            let mut pass = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
                 // The end confirms this offset.
                 let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
@@ -42,6 +43,7 @@ impl Segment {
             loop {
                 match batches.next()? {
                     Found::Batch { position, header } => {
+                        pass.reach(position);
                         index.note(position, &header);
                         next = header.next_offset();
                         has_markers |= header.is_control();

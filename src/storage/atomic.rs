@@ -80,7 +80,9 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
     const PIECE_BYTES: u64 = 1 << 20;
     let mut at = range.start;
     let mut piece = vec![0; usize::try_from(PIECE_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0)];
+    let mut pass = super::ReadOnce::begin(from, range.clone());
     while at < range.end {
+        pass.reach(at);
         let want = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(piece.len());
         let piece = piece.get_mut(..want).unwrap_or_default();
         let read = from.read_at(piece, at)?;

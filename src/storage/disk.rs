@@ -18,6 +18,7 @@ use super::{
 };
 use crate::error::{Error, Result};
 use crate::sync::{Arc, Mutex, OnceLock, Weak};
+use crate::sys::transfer::{self, SendTarget};
 use crate::sys::{self, OpenMode, uninterrupted};
 
 /// The largest number of live maps per disk. Linux allows 65,530 mappings per process, and the rest of the
@@ -397,6 +398,19 @@ impl File for DiskFile {
 
     fn read_ahead(&self, range: Range<u64>) {
         let _ = self.with("read ahead", |file| sys::fs::read_ahead(file, range));
+    }
+
+    fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.with("look into the cache", |file| transfer::uncached(file, range)).unwrap_or_default()
+    }
+
+    fn release(&self, range: Range<u64>) {
+        let _ = self.with("drop cache", |file| transfer::release(file, range));
+    }
+
+    fn send(&self, range: Range<u64>, to: &dyn SendTarget) -> u64 {
+        // The target can block for any time, so the descriptor of the pool must not be in use meanwhile.
+        self.with("send", StdFile::try_clone).map_or(0, |file| transfer::send(&file, range, to))
     }
 
     fn modified_ms(&self) -> Result<i64> {

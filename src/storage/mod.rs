@@ -22,6 +22,7 @@ mod ledger;
 mod lock;
 mod mmap;
 mod pool;
+mod read_once;
 mod region;
 mod retry;
 mod snapshot;
@@ -42,12 +43,14 @@ use std::path::{Path, PathBuf};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Arc;
 
+pub use crate::sys::transfer::SendTarget;
 pub(crate) use atomic::{
     check_sum, copy_range, cut, detach, read_small, replace, replace_summed, with_sum, write_new,
 };
 pub(crate) use disk::Disk;
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
+pub(crate) use read_once::ReadOnce;
 pub(crate) use region::Region;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
@@ -211,6 +214,17 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn drop_cache(&self) -> Result<()>;
     /// Tells the operating system that these bytes will be read soon. This is a hint, so errors are ignored.
     fn read_ahead(&self, _range: Range<u64>) {}
+    /// Returns the parts of a range that are known not to be in the cache of the operating system, in ascending order.
+    fn uncached(&self, _range: Range<u64>) -> Vec<Range<u64>> {
+        Vec::new()
+    }
+    /// Tells the operating system that these bytes are not needed in its cache. This is a hint, too.
+    fn release(&self, _range: Range<u64>) {}
+    /// Lets the operating system send a range, and returns how many bytes it has sent. The caller writes the rest, and
+    /// so gets the error if there is one.
+    fn send(&self, _range: Range<u64>, _to: &dyn SendTarget) -> u64 {
+        0
+    }
     /// Returns the time of the last write, in milliseconds since 1970.
     fn modified_ms(&self) -> Result<i64>;
     /// Sets the time of the last write, in milliseconds since 1970.

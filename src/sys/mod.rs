@@ -13,6 +13,7 @@
 
 #[cfg(any(not(any(target_os = "linux", target_os = "android")), logstead_portable))]
 mod missing;
+pub(crate) mod transfer;
 #[cfg(unix)]
 mod unix;
 #[cfg(windows)]

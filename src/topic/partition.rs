@@ -8,7 +8,7 @@ use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{Log, ReadOptions, Records, SharedRecord};
+use crate::log::{Log, ReadOptions, Records, SharedRecord, StoredBatches};
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, callback};
 use crate::types::{Acks, Durability, Offset};
@@ -72,7 +72,7 @@ impl Partition {
     }
 
     /// Returns a handle that reads at this isolation level. It applies to [`read`](Self::read),
-    /// [`scan`](Self::scan), [`last`](Self::last), [`get`](Self::get),
+    /// [`read_stored`](Self::read_stored), [`scan`](Self::scan), [`last`](Self::last), [`get`](Self::get),
     /// [`offset_for_time`](Self::offset_for_time), [`last_of`](Self::last_of), [`of_key`](Self::of_key) and
     /// [`of_header`](Self::of_header). By default, all records of transactions are returned.
     ///
@@ -234,6 +234,38 @@ impl Partition {
     /// records are damaged. The latter tells where reading can continue.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Records> {
         self.log()?.read(from, self.read_options(max_bytes))
+    }
+
+    /// Reads about `max_bytes` of batches as they are stored, to pass them on without decoding their records. They are
+    /// checked as in [`Partition::read`].
+    ///
+    /// These are the whole batches that contain `offsets`, so they can have records before and after the range. Markers
+    /// of transactions are included. At [`IsolationLevel::ReadCommitted`] the batches of aborted transactions are left
+    /// out. Compressed batches stay compressed, and encrypted records stay encrypted.
+    ///
+    /// ```no_run
+    /// # let partition = logstead::Store::open("data")?.topic("orders")?.partition(0)?;
+    /// let socket = std::net::TcpStream::connect("127.0.0.1:9000")?;
+    /// let (mut from, end) = (partition.try_log_start_offset()?, partition.try_high_watermark()?);
+    /// loop {
+    ///     let batches = partition.read_stored(from..end, 1 << 20)?;
+    ///     batches.send_to(&socket)?;
+    ///     let Some(next) = batches.next_offset() else { break };
+    ///     from = next;
+    /// }
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Partition::read`].
+    pub fn read_stored(&self, offsets: Range<Offset>, max_bytes: usize) -> Result<StoredBatches> {
+        let options = ReadOptions {
+            up_to: offsets.end,
+            decrypt_to: 0,
+            keeps_stored: true,
+            ..self.read_options(max_bytes)
+        };
+        self.log()?.read(offsets.start, options).map(Records::into_stored)
     }
 
     fn read_options(&self, max_bytes: usize) -> ReadOptions {

@@ -38,6 +38,7 @@ mod resume;
 mod retention;
 mod space;
 mod standby;
+mod stored_batches;
 mod threads;
 mod transactions;
 mod upgrade;

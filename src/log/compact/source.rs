@@ -11,7 +11,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
 use crate::segment::{END_IS_MISSING, Fault, Segment};
-use crate::storage::Region;
+use crate::storage::{Open, ReadOnce, Region};
 use crate::types::Offset;
 
 /// How many bytes are read at once.
@@ -34,6 +34,8 @@ pub(super) struct BatchReader<'s> {
     region: Region,
     /// The position of `region` in the segment.
     region_at: u64,
+    /// `None` if there is nothing to read.
+    pass: Option<ReadOnce<'s>>,
 }
 
 impl<'s> BatchReader<'s> {
@@ -49,7 +51,9 @@ impl<'s> BatchReader<'s> {
             }
         };
         let region = Region::heap(Vec::new());
-        Ok(BatchReader { segment, next_base, position, expected, region, region_at: position })
+        let file = (position < segment.visible()).then(|| segment.file(Open::Read)).transpose()?;
+        let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
+        Ok(BatchReader { segment, next_base, position, expected, region, region_at: position, pass })
     }
 
     pub(super) fn position(&self) -> u64 {
@@ -91,7 +95,14 @@ impl<'s> BatchReader<'s> {
         let len = len.min(self.segment.visible() - self.position);
         let have = self.region_at + self.region.bytes().len() as u64;
         if self.position + len > have {
-            self.region = self.segment.read(self.position, len.max(PIECE_BYTES))?;
+            self.region = match self.pass.as_mut().filter(|pass| pass.is_cold()) {
+                // Pages that are read through the map cannot be released.
+                Some(pass) => {
+                    pass.reach(self.position);
+                    self.segment.read_copy(self.position, len.max(PIECE_BYTES))?
+                }
+                None => self.segment.read(self.position, len.max(PIECE_BYTES))?,
+            };
             self.region_at = self.position;
         }
         Ok(self.slice(self.position, usize::try_from(len).unwrap_or(usize::MAX)))

@@ -19,7 +19,7 @@ use crate::log::segments::Chosen;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::txn_index::{Doubt, Findings};
 use crate::segment::{AbortedTxn, Fault, Found, FoundBatch, Segment};
-use crate::storage::Open;
+use crate::storage::{Open, ReadOnce};
 use crate::types::Offset;
 
 /// The transactions in a range of offsets that are not known to be committed.
@@ -78,6 +78,8 @@ pub(super) struct SegmentTransactions {
     listed: Option<Vec<AbortedTxn>>,
     /// The offset of the last marker of each producer, in a segment with gaps.
     markers: HashMap<i64, Offset>,
+    /// Whether the pages that are read for this leave the cache again.
+    is_read_once: bool,
 }
 
 impl SegmentTransactions {
@@ -157,18 +159,23 @@ impl Producers {
     /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets. Returns an
     /// error if the outcome of one is not known.
     pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
-        let (mut aborted, doubts) = self.collect_ends(offsets)?;
+        let (mut aborted, doubts) = self.collect_ends(offsets, true)?;
         aborted.sort_unstable_by_key(|txn| txn.first_offset);
         doubts.first().map_or(Ok(aborted), |doubt| Err(unknown(doubt, doubt.offsets.clone())))
     }
 
     /// Returns how the transactions that overlap these offsets have ended.
     pub(in crate::log) fn ends_in(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
-        self.collect_ends(offsets).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
+        self.collect_ends(offsets, false).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
     }
 
     /// Returns the transactions that overlap these offsets and are aborted, and those whose outcome is not known.
-    fn collect_ends(&self, offsets: Range<Offset>) -> Result<(Vec<AbortedTxn>, Vec<Doubt>)> {
+    /// `is_read_once` says that no reader is going to need the segments that have to be read for this.
+    fn collect_ends(
+        &self,
+        offsets: Range<Offset>,
+        is_read_once: bool,
+    ) -> Result<(Vec<AbortedTxn>, Vec<Doubt>)> {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
         let matters =
@@ -180,7 +187,7 @@ impl Producers {
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
-                self.compare(chosen)?;
+                self.compare(chosen, is_read_once)?;
                 is_complete = collect()?;
             }
             let findings = segment.findings();
@@ -201,14 +208,16 @@ impl Producers {
 
     /// Reads a segment, and corrects its entries and its file.
     #[cold]
-    fn compare(&self, chosen: &Chosen) -> Result<()> {
-        let (segment, mut walked) = (&chosen.segment, SegmentTransactions::default());
+    fn compare(&self, chosen: &Chosen, is_read_once: bool) -> Result<()> {
+        let (segment, mut walked) =
+            (&chosen.segment, SegmentTransactions { is_read_once, ..SegmentTransactions::default() });
         let mut state = self.open_at(segment.base())?;
         let is_closed = chosen.next_base != Offset::MAX;
         self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
         // Appends add entries under this lock, so only what they have added meanwhile is read with it.
         let appends = (!is_closed).then(|| self.known.lock());
         if appends.is_some() && state.end() < self.ends.log_end() {
+            walked.is_read_once = false;
             self.walk_batches(chosen, &mut state, Offset::MAX, &mut walked)?;
         }
         segment.set_aborted(&walked.aborted)?;
@@ -297,10 +306,12 @@ impl Producers {
             Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
             file => file?,
         };
+        let mut pass = walked.is_read_once.then(|| ReadOnce::begin(file.as_ref(), position..bytes));
         let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows)?;
         // The offset after the last batch, and the position of damage behind it.
         let (mut next, mut damage) = (from, None);
         loop {
+            pass.iter_mut().for_each(|pass| pass.reach(batches.position()));
             match batches.next()? {
                 Found::Batch { header, .. } if header.base_offset < from => damage = None,
                 Found::Batch { position, header } => {

@@ -26,7 +26,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{
     BatchCheck, Batches, Digested, Disagreement, Found, IndexCheck, OffsetRange, Scan, digest_reader,
 };
-use crate::storage::{Entry, EntryKind, File, Open, Storage};
+use crate::storage::{Entry, EntryKind, File, Open, ReadOnce, Storage};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -367,6 +367,7 @@ impl Verifying<'_> {
     /// Verifies a segment. Returns `false` if the committed log ends in it.
     fn segment(&mut self, piece: Piece, file: &Arc<dyn File>) -> Result<bool> {
         let path = self.dir.join(name::log(piece.base));
+        let mut pass = ReadOnce::begin(file.as_ref(), 0..piece.len);
         // This reads the bytes from the device, not from the cache.
         file.drop_cache()?;
         self.report.segments += 1;
@@ -377,6 +378,7 @@ impl Verifying<'_> {
         let mut told: Vec<Disagreement> = Vec::new();
         let mut batches = self.batches(piece, file.as_ref(), end)?;
         loop {
+            pass.reach(batches.position());
             let found = match batches.next() {
                 Err(error) if matches!(error.kind(), ErrorKind::Io { .. }) => {
                     self.report.damage(&path, batches.position(), error.to_string());

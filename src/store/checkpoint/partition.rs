@@ -247,6 +247,7 @@ impl PartitionCopy<'_, '_> {
             file.set_len(piece.len)?;
         }
         file.sync_data()?;
+        file.release(from..piece.len);
         self.copier.done.segments_copied += 1;
         self.copier.done.bytes_copied += piece.len - from;
         Ok(piece.copied.is_none().then_some(tmp))

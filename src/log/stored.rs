@@ -1,0 +1,104 @@
+//! Checked batches as the bytes that the log has, for programs that pass them on.
+
+use std::fmt;
+use std::io;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
+use crate::record::BatchHeader;
+use crate::storage::{File, Region, SendTarget};
+use crate::sync::Arc;
+use crate::types::Offset;
+
+/// Batches in Kafka's format, returned by [`Partition::read_stored`](crate::Partition::read_stored).
+#[derive(Clone, Debug)]
+pub struct StoredBatches {
+    pub(super) batches: Vec<StoredBatch>,
+    pub(super) next: Option<Offset>,
+}
+
+/// One batch of [`StoredBatches`]. It keeps the memory or the file that contains it alive.
+#[derive(Clone)]
+pub struct StoredBatch {
+    pub(super) header: BatchHeader,
+    pub(super) bytes: Region,
+    /// The file if `bytes` are a part of its map, so that it has the bytes that were checked.
+    pub(super) file: Option<SharedFile>,
+    pub(super) position: u64,
+}
+
+/// A file that is only read, so a panic cannot leave it half changed.
+#[derive(Clone)]
+pub(super) struct SharedFile(pub(super) Arc<dyn File>);
+
+impl UnwindSafe for SharedFile {}
+impl RefUnwindSafe for SharedFile {}
+
+impl StoredBatches {
+    /// Returns the batches, in the order of their offsets.
+    pub fn batches(&self) -> &[StoredBatch] {
+        &self.batches
+    }
+
+    /// Returns the offset for the next read, or `None` at the end of the range or of the log.
+    pub fn next_offset(&self) -> Option<Offset> {
+        self.next
+    }
+
+    /// Writes the batches to a file or a socket, one after the other, and returns the number of bytes. On Linux the
+    /// system copies them from its cache (`sendfile`). Elsewhere, and from segments that are not mapped, they are
+    /// written as usual. A socket must be in blocking mode.
+    ///
+    /// # Errors
+    /// Returns the error of the target. A part of the bytes may have been written then.
+    pub fn send_to(&self, target: &impl SendTarget) -> io::Result<u64> {
+        let mut total = 0;
+        for run in self.batches.chunk_by(StoredBatch::is_followed_by) {
+            let (Some(first), len) = (run.first(), run.iter().map(StoredBatch::size).sum::<u64>()) else {
+                continue;
+            };
+            let range = first.position..first.position + len;
+            let mut sent = first.file.as_ref().map_or(0, |file| file.0.send(range, target));
+            for batch in run {
+                let rest = usize::try_from(sent).ok().and_then(|sent| batch.bytes().get(sent..));
+                target.write_bytes(rest.unwrap_or_default())?;
+                sent = sent.saturating_sub(batch.size());
+            }
+            total += len;
+        }
+        Ok(total)
+    }
+}
+
+impl StoredBatch {
+    /// Returns the first offset that the batch had when it was written.
+    pub fn base_offset(&self) -> Offset {
+        self.header.base_offset
+    }
+
+    /// Returns the last offset that the batch had when it was written.
+    pub fn last_offset(&self) -> Offset {
+        self.header.last_offset()
+    }
+
+    /// Returns the whole batch with its header, compressed and encrypted as it is stored.
+    pub fn bytes(&self) -> &[u8] {
+        self.bytes.bytes()
+    }
+
+    fn size(&self) -> u64 {
+        self.bytes.len() as u64
+    }
+
+    fn is_followed_by(&self, next: &StoredBatch) -> bool {
+        let files = self.file.as_ref().zip(next.file.as_ref());
+        files.is_some_and(|(own, other)| Arc::ptr_eq(&own.0, &other.0))
+            && self.position + self.size() == next.position
+    }
+}
+
+impl fmt::Debug for StoredBatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let offsets = self.base_offset()..=self.last_offset();
+        f.debug_struct("StoredBatch").field("offsets", &offsets).field("bytes", &self.size()).finish()
+    }
+}

@@ -1,0 +1,124 @@
+//! Calls for large parts of files: which pages are in the cache, removing them from it, and `sendfile`. Only Linux has
+//! them. Elsewhere the cache is left alone, and the caller writes the bytes.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::net::TcpStream;
+
+#[cfg(all(target_os = "linux", not(logstead_portable)))]
+pub(crate) use linux::{release, send, uncached};
+#[cfg(not(all(target_os = "linux", not(logstead_portable))))]
+pub(crate) use portable::{release, send, uncached};
+
+/// Where [`StoredBatches::send_to`](crate::reading::StoredBatches::send_to) can send bytes: a `File`, a `TcpStream` or
+/// a `UnixStream`. Programs cannot implement this trait, because a type that buffers or encrypts would be bypassed.
+pub trait SendTarget: Descriptor {}
+
+#[allow(unreachable_pub, reason = "it seals SendTarget")]
+pub trait Descriptor {
+    fn write_bytes(&self, bytes: &[u8]) -> io::Result<()>;
+    #[cfg(target_os = "linux")]
+    fn descriptor(&self) -> std::os::fd::BorrowedFd<'_>;
+}
+
+macro_rules! send_target {
+    ($target:ty) => {
+        impl SendTarget for $target {}
+
+        impl Descriptor for $target {
+            fn write_bytes(mut self: &Self, bytes: &[u8]) -> io::Result<()> {
+                Write::write_all(&mut self, bytes)
+            }
+
+            #[cfg(target_os = "linux")]
+            fn descriptor(&self) -> std::os::fd::BorrowedFd<'_> {
+                std::os::fd::AsFd::as_fd(self)
+            }
+        }
+    };
+}
+
+send_target!(File);
+send_target!(TcpStream);
+#[cfg(unix)]
+send_target!(std::os::unix::net::UnixStream);
+
+#[cfg(all(target_os = "linux", not(logstead_portable)))]
+#[allow(unsafe_code)]
+mod linux {
+    use std::fs::File;
+    use std::io;
+    use std::num::NonZeroU64;
+    use std::ops::Range;
+
+    use rustix::fs::{Advice, fadvise, sendfile};
+    use rustix::io::Errno;
+
+    use super::SendTarget;
+
+    /// How much of a file is mapped at once to look at its pages.
+    const LOOK_BYTES: u64 = 64 << 20;
+
+    /// Returns the pages of a range that are not in the cache, in ascending order.
+    pub(crate) fn uncached(file: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        // SAFETY: the call has no preconditions.
+        let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
+        let (mut found, mut flags) = (Vec::<Range<u64>>::new(), Vec::new());
+        for start in (range.start / page * page..range.end).step_by(LOOK_BYTES as usize) {
+            let len = (range.end - start).min(LOOK_BYTES);
+            let map = memmap2::MmapOptions::new().offset(start).len(len as usize).map_raw_read_only(file)?;
+            flags.resize(len.div_ceil(page) as usize, 0_u8);
+            // SAFETY: the range is a live map, which is not touched, and `flags` has a byte for each of its pages.
+            if unsafe { libc::mincore(map.as_mut_ptr().cast(), map.len(), flags.as_mut_ptr()) } != 0 {
+                return Err(io::Error::last_os_error());
+            }
+            for (at, _) in (start..).step_by(page as usize).zip(&flags).filter(|(_, flag)| **flag & 1 == 0) {
+                match found.last_mut() {
+                    Some(last) if last.end == at => last.end += page,
+                    _ => found.push(at..at + page),
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Removes the pages of a range from the cache, except those that are mapped or not written yet.
+    pub(crate) fn release(file: &File, range: Range<u64>) -> io::Result<()> {
+        let Some(len) = NonZeroU64::new(range.end.saturating_sub(range.start)) else { return Ok(()) };
+        Ok(fadvise(file, range.start, Some(len), Advice::DontNeed)?)
+    }
+
+    /// Sends a range of a file until the first error, and returns the number of bytes that were sent.
+    pub(crate) fn send(file: &File, range: Range<u64>, to: &dyn SendTarget) -> u64 {
+        let mut at = range.start;
+        while at < range.end {
+            let len = (range.end - at).min(1 << 30) as usize;
+            match sendfile(to.descriptor(), file, Some(&mut at), len) {
+                Ok(1..) | Err(Errno::INTR) => {}
+                Ok(0) | Err(_) => break,
+            }
+        }
+        at - range.start
+    }
+}
+
+#[cfg(not(all(target_os = "linux", not(logstead_portable))))]
+mod portable {
+    use std::fs::File;
+    use std::io;
+    use std::ops::Range;
+
+    use super::SendTarget;
+
+    pub(crate) fn uncached(_file: &File, _range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        Ok(Vec::new())
+    }
+
+    pub(crate) fn release(_file: &File, _range: Range<u64>) -> io::Result<()> {
+        Ok(())
+    }
+
+    pub(crate) fn send(_file: &File, _range: Range<u64>, _to: &dyn SendTarget) -> u64 {
+        0
+    }
+}
