@@ -163,7 +163,7 @@ pub trait Stored: Sized + 'static {
         Some(stored)
     }
 
-    /// Returns whether the values from `start` on are next to each other and ascending if they are sorted by their bytes.
+    /// Returns whether the values from `start` on are adjacent and ascending when they are sorted by their bytes.
     #[doc(hidden)]
     fn is_sorted_from(start: Option<&Self>) -> bool {
         let _ = start;
