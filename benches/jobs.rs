@@ -2,9 +2,9 @@
 //!
 //! - `waiting`: the memory of a million waiting timers, and how much longer opening takes with them.
 //! - `firing`: how long after its time a reader has the record of a timer on an idle store, and how fast overdue timers
-//! fire.
+//!   fire.
 //! - `exactly-once`: a transactional pool that copies records of 100 bytes, with 1 and with 100 records in a
-//! transaction.
+//!   transaction.
 //! - `crash-notes`: a pool with an empty handler that counts crashes, compared with one that does not.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 

@@ -38,8 +38,8 @@
 //! # Limits
 //!
 //! This crate is not a server, not a queue that deletes single messages, and not a database. It has no async
-//! runtime, but a task can use [`Consumer::poll_ready`]. Linux is supported and tested. On macOS the crate
-//! compiles, but it is not tested there. Windows is not supported. [`guide::limits`] lists all limits.
+//! runtime, but a task can use [`Consumer::poll_ready`]. It is tested on Linux, and for Windows under Wine.
+//! For macOS, iOS, Android and FreeBSD it compiles. [`guide::limits`] lists all limits.
 //!
 //! # How records are stored and read
 //!

@@ -256,7 +256,7 @@ mod tests {
             let (barrier, tell) = (Arc::clone(&barrier), tell.clone());
             background.queue.submit(Arc::new(Call(move || tell.send(barrier.wait()).unwrap())));
         }
-        (0..20).for_each(|_| drop(told.recv_timeout(HANG).unwrap()));
+        (0..20).for_each(|_| _ = told.recv_timeout(HANG).unwrap());
         let start = Instant::now();
         while background.queue.state.lock().workers > 1 {
             assert!(start.elapsed() < HANG);

@@ -152,7 +152,7 @@ fn each_offset_is_found_in_a_large_batch_with_gaps() {
     let keys: Vec<[u8; 8]> = (0..1_500_u64).map(u64::to_be_bytes).collect();
     let value =
         |number: usize| &[7; 3_000][..if number % 400 == 1 { 3_000 } else { number / 500 * number % 40 }];
-    let is_replaced = |number: &usize| number % 3 == 0 || (700..900).contains(number);
+    let is_replaced = |number: &usize| number.is_multiple_of(3) || (700..900).contains(number);
     let record = |number: usize| Record::to(&topic).key(&keys[number]).value(value(number));
     partition.append((0..keys.len()).map(record), None, Acks::All).unwrap();
     partition.append((0..keys.len()).filter(is_replaced).map(record), None, Acks::All).unwrap();
