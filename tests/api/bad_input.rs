@@ -49,8 +49,12 @@ impl Bench {
     }
 
     fn with(config: TopicConfig) -> Bench {
+        Bench::open(Maintenance::Threads, config)
+    }
+
+    fn open(maintenance: Maintenance, config: TopicConfig) -> Bench {
         let home = tempfile::tempdir().unwrap();
-        let store = Store::open(home.path().join("data")).unwrap();
+        let store = Store::options().maintenance(maintenance).open(home.path().join("data")).unwrap();
         store.create_topic("t", config).unwrap();
         append(&store, "first");
         Bench { home, store }
@@ -441,7 +445,8 @@ fn a_second_process_is_refused_and_may_read() {
         println!("refused: {error}");
         return;
     }
-    let bench = Bench::new();
+    // Background threads would write the offset files meanwhile.
+    let bench = Bench::open(Maintenance::Manual, TopicConfig::default());
     let before = tree(&bench.dir());
     let output = common::only(a_second_process_is_refused_and_may_read)
         .env(OTHER_PROCESS, bench.dir())

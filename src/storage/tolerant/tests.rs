@@ -95,7 +95,8 @@ fn a_mapped_file_is_cut_emptied_and_moved_with_its_directory() {
 #[test]
 fn a_scanner_is_waited_for_and_one_that_stays_changes_nothing() {
     let file = Path::new(FILE);
-    let changes: [&dyn Fn(&dyn Storage) -> Result<()>; 4] = [
+    type Change<'a> = &'a dyn Fn(&dyn Storage) -> Result<()>;
+    let changes: [Change<'_>; 4] = [
         &|disk| disk.open(file, Open::Truncate).map(drop),
         &|disk| disk.rename(file, Path::new("/s/b")),
         &|disk| disk.remove_file(file),
