@@ -118,6 +118,7 @@ pub struct Archiver {
 }
 
 type Outcome = Oneshot<Result<Header>>;
+type ThreadBody = dyn FnOnce(&Shared, &ArchivedStore) + Send;
 
 struct Shared {
     location: String,
@@ -245,7 +246,7 @@ impl Archiver {
         let (store, checked) = (ArchivedStore::of(&self.store), Arc::new(Oneshot::default()));
         let mut threads = self.shared.threads.lock_apart();
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
-        let mut spawn = |name: &str, run: Box<dyn FnOnce(&Shared, &ArchivedStore) + Send>| {
+        let mut spawn = |name: &str, run: Box<ThreadBody>| {
             let (shared, store) = (Arc::clone(&self.shared), store.clone());
             let thread = Builder::new().name(name.to_owned()).spawn(move || {
                 callback::belong_to_store();
