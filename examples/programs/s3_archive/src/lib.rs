@@ -38,7 +38,10 @@ impl Bucket {
             return Err(invalid("write s3://BUCKET or s3://BUCKET/PREFIX".to_owned()));
         }
         // This fails if the program has chosen a provider already, which is then used.
-        #[allow(deprecated, reason = "ring lacks post-quantum algorithms, but builds much faster than aws-lc")]
+        #[allow(
+            deprecated,
+            reason = "ring lacks post-quantum algorithms, but builds much faster than aws-lc"
+        )]
         let _ = rustls::crypto::ring::default_provider().install_default();
         // An archiver tries again by itself, and reports the error meanwhile.
         let retry =
