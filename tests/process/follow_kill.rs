@@ -223,3 +223,11 @@ fn fifty_kills_show_a_reader_every_committed_record_once_in_order_and_nothing_el
     kills(50, Durability::Disk);
     kills(50, Durability::PageCache);
 }
+
+/// Under Wine, each call for a file takes so long that fifty kills need many minutes.
+#[test]
+#[ignore = "kills forty processes; .ci/platforms runs it under Wine"]
+fn twenty_kills_show_a_reader_every_committed_record_once_in_order_and_nothing_else() {
+    kills(20, Durability::Disk);
+    kills(20, Durability::PageCache);
+}
