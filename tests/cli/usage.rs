@@ -2,6 +2,9 @@
 
 use crate::shell::{Shell, assert_has, orders, words};
 
+/// The text of the system.
+const NOT_FOUND: &str = if cfg!(windows) { "(os error 2)" } else { "No such file" };
+
 #[test]
 fn what_can_not_be_done_as_typed_is_said_with_what_to_type() {
     let shell = orders();
@@ -14,7 +17,8 @@ fn what_can_not_be_done_as_typed_is_said_with_what_to_type() {
         ("create orders", "exists already"),
         ("create new retention=1", "there is no setting \"retention\", only"),
         ("alter orders retention.ms=soon", "retention.ms = soon"),
-        ("write orders missing.csv", "missing.csv: No such file"),
+        ("write orders missing.csv", NOT_FOUND),
+        ("write orders missing.csv", "missing.csv: "),
         ("write missing", "add --create"),
         ("alter orders retention.ms=7d", "for 7d, write retention.ms=604800000"),
         ("compact orders", "orders is not a compacted topic; logstead alter orders cleanup.policy=compact"),
@@ -60,7 +64,7 @@ fn options_that_contradict_each_other_are_refused() {
         ("write orders a.jsonl --format records --key k", "leave out --key"),
         ("write orders - --follow", "needs a file"),
         ("write orders data --follow", "needs a regular file"),
-        ("write orders missing.log --follow", "No such file"),
+        ("write orders missing.log --follow", NOT_FOUND),
         ("read orders --format raw --value-as u64", "decodes nothing"),
         ("read orders --key-as window:int", "window:TYPE"),
         ("delete orders --wait 10", "with its unit"),
