@@ -528,7 +528,10 @@ fn a_file_of_positions_is_refused_where_it_would_do_harm() {
     std::fs::write(&file, "a letter").unwrap();
     let nowhere = consumer.save_positions(home.path().join("missing/file")).unwrap_err();
     assert!(
-        nowhere.to_string().contains("missing/file is invalid: its directory does not exist"),
+        nowhere
+            .to_string()
+            .replace('\\', "/")
+            .contains("missing/file is invalid: its directory does not exist"),
         "{nowhere}"
     );
     assert!(is_bad(consumer.save_positions(&file).unwrap_err()));
