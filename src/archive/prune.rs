@@ -121,7 +121,7 @@ impl Pruner {
         let mut unused: BTreeSet<ObjectName> =
             pieces.into_iter().filter(|name| name.round <= oldest).collect();
         for header in self.rounds.values() {
-            // What a damaged or missing round names is not known. Somebody may put it back.
+            // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
             let has_parent =
                 |header: &Header| header.parent.is_none_or(|parent| self.rounds.contains_key(&parent.0));
             let Some(header) = header.filter(has_parent) else { return Ok(()) };

@@ -108,7 +108,7 @@ impl fmt::Display for Loss {
     }
 }
 
-/// What a [`Repair`] has done, or would do.
+/// The changes that [`Repair::execute`] has made, or that [`Repair::plan`] proposes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RepairReport {
