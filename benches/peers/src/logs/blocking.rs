@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::peer::{Follower, Mode, Peer};
+use crate::logs::peer::{Follower, Mode, Peer};
 
 /// Enough space for the records of a step, for logs that need a size in advance.
 const ROOM: u64 = 4 << 30;
@@ -169,6 +169,42 @@ impl Peer for SegLog {
         let mut reader = self.reader.lock().unwrap();
         let reader = reader.as_mut().unwrap();
         reader.read_record(offset, ::seglog::read::ReadHint::Random).unwrap().data.len()
+    }
+
+    fn close(self: Box<Self>) {}
+}
+
+// ───────── khata-rs
+
+struct Khata {
+    queue: &'static ::khata_rs::Queue,
+    writer: Mutex<::khata_rs::Writer<'static>>,
+}
+
+pub fn khata(dir: &Path, _mode: Mode) -> Box<dyn Peer> {
+    let queue = ::khata_rs::Queue::new(dir.join("khata")).block_size(ROOM as usize).checksums(true);
+    // The writer borrows the queue, and the process ends after one step.
+    let queue = Box::leak(Box::new(queue.build().unwrap()));
+    Box::new(Khata { queue, writer: Mutex::new(queue.writer().unwrap()) })
+}
+
+impl Peer for Khata {
+    fn append(&self, batch: &[&[u8]]) {
+        let mut writer = self.writer.lock().unwrap();
+        for value in batch {
+            writer.write(value).unwrap();
+        }
+    }
+
+    fn append_durable(&self, value: &[u8]) {
+        let mut writer = self.writer.lock().unwrap();
+        writer.write(value).unwrap();
+        writer.flush().unwrap();
+    }
+
+    fn holds(&self, count: u64) -> bool {
+        let mut reader = self.queue.reader().unwrap();
+        std::iter::from_fn(|| reader.read().unwrap().map(drop)).count() as u64 == count
     }
 
     fn close(self: Box<Self>) {}

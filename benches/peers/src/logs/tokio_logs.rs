@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::runtime::{Builder, Runtime};
 
-use crate::peer::{Follower, Mode, Peer};
+use crate::logs::peer::{Follower, Mode, Peer};
 
 fn on_callers_thread() -> Runtime {
     Builder::new_current_thread().enable_all().build().unwrap()

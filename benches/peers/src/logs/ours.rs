@@ -7,7 +7,7 @@ use logstead::{
     Acks, Compression, Durability, Partition, Producer, ProducerConfig, Record, Store, Topic, TopicConfig,
 };
 
-use crate::peer::{Follower, Mode, Peer};
+use crate::logs::peer::{Follower, Mode, Peer};
 
 const TOPIC: &str = "t";
 

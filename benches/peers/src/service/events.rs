@@ -1,24 +1,11 @@
-//! Compares event stores: appending with an expected version, and reading a stream.
-//!
-//! ```text
-//! cargo run --release --manifest-path benches/peers/Cargo.toml --features events --bin events \
-//!     [-- [--quick] [STORE…]]
-//! ```
+//! Event stores: appending with an expected version, and reading a stream.
 //!
 //! Every store has the same 1,000 streams. Each thread appends to streams of its own, so that there are no conflicts,
-//! but every append checks the version. The rounds take the stores in turn, and each figure is the median of three
-//! rounds. The stores are written below `LOGSTEAD_BENCH_DIR`, or the directory for temporary files.
-#![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
-#![allow(
-    clippy::disallowed_methods,
-    clippy::disallowed_types,
-    reason = "this program is not part of the library"
-)]
+//! but every append checks the version.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use logstead::events::{Event, Events};
 use logstead::{Durability, TopicConfig};
@@ -29,10 +16,11 @@ use umadb_core::writer_thread_blocking::writer_thread_blocking;
 use umadb_core::writer_thread_request::WriterThreadRequest;
 use umadb_dcb::{DcbAppendCondition, DcbEvent, DcbEventStoreSync, DcbQuery, DcbQueryItem};
 
+use crate::step::{Cache, Group, Step, Workload, rate_in_threads, report};
+
 const STREAMS: usize = 1_000;
 const EVENTS_PER_STREAM: u64 = 100;
 const DATA_BYTES: usize = 100;
-const ROUNDS: usize = 3;
 const FILLERS: usize = 50;
 
 /// Where a stream ends, as its writer knows it.
@@ -49,17 +37,31 @@ trait Store: Send + Sync {
     fn read(&self, stream: &str) -> u64;
 }
 
-type Open = fn(&Path) -> Box<dyn Store>;
+pub const DURABLE: Group = Group::of(&[Workload {
+    id: "events-durable",
+    sides: || vec!["logstead", "SQLite", "tephra", "umadb-core"],
+    run: durable,
+}])
+.with(Cache::AsIs);
 
-/// The stores, and whether an append is durable when it returns.
-const STORES: [(&str, bool, Open); 6] = [
-    ("logstead", true, |dir| logstead(dir, Durability::Disk)),
-    ("umadb-core", true, umadb),
-    ("tephra", true, tephra),
-    ("SQLite", true, |dir| sqlite(dir, "FULL")),
-    ("logstead", false, |dir| logstead(dir, Durability::PageCache)),
-    ("SQLite", false, |dir| sqlite(dir, "OFF")),
-];
+/// tephra and umadb-core always sync.
+pub const RELAXED: Group =
+    Group::of(&[Workload { id: "events-relaxed", sides: || vec!["logstead", "SQLite"], run: relaxed }]);
+
+pub const READ: Group = Group::of(&[Workload {
+    id: "events-read",
+    sides: || vec!["logstead", "SQLite", "tephra", "umadb-core"],
+    run: read,
+}]);
+
+fn open(step: &Step<'_>, durability: Durability) -> Box<dyn Store> {
+    match step.side {
+        "logstead" => logstead(step.dir, durability),
+        "SQLite" => sqlite(step.dir, if durability == Durability::Disk { "FULL" } else { "OFF" }),
+        "tephra" => tephra(step.dir),
+        _ => umadb(step.dir),
+    }
+}
 
 // ───────── logstead
 
@@ -224,37 +226,40 @@ fn name(stream: usize) -> String {
     format!("account-{stream}")
 }
 
-/// Appends from several threads for a time, and returns the appends per second.
-fn append(store: &dyn Store, ends: &mut [End], threads: usize, time: Duration) -> f64 {
-    let start = Instant::now();
-    let share = ends.len() / threads;
-    let appended: u64 = std::thread::scope(|scope| {
-        let run = |(thread, ends): (usize, &'_ mut [End])| {
-            let mut appended = 0;
-            while start.elapsed() < time {
-                let at = appended as usize * 7 % ends.len();
-                let position = store.append(&name(thread * share + at), ends[at], &[7; DATA_BYTES]);
-                ends[at] = End { version: ends[at].version + 1, position };
-                appended += 1;
-            }
-            appended
-        };
-        let threads: Vec<_> =
-            ends.chunks_mut(share).enumerate().map(|part| scope.spawn(move || run(part))).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).sum()
-    });
-    appended as f64 / start.elapsed().as_secs_f64()
+fn durable(step: &Step<'_>) {
+    append(step, Durability::Disk, "events-durable");
 }
 
-/// Returns the microseconds for 100 events of a stream. A fast store has more of them from the appends before.
-fn read(store: &dyn Store, time: Duration) -> f64 {
-    let (start, mut streams, mut events) = (Instant::now(), 0, 0);
-    while start.elapsed() < time {
-        let found = store.read(&name(streams * 7 % STREAMS));
-        assert!(found >= EVENTS_PER_STREAM);
-        (streams, events) = (streams + 1, events + found);
+fn relaxed(step: &Step<'_>) {
+    append(step, Durability::PageCache, "events-relaxed");
+}
+
+/// Reports the appends per second of one thread and of eight.
+fn append(step: &Step<'_>, durability: Durability, figure: &str) {
+    let store = &*open(step, durability);
+    for (threads, first) in [(1, 0), (8, STREAMS)] {
+        let share = STREAMS / threads;
+        let rate = rate_in_threads(threads, step.size.time, |thread| {
+            let mut streams: Vec<_> =
+                (0..share).map(|at| (name(first + thread * share + at), End::default())).collect();
+            move |appended| {
+                let (stream, end) = &mut streams[appended as usize * 7 % share];
+                *end =
+                    End { version: end.version + 1, position: store.append(stream, *end, &[7; DATA_BYTES]) };
+            }
+        });
+        report(&format!("{figure}-{threads}"), rate);
     }
-    start.elapsed().as_secs_f64() * 1e8 / events as f64
+}
+
+/// Reports the microseconds for reading a stream.
+fn read(step: &Step<'_>) {
+    let store = &*open(step, Durability::PageCache);
+    fill(store, &mut [End::default(); STREAMS]);
+    let read = |count| assert_eq!(store.read(&name(count as usize * 7 % STREAMS)), EVENTS_PER_STREAM);
+    // logstead indexes new events in its first read.
+    read(0);
+    report("events-read", 1e6 / rate_in_threads(1, step.size.time, |_| read));
 }
 
 /// Writes the streams that are read, one event after the other. Many threads share the syncs.
@@ -272,50 +277,4 @@ fn fill(store: &dyn Store, ends: &mut [End]) {
             });
         }
     });
-}
-
-fn main() {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let quick = args.iter().any(|arg| arg == "--quick");
-    let chosen: Vec<&String> = args.iter().filter(|arg| !arg.starts_with("--")).collect();
-    let (rounds, time) =
-        if quick { (1, Duration::from_millis(200)) } else { (ROUNDS, Duration::from_millis(500)) };
-    let home = std::env::var_os("LOGSTEAD_BENCH_DIR").map_or_else(std::env::temp_dir, Into::into);
-    let root = home.join(format!("logstead-events-{}", std::process::id()));
-    let mut figures: BTreeMap<(bool, &str, &str), Vec<f64>> = BTreeMap::new();
-    for round in 0..rounds {
-        // The order changes, so that no store always comes first.
-        for (name, durable, open) in (0..STORES.len()).map(|i| STORES[(i + round) % STORES.len()]) {
-            if !chosen.is_empty() && !chosen.iter().any(|chosen| *chosen == name) {
-                continue;
-            }
-            let dir = root.join(format!("{name}-{durable}"));
-            std::fs::create_dir_all(&dir).unwrap();
-            let store = open(&dir);
-            let mut ends = vec![End::default(); STREAMS];
-            let mut note = |what, figure| figures.entry((!durable, what, name)).or_default().push(figure);
-            note("1 append by 1 thread", append(&*store, &mut ends, 1, time));
-            note("2 append by 8 threads", append(&*store, &mut ends, 8, time));
-            // Durable events are also read from the page cache, so each store is measured only once.
-            if !durable || !STORES.iter().any(|other| other.0 == name && !other.1) {
-                fill(&*store, &mut ends);
-                note("3 read 100 events", read(&*store, time));
-            }
-            drop(store);
-            std::fs::remove_dir_all(&root).unwrap();
-        }
-    }
-    for ((volatile, what, name), mut rounds) in figures {
-        rounds.sort_by(f64::total_cmp);
-        let durable = match what.starts_with('3') {
-            true => "us",
-            false if volatile => "not durable",
-            false => "durable",
-        };
-        println!(
-            "{durable:<12} {:<22} {name:<12} {:>12.1}   {rounds:.0?}",
-            &what[2..],
-            rounds[rounds.len() / 2]
-        );
-    }
 }

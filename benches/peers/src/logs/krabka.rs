@@ -10,7 +10,7 @@ use krabka_protocol::DecodeBorrow;
 use krabka_protocol::records::{Record, RecordBatch, RecordBatchBorrowed};
 use krabka_units::prelude::{ByteSize, bytes, mebibytes};
 
-use crate::peer::{ALL, About, Follower, Mode, Peer};
+use crate::logs::peer::{ALL, About, Follower, Mode, Peer};
 
 struct Krabka(RwLock<Log>);
 

@@ -5,9 +5,11 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use redb::{ReadableDatabase, ReadableTable};
+
 #[cfg(not(feature = "rocksdb"))]
-use crate::peer::About;
-use crate::peer::{Follower, Mode, Peer};
+use crate::logs::peer::About;
+use crate::logs::peer::{Follower, Mode, Peer};
 
 // ───────── LMDB
 
@@ -103,7 +105,6 @@ struct Redb {
 }
 
 pub fn redb(dir: &Path, mode: Mode) -> Box<dyn Peer> {
-    use redb::{ReadableDatabase, ReadableTable};
     let db = redb::Database::create(dir.join("redb")).unwrap();
     let next = match db.begin_read().unwrap().open_table(TABLE) {
         Ok(table) => table.last().unwrap().map_or(0, |(key, _)| key.value() + 1),
@@ -142,7 +143,6 @@ impl Peer for Redb {
     }
 
     fn scan(&self) -> u64 {
-        use redb::{ReadableDatabase, ReadableTable};
         let table = self.db.begin_read().unwrap().open_table(TABLE).unwrap();
         let mut count = 0;
         for row in table.iter().unwrap() {
@@ -153,13 +153,11 @@ impl Peer for Redb {
     }
 
     fn get(&self, index: u64) -> usize {
-        use redb::ReadableDatabase;
         let table = self.db.begin_read().unwrap().open_table(TABLE).unwrap();
         table.get(index).unwrap().unwrap().value().len()
     }
 
     fn follow(&self) -> Follower<'_> {
-        use redb::ReadableDatabase;
         let mut next = 0;
         Box::new(move |see| {
             // The first append makes it.
@@ -310,7 +308,7 @@ pub use with_rocksdb::about as rocksdb_about;
 #[cfg(feature = "rocksdb")]
 mod with_rocksdb {
     use super::{AtomicU64, Mode, Ordering, Path, Peer};
-    use crate::peer::{ALL, About, Follower};
+    use crate::logs::peer::{ALL, About, Follower};
 
     struct RocksDb {
         db: rocksdb::DB,

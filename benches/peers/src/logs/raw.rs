@@ -9,7 +9,7 @@ use std::sync::{Mutex, OnceLock};
 
 use memmap2::Mmap;
 
-use crate::peer::{Follower, Mode, Peer};
+use crate::logs::peer::{Follower, Mode, Peer};
 
 const HEAD: usize = 8;
 

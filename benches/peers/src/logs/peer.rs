@@ -3,8 +3,8 @@
 use std::path::Path;
 
 #[cfg(feature = "krabka-log")]
-use crate::krabka;
-use crate::{kv, logs, ours, raw, tokio_logs};
+use super::krabka;
+use super::{blocking, kv, ours, raw, tokio_logs};
 
 /// How a log is opened.
 #[derive(Clone, Copy, PartialEq)]
@@ -49,7 +49,7 @@ pub trait Peer: Send + Sync {
     fn close(self: Box<Self>);
 }
 
-/// The description of a log in the report, and how to open it.
+/// The description of a log in the notes, and how to open it.
 pub struct About {
     pub name: &'static str,
     pub open: fn(&Path, Mode) -> Box<dyn Peer>,
@@ -75,15 +75,8 @@ pub struct Can {
 pub const ALL: Can = Can { durable: Ok(()), scan: Ok(()), get: Ok(()), follow: Ok(()) };
 const AFTER_SYNC: Result<(), &str> = Err("readers see only synced records");
 const OF_ITS_OWN: Result<(), &str> = Err("a reader cannot continue where it stopped");
+const ONLY_APPENDS: Result<(), &str> = Err("it is compared for appends");
 const NEVER_SYNCS: Result<(), &str> = Err("no durable append");
-
-/// The logs that are not in this build, with the reason.
-pub const ABSENT: &[(&str, &str)] = &[
-    #[cfg(not(feature = "krabka-log"))]
-    ("krabka-log", "1.0.8 needs Rust 1.98: `--features krabka-log`"),
-    #[cfg(not(feature = "rocksdb"))]
-    ("rocksdb", "`--features rocksdb`"),
-];
 
 pub fn all() -> Vec<About> {
     let mut peers = vec![
@@ -106,7 +99,7 @@ pub fn all() -> Vec<About> {
             can: ALL,
         },
         About {
-            name: "raw",
+            name: "plain file",
             open: raw::open,
             checksum: "CRC-32C per record, checked on read",
             relaxed: "page cache, one write per call",
@@ -116,7 +109,7 @@ pub fn all() -> Vec<About> {
         },
         About {
             name: "commitlog",
-            open: logs::commitlog,
+            open: blocking::commitlog,
             checksum: "CRC-32C per message, checked by the benchmark on scan",
             relaxed: "page cache, one write per call",
             durable: "none",
@@ -125,7 +118,7 @@ pub fn all() -> Vec<About> {
         },
         About {
             name: "seglog",
-            open: logs::seglog,
+            open: blocking::seglog,
             checksum: "CRC-32C per record, checked on read",
             relaxed: "user-space buffer, lost on kill",
             durable: "fdatasync, one at a time",
@@ -133,8 +126,17 @@ pub fn all() -> Vec<About> {
             can: Can { follow: AFTER_SYNC, ..ALL },
         },
         About {
+            name: "khata-rs",
+            open: blocking::khata,
+            checksum: "CRC-16 per message, not checked on scan",
+            relaxed: "page cache, through a map of fixed size",
+            durable: "msync per call, one at a time",
+            index: "sparse, in memory",
+            can: Can { scan: ONLY_APPENDS, get: ONLY_APPENDS, follow: ONLY_APPENDS, ..ALL },
+        },
+        About {
             name: "wal-db",
-            open: logs::wal_db,
+            open: blocking::wal_db,
             checksum: "CRC-32C per record, checked on read",
             relaxed: "page cache, one write per record",
             durable: "fdatasync, grouped",
@@ -143,7 +145,7 @@ pub fn all() -> Vec<About> {
         },
         About {
             name: "logdb",
-            open: logs::logdb,
+            open: blocking::logdb,
             checksum: "CRC-32C per record; damaged records are skipped",
             relaxed: "ring buffer in memory, lost on kill; syncing is off",
             durable: "fdatasync, grouped",
@@ -152,7 +154,7 @@ pub fn all() -> Vec<About> {
         },
         About {
             name: "tephra",
-            open: logs::tephra,
+            open: blocking::tephra,
             checksum: "CRC-32 per record, checked on read",
             relaxed: "queue in memory, lost on kill; synced later, in groups",
             durable: "fdatasync, grouped",
@@ -161,13 +163,13 @@ pub fn all() -> Vec<About> {
         },
         About {
             name: "okaywal",
-            open: logs::okaywal,
+            open: blocking::okaywal,
             checksum: "CRC-32C per chunk",
             relaxed: "none: every commit is synced",
             durable: "fsync, shared",
             index: "none: it reads only during recovery",
             can: Can {
-                scan: Err("it reads only during recovery, see W7"),
+                scan: Err("it reads only during recovery"),
                 get: Err("no random read"),
                 follow: Err("it reads only during recovery"),
                 ..ALL
@@ -190,14 +192,14 @@ pub fn all() -> Vec<About> {
             durable: "fdatasync of log and index per call, one at a time",
             index: "sparse, 4 KiB; each read copies the rest of the segment",
             can: Can {
-                scan: Err("it would take days: each read copies the rest of the segment, see W6"),
+                scan: Err("each read copies the rest of the segment"),
                 follow: Err("each read copies the rest of the segment"),
                 ..ALL
             },
         },
         About {
             name: "raft-engine",
-            open: logs::raft_engine,
+            open: blocking::raft_engine,
             checksum: "CRC-32 per batch, checked on read",
             relaxed: "page cache",
             durable: "fdatasync, grouped",
@@ -205,7 +207,7 @@ pub fn all() -> Vec<About> {
             can: ALL,
         },
         About {
-            name: "lmdb",
+            name: "LMDB",
             open: kv::lmdb,
             checksum: "none",
             relaxed: "map, NOSYNC: a system crash can corrupt it",
@@ -232,7 +234,7 @@ pub fn all() -> Vec<About> {
             can: ALL,
         },
         About {
-            name: "sqlite",
+            name: "SQLite",
             open: kv::sqlite,
             checksum: "write-ahead frames only",
             relaxed: "page cache, synchronous=OFF",
