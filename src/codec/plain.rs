@@ -15,11 +15,13 @@ use super::{Codec, CodecError};
 pub struct Plain;
 
 impl Codec<String> for Plain {
+    #[inline]
     fn encode(&self, value: &String, out: &mut Vec<u8>) -> Result<(), CodecError> {
         out.extend_from_slice(value.as_bytes());
         Ok(())
     }
 
+    #[inline]
     fn decode(&self, bytes: &[u8]) -> Result<String, CodecError> {
         Ok(std::str::from_utf8(bytes)?.to_owned())
     }

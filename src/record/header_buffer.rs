@@ -5,6 +5,7 @@ use super::varint::{Writer, len_size, nullable_size, write_nullable};
 
 impl<'a> Headers<'a> {
     /// Returns the headers that [`Headers::append_to`] has written. No bytes are no headers.
+    #[inline]
     pub(crate) fn from_appended(bytes: &'a [u8]) -> Self {
         if bytes.is_empty() { Headers::default() } else { Headers { stored: bytes } }
     }

@@ -9,6 +9,7 @@ use super::task::Task;
 
 impl Graph {
     /// Processes a record of a topic. A panic in a function of the user becomes an error.
+    #[inline]
     pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> StepResult {
         let Message { topic, key, value, headers, time, erased, .. } = *message;
         if time < 0 {
@@ -25,6 +26,11 @@ impl Graph {
             }
             Ok(())
         })
+    }
+
+    /// Has the steps send what they hold only in memory.
+    pub(super) fn release(&self, task: &mut Task) -> StepResult {
+        self.releases.iter().try_for_each(|release| release(task))
     }
 
     /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
@@ -48,6 +54,7 @@ impl Graph {
 
     /// Fires the timers of a clock that are due, each once, however many intervals have passed. `time` is that of the
     /// wall clock, or the timestamp of the record that was just processed. Returns the first error.
+    #[inline]
     pub(super) fn fire(&self, task: &mut Task, by: TimerClock, time: i64) -> StepResult {
         let mut done = Ok(());
         for timer in self.timers.iter().filter(|timer| timer.clock == by) {

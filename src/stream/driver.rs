@@ -158,6 +158,7 @@ impl TestDriver {
     /// Processes the records that the task has sent to topics that it reads itself.
     fn finish(&mut self, mut done: StepResult) -> Result<()> {
         loop {
+            done = done.and(self.topology.release(&mut self.task));
             self.sent.extend(self.task.sent.iter().map(
                 |Message { topic, key, value, headers: sent, time, .. }| {
                     let mut headers = Vec::new();

@@ -80,6 +80,9 @@ pub(super) struct Timer {
     pub(super) fire: Box<Fire>,
 }
 
+/// Sends what a step holds only in the memory of a task.
+pub(super) type Release = dyn Fn(&mut Task) -> StepResult + Send + Sync;
+
 #[derive(Default)]
 pub(super) struct Graph {
     /// The name of the application.
@@ -89,6 +92,7 @@ pub(super) struct Graph {
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<Timer>,
+    pub(super) releases: Vec<Box<Release>>,
     /// The steps whose inputs have to meet by key, so that their topics need equal numbers of partitions.
     pub(super) joins: Vec<StepId>,
     /// The number of steps that remember something.
@@ -127,6 +131,13 @@ impl Graph {
     pub(super) fn internal_topic(&mut self, name: String) -> TopicId {
         self.topics.push(Topic { name, internal: true });
         TopicId(self.topics.len() - 1)
+    }
+
+    /// Adds an internal topic, and a sink that writes the results of a step to it.
+    pub(super) fn repartition_after(&mut self, step: StepId) -> TopicId {
+        let topic = self.internal_topic(format!("KSTREAM-REPARTITION-{:010}-repartition", self.steps.len()));
+        self.step("KSTREAM-SINK", &[step], StepKind::Sink(topic));
+        topic
     }
 
     /// Adds a state, named after its step. `K` is the type of its keys, without the times of the layout.

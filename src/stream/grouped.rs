@@ -23,10 +23,10 @@ pub struct GroupedStream<'b, K, V> {
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.
     pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
-        let counts: Arc<Records<K, Option<()>>> = Edge::new();
         if !self.rekeyed {
-            return GroupedStream { stream: self.clone(), fed_by: None, counts };
+            return GroupedStream::of(self.clone(), None);
         }
+        let counts: Arc<Records<K, Option<()>>> = Edge::new();
         // If only counts follow, the values are neither encoded nor decoded.
         let out: Arc<Records<K, V>> = Edge::new();
         let (all, counted) = (Arc::clone(&out), Arc::clone(&counts));
@@ -86,6 +86,14 @@ impl<K: Data, V: Data> Fold<K, V, u64> {
     }
 }
 
+impl<K: Data> Fold<K, u64, u64> {
+    /// A count whose records are partial counts.
+    pub(super) fn sum_of_counts() -> Self {
+        let add = |_: &K::Inner, more: &u64, count: Option<u64>| Ok(Some(count.unwrap_or(0) + more));
+        Fold { add: Box::new(add), ..Fold::count() }
+    }
+}
+
 impl<K: Data, V: Data> Fold<K, V, V::Inner> {
     pub(super) fn reduce(reduce: Reduce<V>) -> Self {
         let add = move |_: &K::Inner, value: &V, result: Option<V::Inner>| match result {
@@ -116,9 +124,14 @@ pub(super) fn data<D: Data>(inner: Option<D::Inner>) -> StepResult<D> {
 }
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
+    /// Groups records that are where their keys belong.
+    pub(super) fn of(stream: Stream<'b, K, V>, fed_by: Option<TopicId>) -> Self {
+        GroupedStream { stream, fed_by, counts: Edge::new() }
+    }
+
     /// Counts the records of each key. Records without a value are left out.
     pub fn count(&self) -> Table<'b, K::Inner, u64> {
-        self.without_values().fold("KSTREAM-AGGREGATE", Fold::count())
+        self.without_values().fold(Fold::count())
     }
 
     /// Returns the same records for a step that only needs to know whether they have a value.
@@ -129,8 +142,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             of_all.send(task, key, &value.inner().map(drop), time)
         }));
         self.counts.add(Box::new(move |task, key, value, time| of_counts.send(task, key, value, time)));
-        let stream = Stream::new(self.stream.app, self.stream.step, out, false);
-        GroupedStream { stream, fed_by: self.fed_by, counts: Edge::new() }
+        GroupedStream::of(Stream::new(self.stream.app, self.stream.step, out, false), self.fed_by)
     }
 
     /// Combines the values of each key into one of the same type. The first value is the result as it is.
@@ -141,7 +153,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         &self,
         reduce: impl Fn(V, &V) -> V + Send + Sync + 'static,
     ) -> Table<'b, K::Inner, V::Inner> {
-        self.fold("KSTREAM-REDUCE", Fold::reduce(Arc::new(reduce)))
+        self.fold(Fold::reduce(Arc::new(reduce)))
     }
 
     /// Combines the values of each key into a result of another type. `init` returns the result of no records,
@@ -154,11 +166,12 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         init: impl Fn() -> A + Send + Sync + 'static,
         add: impl Fn(&K::Inner, &V, A) -> A + Send + Sync + 'static,
     ) -> Table<'b, K::Inner, A::Inner> {
-        self.fold("KSTREAM-AGGREGATE", Fold::aggregate(Arc::new(init), add))
+        self.fold(Fold::aggregate(Arc::new(init), add))
     }
 
-    fn fold<R: Stored>(&self, name: &str, fold: Fold<K, V, R>) -> Table<'b, K::Inner, R> {
+    pub(super) fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, K::Inner, R> {
         let app = self.stream.app;
+        let name = if fold.name == "reduce" { "KSTREAM-REDUCE" } else { "KSTREAM-AGGREGATE" };
         let step = app.graph().step(name, &[self.stream.step], StepKind::Processor);
         let node = TableNode::new();
         let rows = node.keep_rows(app, step);

@@ -57,11 +57,14 @@ struct Entry {
 }
 
 impl Messages {
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, message: &Message<'_>) {
         let Message { topic, partition, order, key, value, headers, time, erased, is_of_timer } = *message;
         let mut copy = |part: &[u8]| {
-            self.bytes.extend_from_slice(part);
+            // Many parts are empty, and this saves a call.
+            if !part.is_empty() {
+                self.bytes.extend_from_slice(part);
+            }
             self.bytes.len() - part.len()..self.bytes.len()
         };
         let (order, key, value) = (copy(order), key.map(&mut copy), value.map(&mut copy));
@@ -98,13 +101,14 @@ impl Messages {
         });
     }
 
+    #[inline(always)]
     fn add_headers(&mut self, headers: Headers<'_>) -> Range<usize> {
         let start = self.bytes.len();
         headers.append_to(&mut self.bytes);
         start..self.bytes.len()
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn get(&self, index: usize) -> Option<Message<'_>> {
         let Entry { topic, partition, ref order, ref key, ref value, ref headers, time, erased, is_of_timer } =
             *self.entries.get(index)?;
@@ -114,6 +118,7 @@ impl Messages {
         Some(Message { topic, partition, order, key, value, headers, time, erased, is_of_timer })
     }
 
+    #[inline]
     pub(super) fn time(&self, index: usize) -> Option<i64> {
         self.entries.get(index).map(|entry| entry.time)
     }
@@ -132,6 +137,7 @@ impl Messages {
     }
 
     /// Sorts the messages by [`Message::order`].
+    #[inline]
     pub(super) fn sort(&mut self) {
         let bytes = &self.bytes;
         self.entries.sort_by(|a, b| bytes[a.order.clone()].cmp(&bytes[b.order.clone()]));

@@ -112,10 +112,12 @@ impl Serde for () {
 macro_rules! plain {
     ($is_sorted:expr; $($plain:ty),*) => {$(
         impl Serde for $plain {
+            #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
                 encode_with(&Plain, self, out);
             }
 
+            #[inline]
             fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
                 Ok(Plain.decode(bytes)?)
             }

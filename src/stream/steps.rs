@@ -308,13 +308,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         keep_all: bool,
         needs_values: impl Fn() -> bool + Send + Sync + 'static,
     ) -> TopicId {
-        let topic = {
-            let mut graph = self.app.graph();
-            let name = format!("KSTREAM-REPARTITION-{:010}-repartition", graph.steps.len());
-            let topic = graph.internal_topic(name);
-            graph.step("KSTREAM-SINK", &[self.step], StepKind::Sink(topic));
-            topic
-        };
+        let topic = self.app.graph().repartition_after(self.step);
         self.out.add(Box::new(move |task, key, value, time| {
             if key.inner().is_none() && !keep_all {
                 return Ok(());

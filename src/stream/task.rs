@@ -64,6 +64,7 @@ impl Task {
         memory.downcast_mut().expect("each place has one type")
     }
 
+    #[inline]
     pub(super) fn clock(&mut self, state: StateId) -> &mut Clock {
         &mut self.clocks[state.0]
     }
@@ -81,6 +82,7 @@ impl Task {
         Headers::from_appended(&self.headers)
     }
 
+    #[inline]
     pub(super) fn set_headers(&mut self, headers: Headers<'_>) {
         self.headers.clear();
         headers.append_to(&mut self.headers);
@@ -124,6 +126,7 @@ impl Task {
 }
 
 impl StateLookup for Task {
+    #[inline]
     fn state(&self, state: StateId) -> parking_lot::MutexGuard<'_, LocalState> {
         let state = self.states[state.0].as_ref();
         state.expect("a task has the states of its steps").lock()

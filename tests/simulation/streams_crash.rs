@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(20);
 const DIR: &str = "/data";
 const RECORDS: i64 = 120;
 
-/// Counts in windows, and joins two streams. Both go through an internal topic.
+/// Counts in windows and in total, and joins two streams. All go through an internal topic.
 fn app() -> Builder {
     let app = Builder::new("app");
     let left = app.stream::<(), String>("left").select_key(|_, value| value.clone());
@@ -26,6 +26,7 @@ fn app() -> Builder {
         .map(|window, count| (window.key.clone(), format!("{} {count}", window.start)))
         .to("counts");
     let right = app.stream::<(), String>("right").select_key(|_, value| value.clone());
+    right.count_by(|word, _| word.clone()).named("totals");
     left.join(&right, JoinWithin::of_ms(3).grace(Duration::from_secs(1)), |a, _| a.clone()).to("pairs");
     app
 }
@@ -35,7 +36,7 @@ fn start(store: &Store) -> Running {
     app().start_with(store, config).unwrap()
 }
 
-/// The results of both steps, sorted, and the rows of the table.
+/// The results of both steps, sorted, and the rows of the tables. Totals have the start -1.
 type Outcome = (Vec<(String, String)>, Vec<(String, String)>, BTreeMap<(String, i64), u64>);
 
 fn outcome(store: &Store, running: &Running) -> Outcome {
@@ -54,8 +55,10 @@ fn outcome(store: &Store, running: &Running) -> Outcome {
         results
     };
     let rows = running.table::<Windowed<String>, u64>("counts").unwrap().rows().unwrap();
-    let rows = rows.into_iter().map(|row| ((row.key.key, row.key.start), row.value)).collect();
-    (read("counts"), read("pairs"), rows)
+    let rows = rows.into_iter().map(|row| ((row.key.key, row.key.start), row.value));
+    let totals = running.table::<String, u64>("totals").unwrap().rows().unwrap();
+    let totals = totals.into_iter().map(|row| ((row.key, -1), row.value));
+    (read("counts"), read("pairs"), rows.chain(totals).collect())
 }
 
 /// Describes what the application still has to read.
@@ -114,7 +117,7 @@ fn run(seed: u64, interruptions: &[u64]) -> (Outcome, u64) {
 fn after_any_crash_the_results_are_those_of_a_run_without_crashes() {
     let (expected, operations) = run(0, &[]);
     assert_eq!(expected.0.len(), RECORDS as usize);
-    assert_eq!(expected.2.values().sum::<u64>(), RECORDS as u64);
+    assert_eq!(expected.2.values().sum::<u64>(), 2 * RECORDS as u64);
     let first = seed();
     in_parallel(if soak() { 2_000 } else { 20 }, |schedule| {
         let seed = first + schedule as u64;

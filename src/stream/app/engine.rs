@@ -1,7 +1,7 @@
 //! Passes input records through the tasks, and their results to the store.
 //!
-//! Records are processed in rounds. After a round, no message is on its way, so the positions of the inputs and the
-//! states of all tasks belong together and can be committed.
+//! Records are processed in rounds. After a round and [`Engine::release`], no message is on its way, so the positions
+//! of the inputs and the states of all tasks belong together and can be committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::thread::Scope;
@@ -14,6 +14,7 @@ use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::Outbox;
 use super::unit::{Failure, Order, Routes, Unit};
 use crate::stream::fault::Fault;
+use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
 use crate::workers::{FailureReport, Stoppable};
@@ -106,8 +107,20 @@ impl<'a> Engine<'a> {
 
     /// Fires the timers that follow the wall clock, if they are due.
     pub(super) fn fire(&mut self, now: i64) -> Result<()> {
-        self.units.iter_mut().for_each(|unit| unit.fire(self.routes, now));
+        let fire = |task: &mut Task| self.routes.plan.topology.fire(task, TimerClock::Wall, now);
+        self.units.iter_mut().for_each(|unit| unit.act(self.routes, fire));
         self.finish_round()
+    }
+
+    /// Processes what the tasks hold only in memory, and what follows from it.
+    pub(super) fn release(&mut self) -> Result<()> {
+        let topology = &self.routes.plan.topology;
+        // What one step releases can be held by a later one.
+        for _ in &topology.releases {
+            self.units.iter_mut().for_each(|unit| unit.act(self.routes, |task| topology.release(task)));
+            self.finish_round()?;
+        }
+        Ok(())
     }
 
     /// Processes records for a short time. Returns `false` if there were none.
@@ -158,7 +171,13 @@ impl<'a> Engine<'a> {
             }
             bytes += message.value.map_or(0, <[u8]>::len);
             let (unit, _) = self.routes.reader(message.topic, message.partition);
-            self.units[unit].inbox.push(&Message { order: &Order::of_input(input as u32), ..message });
+            let message = Message { order: &Order::of_input(input as u32), ..message };
+            if size > 1 {
+                self.units[unit].inbox.push(&message);
+            } else if !self.units[unit].run_alone(self.routes, &message) {
+                self.origins.clear();
+                return Ok(1);
+            }
         }
         let taken = self.origins.len();
         self.finish_round().map(|()| taken)
@@ -238,7 +257,9 @@ impl<'a> Engine<'a> {
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
         let origin = self.origins.get(failure.input).filter(|_| !failure.is_of_timer);
-        let place = origin.map_or_else(|| "a timer".to_owned(), |origin| origin.place(plan));
+        let other =
+            if plan.topology.releases.is_empty() { "a timer" } else { "a timer or a count of count_by" };
+        let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
         Err(failure.fault.into_error(plan.name(), Some(place)))
     }
 

@@ -210,18 +210,17 @@ impl<'a> Inputs<'a> {
     }
 
     /// Returns the next record, or `None` if all partitions are at their ends.
+    #[inline(always)]
     pub(super) fn next(&mut self) -> Result<Option<InputRecord<'_>>> {
-        let ran_out = match self.last.take() {
-            Some(index) => !self.offer(index)?,
-            None => self.heads.is_empty(),
+        let head = match self.last.and_then(|index| self.inputs[index].head(index)) {
+            // The heap changes only if another input has the oldest record.
+            Some(head) if !self.have_grown => match self.heads.peek_mut() {
+                Some(mut oldest) if oldest.0 < head => Some(std::mem::replace(&mut oldest.0, head)),
+                _ => Some(head),
+            },
+            _ => self.read_and_take_oldest()?,
         };
-        if ran_out {
-            self.fill()?;
-        }
-        if self.have_grown {
-            return Ok(None);
-        }
-        let Some(Reverse((_, _, topic, offset, index))) = self.heads.pop() else { return Ok(None) };
+        let Some((_, _, topic, offset, index)) = head else { return Ok(None) };
         self.last = Some(index);
         let input = &mut self.inputs[index];
         input.taken += 1;
@@ -232,10 +231,23 @@ impl<'a> Inputs<'a> {
         }))
     }
 
+    /// Removes the oldest record from the heap, after the inputs without a record were read.
+    #[inline(never)]
+    fn read_and_take_oldest(&mut self) -> Result<Option<Head>> {
+        let ran_out = match self.last.take() {
+            Some(index) => !self.offer(index)?,
+            None => self.heads.is_empty(),
+        };
+        if ran_out {
+            self.fill()?;
+        }
+        Ok(if self.have_grown { None } else { self.heads.pop().map(|Reverse(head)| head) })
+    }
+
     /// Lets the next record of an input compete with the others. If there is none, the consumer reads on there.
     fn offer(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
-        let Some(time) = input.messages.time(input.taken) else {
+        let Some(head) = input.head(index) else {
             input.messages.clear();
             input.offsets.clear();
             (input.taken, input.polled) = (0, Rc::default());
@@ -244,9 +256,7 @@ impl<'a> Inputs<'a> {
             }
             return Ok(false);
         };
-        // A record with a wrong time must not make the records behind it wait.
-        let time = if time > input.latest.min(TIME_MAX) { i64::MIN } else { time };
-        self.heads.push(Reverse((input.rank, time, input.id, input.offsets[input.taken], index)));
+        self.heads.push(Reverse(head));
         Ok(true)
     }
 
@@ -380,6 +390,15 @@ impl<'a> Inputs<'a> {
 }
 
 impl Input {
+    /// Returns the place of the next record among those of all inputs. `index` is that of this input.
+    #[inline(always)]
+    fn head(&self, index: usize) -> Option<Head> {
+        let time = self.messages.time(self.taken)?;
+        // A record with a wrong time must not make the records behind it wait.
+        let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
+        Some((self.rank, time, self.id, self.offsets[self.taken], index))
+    }
+
     /// The offset of the next record to process.
     fn position(&self) -> Option<Offset> {
         self.offsets.get(self.taken).copied().or(self.read_to)

@@ -31,6 +31,8 @@ const IDLE: Duration = Duration::from_secs(1);
 /// The longest wait while something is to be committed or a timer runs. The clock may be one that is moved by
 /// hand.
 const BUSY: Duration = Duration::from_millis(50);
+/// How long tasks hold partial counts while there are records to process.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of changed rows after which the application commits early, so that the list of changes stays
 /// small.
 const CHANGES_MAX: usize = 250_000;
@@ -172,6 +174,7 @@ fn rebuild(context: &AppContext, plan: &Plan, resume: &Resume, states: &mut Stat
     context.count(|dropped| dropped.missed += gone);
     let mut engine = Engine::new(context, &routes, units, None);
     while !context.is_stopping() && engine.work(&mut inputs)? {}
+    engine.release()?;
     for entry in states.entries.iter_mut().flatten().filter(|entry| is_rebuilt(&entry.id)) {
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
@@ -196,6 +199,7 @@ impl Run<'_> {
         let has_timers = context.topology.timers.iter().any(|timer| timer.clock == TimerClock::Wall);
         // New states and timers, and the positions of new inputs, are stored before anything depends on them.
         self.commit()?;
+        let mut released_at = self.committed_at;
         while !context.is_stopping() && !self.inputs.have_grown {
             let now = context.clock.now_ms();
             let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
@@ -206,8 +210,12 @@ impl Run<'_> {
             }
             let is_busy = self.engine.work(&mut self.inputs)?;
             self.has_worked |= is_busy;
-            let is_due = context.clock.monotonic().saturating_sub(self.committed_at)
-                >= context.config.get_commit_interval();
+            let time = context.clock.monotonic();
+            if !is_busy || time.saturating_sub(released_at) >= RELEASE_INTERVAL {
+                self.engine.release()?;
+                released_at = time;
+            }
+            let is_due = time.saturating_sub(self.committed_at) >= context.config.get_commit_interval();
             // The results of a transaction need a commit to become visible.
             if is_due || !is_busy && context.config.exactly_once || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
@@ -237,6 +245,7 @@ impl Run<'_> {
     }
 
     fn commit(&mut self) -> StepResult {
+        self.engine.release()?;
         self.states.write(&mut self.engine)?;
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
         if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {

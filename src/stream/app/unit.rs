@@ -6,10 +6,10 @@
 //! task gets the same messages in the same order with any number of threads.
 
 use super::plan::{Plan, numbers};
-use crate::stream::fault::Fault;
+use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::{StepKind, TimerClock};
 use crate::stream::ids::TopicId;
-use crate::stream::messages::Messages;
+use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
 use crate::topic::partitioner::partition_of;
 
@@ -103,6 +103,7 @@ impl<'a> Routes<'a> {
         Routes { plan, slots, stages, skips }
     }
 
+    #[inline]
     pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
         let (slots, partition) = (&self.slots[part], partition.unsigned_abs() as usize);
         // A division takes longer than everything else here.
@@ -110,6 +111,7 @@ impl<'a> Routes<'a> {
     }
 
     /// The place of the task that reads a partition.
+    #[inline]
     pub(super) fn reader(&self, topic: TopicId, partition: i32) -> (usize, usize) {
         self.slot(
             self.plan.topics[topic.0].reader.expect("only topics that are read have messages"),
@@ -185,15 +187,7 @@ impl Unit {
             let Some(message) = (if is_own { own } else { other }) else { break };
             *(if is_own { &mut next_own } else { &mut next }) += 1;
 
-            let (_, slot) = routes.reader(message.topic, message.partition);
-            let (task, topology) = (&mut self.tasks[slot].task, &routes.plan.topology);
-            let done = topology.process(task, &message).map_err(|fault| (message.is_of_timer, fault));
-            let of_record = if message.is_of_timer { 0 } else { task.sent.len() };
-            let fire =
-                |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
-            if let Err((is_of_timer, fault)) = done.and_then(fire) {
-                self.failures.push(Failure { input: Order::input(message.order), is_of_timer, fault });
-            }
+            let (slot, of_record) = process(&mut self.tasks, &mut self.failures, routes, &message);
             self.order.clear();
             self.order.extend_from_slice(message.order);
             self.route(routes, slot, of_record);
@@ -202,11 +196,25 @@ impl Unit {
         self.own.clear();
     }
 
-    /// Fires the timers that follow the wall clock. What they send is processed by [`Unit::run`].
-    pub(super) fn fire(&mut self, routes: &Routes<'_>, now: i64) {
+    /// Processes the only input record of a round without copying it, and the messages that it causes in this unit.
+    /// Returns whether the engine has anything to collect.
+    #[inline]
+    pub(super) fn run_alone(&mut self, routes: &Routes<'_>, message: &Message<'_>) -> bool {
+        let (slot, of_record) = process(&mut self.tasks, &mut self.failures, routes, message);
+        self.order.clear();
+        self.order.extend(Order::of_input(0));
+        self.route(routes, slot, of_record);
+        if !self.own.is_empty() {
+            self.run(routes);
+        }
+        self.late > 0 || !(self.results.is_empty() && self.passed_on.is_empty() && self.failures.is_empty())
+    }
+
+    /// Lets each task act without a record, as timers do. What they send is processed by [`Unit::run`].
+    pub(super) fn act(&mut self, routes: &Routes<'_>, act: impl Fn(&mut Task) -> StepResult) {
         for slot in 0..self.tasks.len() {
             let UnitTask { task, number, .. } = &mut self.tasks[slot];
-            if let Err(fault) = routes.plan.topology.fire(task, TimerClock::Wall, now) {
+            if let Err(fault) = act(task) {
                 self.failures.push(Failure { input: 0, is_of_timer: true, fault });
             }
             self.order.clear();
@@ -216,6 +224,7 @@ impl Unit {
     }
 
     /// Takes away what a task has sent. Timers have caused the messages after the first `of_record` ones.
+    #[inline(always)]
     fn route(&mut self, routes: &Routes<'_>, slot: usize, of_record: usize) {
         let UnitTask { task, partition: from, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
@@ -240,4 +249,24 @@ impl Unit {
         }
         task.sent.clear();
     }
+}
+
+/// Passes a message to its task. Returns the place of the task, and how many of the messages that it has sent follow
+/// from a record and not from a timer.
+#[inline(always)]
+fn process(
+    tasks: &mut [UnitTask],
+    failures: &mut Vec<Failure>,
+    routes: &Routes<'_>,
+    message: &Message<'_>,
+) -> (usize, usize) {
+    let (_, slot) = routes.reader(message.topic, message.partition);
+    let (task, topology) = (&mut tasks[slot].task, &routes.plan.topology);
+    let done = topology.process(task, message).map_err(|fault| (message.is_of_timer, fault));
+    let of_record = if message.is_of_timer { 0 } else { task.sent.len() };
+    let fire = |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
+    if let Err((is_of_timer, fault)) = done.and_then(fire) {
+        failures.push(Failure { input: Order::input(message.order), is_of_timer, fault });
+    }
+    (slot, of_record)
 }

@@ -5,8 +5,9 @@
 //! that have changed since the last scan.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
-use std::sync::Arc;
+use std::hash::{BuildHasher, Hasher, RandomState};
+
+use hashbrown::HashTable;
 
 use super::StateStore;
 use crate::HandlerError;
@@ -17,8 +18,9 @@ pub(super) struct Changes {
     is_logged: bool,
     /// In the order of their first change, so that an application does the same in each run of a test.
     rows: Vec<Row>,
-    /// Where each key is in `rows`.
-    places: HashMap<Arc<[u8]>, usize>,
+    /// The places in `rows`, by the hashes of the keys.
+    places: HashTable<usize>,
+    hasher: RandomState,
     /// The place that was found last. Most steps write the row that they have just read.
     last: Cell<usize>,
     /// The places of the rows that the store lacks.
@@ -26,11 +28,36 @@ pub(super) struct Changes {
 }
 
 struct Row {
-    key: Arc<[u8]>,
-    /// `None` if the row was removed.
-    value: Option<Vec<u8>>,
+    /// The key, followed by the value.
+    bytes: Vec<u8>,
+    key_len: usize,
+    hash: u64,
+    is_removed: bool,
     is_unwritten: Cell<bool>,
 }
+
+impl Row {
+    fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len]
+    }
+
+    fn value(&self) -> Option<&[u8]> {
+        (!self.is_removed).then(|| &self.bytes[self.key_len..])
+    }
+
+    fn set(&mut self, value: Option<&[u8]>) {
+        self.is_removed = value.is_none();
+        self.bytes.truncate(self.key_len);
+        match value {
+            Some(value) => self.bytes.extend_from_slice(value),
+            None if self.bytes.capacity() > self.key_len + KEPT_BYTES_MAX => self.bytes.shrink_to_fit(),
+            None => {}
+        }
+    }
+}
+
+/// A removed row keeps the memory of its value for the next one, up to this size.
+const KEPT_BYTES_MAX: usize = 64;
 
 impl Changes {
     pub(super) fn new(store: Box<dyn StateStore>, is_logged: bool) -> Self {
@@ -38,7 +65,8 @@ impl Changes {
             store: RefCell::new(store),
             is_logged,
             rows: Vec::new(),
-            places: HashMap::new(),
+            places: HashTable::new(),
+            hasher: RandomState::new(),
             last: Cell::new(0),
             unwritten: RefCell::default(),
         }
@@ -54,11 +82,40 @@ impl Changes {
         self.rows.len()
     }
 
+    fn hash(&self, key: &[u8]) -> u64 {
+        // `hash_one` would also hash the length, which takes as long as a short key.
+        let mut hasher = self.hasher.build_hasher();
+        hasher.write(key);
+        hasher.finish()
+    }
+
+    fn place(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        self.places.find(hash, |place| self.rows[*place].key() == key).copied()
+    }
+
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     pub(super) fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
-        let Some(place) = self.places.get(key) else { return self.store.borrow().get(key, value) };
-        self.last.set(*place);
-        Ok(self.rows[*place].value.as_ref().map(|now| value.extend_from_slice(now)).is_some())
+        let Some(place) = self.place(self.hash(key), key) else { return self.store.borrow().get(key, value) };
+        self.last.set(place);
+        Ok(self.rows[place].value().map(|now| value.extend_from_slice(now)).is_some())
+    }
+
+    /// Returns the place of a key. A new row has room for a value of this length.
+    fn place_or_add(&mut self, key: &[u8], value_len: usize) -> usize {
+        let hash = self.hash(key);
+        self.place(hash, key).unwrap_or_else(|| {
+            let mut bytes = Vec::with_capacity(key.len() + value_len);
+            bytes.extend_from_slice(key);
+            self.places.insert_unique(hash, self.rows.len(), |place| self.rows[*place].hash);
+            self.rows.push(Row {
+                bytes,
+                key_len: key.len(),
+                hash,
+                is_removed: true,
+                is_unwritten: Cell::new(false),
+            });
+            self.rows.len() - 1
+        })
     }
 
     /// Writes a row, or removes it.
@@ -66,20 +123,12 @@ impl Changes {
         if !self.is_logged {
             return write(self.store(), key, value);
         }
-        let is_last = self.rows.get(self.last.get()).is_some_and(|row| *row.key == *key);
-        let place = if is_last { Some(self.last.get()) } else { self.places.get(key).copied() };
-        let place = place.unwrap_or_else(|| {
-            let key: Arc<[u8]> = key.into();
-            self.places.insert(Arc::clone(&key), self.rows.len());
-            self.rows.push(Row { key, value: None, is_unwritten: Cell::new(false) });
-            self.rows.len() - 1
-        });
+        let is_last = self.rows.get(self.last.get()).is_some_and(|row| row.key() == key);
+        let place =
+            if is_last { self.last.get() } else { self.place_or_add(key, value.map_or(0, <[u8]>::len)) };
         self.last.set(place);
         let row = &mut self.rows[place];
-        match (&mut row.value, value) {
-            (Some(old), Some(value)) => value.clone_into(old),
-            (old, value) => *old = value.map(<[u8]>::to_vec),
-        }
+        row.set(value);
         if !row.is_unwritten.replace(true) {
             self.unwritten.get_mut().push(place);
         }
@@ -89,8 +138,8 @@ impl Changes {
     /// Writes or removes a row that is restored, or that can be derived from others. This is no change that
     /// [`take`](Changes::take) returns.
     pub(super) fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
-        if let Some(place) = self.places.get(key) {
-            self.rows[*place].value = value.map(<[u8]>::to_vec);
+        if let Some(place) = self.place(self.hash(key), key) {
+            self.rows[place].set(value);
         }
         write(self.store(), key, value)
     }
@@ -109,7 +158,7 @@ impl Changes {
     fn write_all(&self) -> Result<(), HandlerError> {
         let mut unwritten = self.unwritten.borrow_mut();
         for row in unwritten.iter().map(|place| &self.rows[*place]) {
-            write(&mut **self.store.borrow_mut(), &row.key, row.value.as_deref())?;
+            write(&mut **self.store.borrow_mut(), row.key(), row.value())?;
         }
         unwritten.drain(..).for_each(|place| self.rows[place].is_unwritten.set(false));
         Ok(())
@@ -123,7 +172,7 @@ impl Changes {
     ) -> Result<(), E> {
         self.write_all().map_err(fault)?;
         self.places.clear();
-        self.rows.drain(..).try_for_each(|row| visit(&row.key, row.value.as_deref()))
+        self.rows.drain(..).try_for_each(|row| visit(row.key(), row.value()))
     }
 }
 

@@ -214,6 +214,7 @@ impl LocalState {
     }
 
     /// Rows up to this time have expired.
+    #[inline]
     pub(super) fn expired(&self, retention: i64) -> i64 {
         self.top - retention
     }
@@ -296,6 +297,7 @@ fn fault(state: &str, error: &HandlerError) -> Box<Fault> {
 }
 
 /// Writes a time with 7 bits a byte, since rows are small and each has one.
+#[inline]
 fn write_time(time: i64, out: &mut Vec<u8>) {
     let mut rest = time as u64;
     while rest >= 0x80 {
@@ -305,6 +307,7 @@ fn write_time(time: i64, out: &mut Vec<u8>) {
     out.push(rest as u8);
 }
 
+#[inline]
 fn read_time(bytes: &[u8]) -> Result<(i64, &[u8]), HandlerError> {
     let mut time = 0_u64;
     for (i, byte) in bytes.iter().enumerate().take(10) {

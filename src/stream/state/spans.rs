@@ -61,9 +61,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         value: Option<&V>,
         time: i64,
     ) -> StepResult {
+        self.replace(task, key, span, value, time)?;
         let state = &mut *task.state(self.state);
-        state.set_key(|out| by_key(out, key, span));
-        state.put(value, time)?;
         state.set_key(|out| by_time(out, key, span));
         let row = std::mem::take(&mut state.key);
         state.set_unlogged(&row, value.map(|_| &[][..]))?;

@@ -7,9 +7,14 @@ use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
 use super::{count, once, run, send, values};
 
 fn app() -> Builder {
+    counting(false)
+}
+
+fn counting(is_partial: bool) -> Builder {
     let app = Builder::new("old");
     let sales = app.stream::<String, String>("in").peek(|_, _| ());
-    sales.group_by(|_, goods| goods.clone()).count().named("counts");
+    let goods = |_: &String, goods: &String| goods.clone();
+    if is_partial { sales.count_by(goods) } else { sales.group_by(goods).count() }.named("counts");
     let windows = sales.group_by_key().windowed_by(Tumbling::of_ms(10)).retention_ms(100);
     let closed = windows.emit_on_window_close().count().named("windows").to_stream().flatten();
     closed.map(|window, count| (window.key.clone(), format!("{} {count}", window.start))).to("out");
@@ -83,4 +88,12 @@ fn such_an_application_is_refused_if_its_offsets_have_expired_and_can_be_reset()
     assert!(matches!(app().start(&store).err().unwrap().kind(), ErrorKind::AppChanged { .. }));
     stream::reset(&store, "old").unwrap();
     assert_eq!(count(&run(app(), &store, once()), "counts", "tea"), Some(4));
+}
+
+#[test]
+fn count_by_takes_over_the_count_of_such_an_application_with_its_unread_record() {
+    let store = stored();
+    (0..2).for_each(|number| assert_eq!(store.delete_records("in", number, 3).unwrap(), 3));
+    let running = run(counting(true), &store, once());
+    assert_eq!((count(&running, "counts", "tea"), count(&running, "counts", "jam")), (Some(4), Some(2)));
 }

@@ -1,0 +1,133 @@
+//! Counts that are added up in each task before they go to the task of their key.
+//!
+//! A task holds its partial counts only in memory. So the application releases them before each commit, and the
+//! committed offsets and tables belong together.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use super::edge::{Edge, Records};
+use super::fault::StepResult;
+use super::graph::StepKind;
+use super::grouped::{Fold, GroupedStream};
+use super::ids::TopicId;
+use super::serde::{Data, Stored};
+use super::steps::{Stream, decode};
+use super::table::Table;
+use super::task::{Memory, Task};
+
+/// A task releases its counts when they take about this much memory.
+const BYTES_MAX: usize = 4 << 20;
+/// What a count takes in addition to its key.
+const COUNT_BYTES: usize = 80;
+
+/// The beginning of a partial count in the internal topic. Any other value is a single record, which an earlier version
+/// of this crate has left in the repartition topic of `group_by`.
+const MARK: &[u8; 8] = b"\xff\0counts";
+
+#[derive(Default)]
+struct PartialCounts {
+    counts: HashMap<Box<[u8]>, PartialCount>,
+    bytes: usize,
+    /// A buffer for keys.
+    key: Vec<u8>,
+}
+
+struct PartialCount {
+    records: u64,
+    latest: i64,
+    /// The number of keys that the task had before this one.
+    number: usize,
+}
+
+impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
+    /// Counts the records of each key that `select` returns. The rows become those of `group_by(select).count()`, but
+    /// this is faster if the keys repeat, because each task adds up its records before the repartition.
+    ///
+    /// So a row does not change with each record. It changes about every 100 ms, at each commit, and when the input is
+    /// at its end. Which counts the steps after the table see in between depends on timing, and their results have no
+    /// headers. A [`TestDriver`](super::TestDriver) changes the row after each record.
+    ///
+    /// ```
+    /// use logstead::stream::{Builder, TestDriver};
+    ///
+    /// let app = Builder::new("pages");
+    /// app.stream::<(), String>("visits").count_by(|_, page| page.clone()).named("popular");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// for page in ["/a", "/b", "/a"] {
+    ///     driver.push("visits", (), page.to_owned(), 0)?;
+    /// }
+    /// assert_eq!(driver.table::<String, u64>("popular")?.get(&"/a".to_owned())?, Some(2));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn count_by<K2: Data>(
+        &self,
+        select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
+    ) -> Table<'b, K2::Inner, u64> {
+        let place = Arc::new(self.app.memory::<PartialCounts>());
+        let held = Arc::clone(&place);
+        // The steps have the names of those of `group_by`, so a table without a name continues after a change.
+        let mut graph = self.app.graph();
+        let step = graph.step("KSTREAM-KEY-SELECT", &[self.step], StepKind::Processor);
+        let topic = graph.repartition_after(step);
+        graph.releases.push(Box::new(move |task| release(task, &held, topic)));
+        drop(graph);
+        self.out.add(Box::new(move |task, key, value, time| {
+            let key = select(key, value);
+            let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
+            let partial = task.memory(&place);
+            partial.key.clear();
+            key.store(&mut partial.key);
+            partial.add(time);
+            if partial.bytes > BYTES_MAX { release(task, &place, topic) } else { Ok(()) }
+        }));
+
+        let out: Arc<Records<K2::Inner, u64>> = Edge::new();
+        let next = Arc::clone(&out);
+        let step = self.app.read_raw(topic, move |task, key, value, time| {
+            let Some(value) = value else { return Ok(()) };
+            let records = value.strip_prefix(MARK).and_then(|count| count.try_into().ok());
+            let key = decode(key, K2::Inner::load, "the key cannot be decoded")?;
+            next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)
+        });
+        GroupedStream::of(Stream::new(self.app, step, out, false), Some(topic)).fold(Fold::sum_of_counts())
+    }
+}
+
+impl PartialCounts {
+    /// Counts a record with the key in the buffer.
+    #[inline]
+    fn add(&mut self, time: i64) {
+        if let Some(count) = self.counts.get_mut(&self.key[..]) {
+            (count.records, count.latest) = (count.records + 1, count.latest.max(time));
+        } else {
+            let count = PartialCount { records: 1, latest: time, number: self.counts.len() };
+            self.counts.insert(self.key[..].into(), count);
+            self.bytes += self.key.len() + COUNT_BYTES;
+        }
+    }
+}
+
+/// Sends the counts of a task in the order of their first records, so that a test does the same in each run.
+fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepResult {
+    let partial = task.memory(place);
+    if std::mem::take(&mut partial.bytes) == 0 {
+        return Ok(());
+    }
+    let mut counts: Vec<_> = partial.counts.drain().collect();
+    counts.sort_unstable_by_key(|(_, count)| count.number);
+    task.without_headers(|task| {
+        counts.iter().try_for_each(|(key, PartialCount { records, latest, .. })| {
+            let key = |out: &mut Vec<u8>| {
+                out.extend_from_slice(key);
+                Some(())
+            };
+            let value = |out: &mut Vec<u8>| {
+                out.extend(MARK.iter().chain(&records.to_be_bytes()));
+                Some(())
+            };
+            task.send(to, key, value, *latest)
+        })
+    })
+}
