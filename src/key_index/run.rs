@@ -258,13 +258,23 @@ impl Run {
     /// Returns the first entry from `low` on whose hash begins with `bucket` or more, if the directory has
     /// these bits of each entry.
     fn first_in_bucket(&self, bucket: usize, mut low: usize) -> Result<usize> {
-        let mut high = self.head.count as usize;
-        let mut copy = Vec::new();
+        // Hashes are spread evenly, so the distance to a bucket can be estimated. That fails beside a key with many
+        // entries, and then the rest is bisected.
+        const ESTIMATES: usize = 8;
+        let count = self.head.count as usize;
+        let entries_of = |buckets: usize| (buckets as u64 * count as u64 / BUCKETS as u64) as usize;
+        let (mut high, mut estimate) = (count, if low == 0 { entries_of(bucket) } else { low });
+        let (mut copy, mut steps) = (Vec::new(), 0);
         while low < high {
-            let middle = low + (high - low) / 2;
-            let mut bytes = self.body(middle * 2..middle * 2 + 2, &mut copy)?;
-            let bits = take(&mut bytes).map_or(0, u16::from_le_bytes);
-            if usize::from(bits) < bucket { low = middle + 1 } else { high = middle }
+            let at = if steps < ESTIMATES { estimate.clamp(low, high - 1) } else { low + (high - low) / 2 };
+            let mut bytes = self.body(at * 2..at * 2 + 2, &mut copy)?;
+            let found = usize::from(take(&mut bytes).map_or(0, u16::from_le_bytes));
+            if found < bucket {
+                (low, estimate) = (at + 1, at + entries_of(bucket - found));
+            } else {
+                (high, estimate) = (at, at.saturating_sub(entries_of(found - bucket)));
+            }
+            steps += 1;
         }
         Ok(low)
     }
