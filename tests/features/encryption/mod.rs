@@ -1,5 +1,6 @@
 //! Encrypted topics and their keys.
 
+mod aborted;
 mod forgetting;
 mod keys;
 mod passphrase;
