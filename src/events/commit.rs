@@ -235,7 +235,7 @@ impl Events {
     fn lock(&self) -> Result<HeadsGuard<'_>> {
         let (_hold, _frozen) =
             (callback::DelayedNotifications::begin(), self.inner.partition.log()?.freeze_clock());
-        Ok(HeadsGuard { heads: self.inner.heads.lock(), _frozen, _hold })
+        Ok(HeadsGuard { heads: self.inner.heads.lock_yielding(), _frozen, _hold })
     }
 
     fn log_end(&self) -> Result<LogEnd> {

@@ -12,6 +12,7 @@ pub(super) struct Settings {
     on_disk: AtomicBool,
     gives_timestamps: AtomicBool,
     flush_ms: AtomicU64,
+    flush_bytes: AtomicU64,
 }
 
 impl Settings {
@@ -21,6 +22,7 @@ impl Settings {
             on_disk: AtomicBool::new(false),
             gives_timestamps: AtomicBool::new(false),
             flush_ms: AtomicU64::new(0),
+            flush_bytes: AtomicU64::new(0),
         };
         settings.replace(config);
         settings
@@ -31,6 +33,7 @@ impl Settings {
         self.on_disk.store(on_disk, Ordering::Release);
         self.gives_timestamps.store(config.timestamp_type == TimestampType::LogAppendTime, Ordering::Release);
         self.flush_ms.store(if on_disk { config.flush_ms } else { 0 }, Ordering::Release);
+        self.flush_bytes.store(config.flush_bytes, Ordering::Release);
         *self.config.write() = Arc::clone(config);
     }
 
@@ -53,5 +56,10 @@ impl Settings {
     /// `PageCache` topic.
     pub(super) fn flush_ms(&self) -> u64 {
         self.flush_ms.load(Ordering::Acquire)
+    }
+
+    /// Returns how many bytes may stay unsynced.
+    pub(super) fn flush_bytes(&self) -> u64 {
+        self.flush_bytes.load(Ordering::Acquire)
     }
 }

@@ -258,7 +258,7 @@ impl PartitionQueue {
 
     /// Releases the memory of a batch that was appended or has failed.
     fn release(&self, batch: Sealed, owner: &BatchOwner) {
-        self.shared.recycle(batch.into_buffer());
+        self.shared.recycle(batch);
         self.shared.release(owner.reserved_bytes);
     }
 

@@ -31,7 +31,7 @@ use crate::config::ProducerConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::limits::GATHER_BYTES;
 use crate::log::{Identity, Log, SyncRequest};
-use crate::record::BatchBuilder;
+use crate::record::{BatchBuilder, Sealed};
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering, Rank, callback};
 use crate::time::Clock;
 use crate::topic::partitioner::partition_of;
@@ -91,6 +91,9 @@ const SERIAL_BYTES_MAX: usize = 64 * 1024;
 
 /// The maximum number of buffers that a producer keeps.
 const SPARE_MAX: usize = 16;
+
+/// After a batch of this size, the buffer is filled with zeros again before it is used.
+const REFILLED_BYTES: usize = 4 * 1024;
 
 struct ProducerInner {
     shared: Arc<ProducerShared>,
@@ -551,7 +554,14 @@ impl ProducerShared {
     }
 
     /// Keeps the buffer of an appended batch for reuse, unless it is too large or enough buffers are kept.
-    fn recycle(&self, buffer: Vec<u8>) {
+    fn recycle(&self, batch: Sealed) {
+        let is_large = batch.bytes().len() >= REFILLED_BYTES;
+        let mut buffer = batch.into_buffer();
+        // The bytes are now in the cache of the processor that has appended them. A sender would wait for each cache
+        // line in turn. It fills an empty buffer with zeros first, which fetches all lines at once.
+        if is_large {
+            buffer.clear();
+        }
         if buffer.capacity() <= 2 * self.config.batch_size {
             let _ = self.spare.0.try_send(buffer);
         }

@@ -45,6 +45,22 @@ impl<T> Mutex<T> {
         MutexGuard { raw: self.raw.lock(), _held: self.order.note(), order: self.order }
     }
 
+    /// Like [`lock`](Self::lock), for a lock that many threads hold for microseconds each. The thread lets others run
+    /// for a while before it sleeps, because waking it would take longer than the work under the lock.
+    #[cfg(feature = "events")]
+    #[cfg_attr(debug_assertions, track_caller)]
+    pub(crate) fn lock_yielding(&self) -> MutexGuard<'_, T> {
+        const YIELDS: usize = if cfg!(logstead_shuttle) { 0 } else { 100 };
+        self.order.check();
+        for _ in 0..YIELDS {
+            match self.try_lock() {
+                Some(guard) => return guard,
+                None => std::thread::yield_now(),
+            }
+        }
+        self.lock()
+    }
+
     /// This never waits, so the order of locks is not checked here.
     #[inline]
     #[cfg_attr(debug_assertions, track_caller)]

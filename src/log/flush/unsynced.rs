@@ -216,7 +216,7 @@ impl Log {
         if sealed > 2 * SEALED_MAX {
             return self.bound_unsynced();
         }
-        if sealed > SEALED_MAX || self.flush.unsynced.bytes() > self.config().flush_bytes {
+        if sealed > SEALED_MAX || self.flush.unsynced.bytes() > self.settings.flush_bytes() {
             self.ask_for_sync();
         }
         self.env.bound_dirty();
@@ -228,7 +228,7 @@ impl Log {
     pub(crate) fn bound_unsynced(self: &Arc<Self>) -> Result<()> {
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
         if !callback::is_inside() {
-            if self.flush.unsynced.bytes() > self.config().flush_bytes {
+            if self.flush.unsynced.bytes() > self.settings.flush_bytes() {
                 self.wait_committed(self.log_end(), None)?;
             }
             if self.flush.unsynced.sealed_len() > SEALED_MAX {

@@ -99,7 +99,8 @@ pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize>
 
 #[inline]
 pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
-    file.write_at(bytes, position)
+    // The C library would make the call a point at which threads can be cancelled, which takes time.
+    Ok(rustix::io::pwrite(file, bytes, position)?)
 }
 
 #[inline]
