@@ -46,6 +46,9 @@ public class Nexmark {
         try (Admin admin = Admin.create(broker)) {
             create(admin, "events");
             long count = load(broker, dir.resolve("events"));
+            // The first run lets the JVM compile the code.
+            create(admin, "warm");
+            run(broker, admin, dir, "warm");
             for (String query : Arrays.copyOfRange(args, 2, args.length)) {
                 create(admin, query);
                 run(broker, admin, dir, query);
@@ -83,7 +86,7 @@ public class Nexmark {
         config.put("commit.interval.ms", 1_000);
         config.put("statestore.cache.max.bytes", 256L << 20);
         config.put("producer.batch.size", 1 << 18);
-        // Joins and sessions search by key, which the stores in memory do slowly.
+        // These are faster in memory. The other queries use RocksDB, which is the default.
         if (Set.of("q5", "q7").contains(query)) {
             config.put("dsl.store.suppliers.class",
                 org.apache.kafka.streams.state.BuiltInDslStoreSuppliers.InMemoryDslStoreSuppliers.class);
@@ -110,7 +113,7 @@ public class Nexmark {
         var atClose = Suppressed.untilWindowCloses(Suppressed.BufferConfig.unbounded());
         var windows = TimeWindows.ofSizeWithNoGrace(WINDOW);
         return switch (query) {
-            case "q1" -> bids.map((none, bid) -> KeyValue.pair("", "[" + bid.auction() + "," + bid.bidder() + ","
+            case "q1", "warm" -> bids.map((none, bid) -> KeyValue.pair("", "[" + bid.auction() + "," + bid.bidder() + ","
                 + bid.price() * 908 / 1_000 + "," + bid.date_time() + ",\"" + bid.extra() + "\"]"));
             case "q2" -> bids.filter((none, bid) -> bid.auction() % 123 == 0)
                 .map((none, bid) -> KeyValue.pair("", pair(bid.auction(), bid.price())));

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::step::{Group, Step, Workload, rate_of, report, scatter};
 
-pub const GROUP: Group = Group::of(&[Workload { id: "count", sides: || vec!["logstead", "by hand"], run }]);
+pub const GROUP: Group =
+    Group::of(&[Workload { id: "count", sides: || vec!["logstead", "logstead-count-by", "by hand"], run }]);
 
 const USERS: u64 = 10_000;
 
@@ -40,7 +41,10 @@ fn run(step: &Step<'_>) {
     }
     let app = || {
         let app = Builder::new("count");
-        app.stream::<(), Click>("clicks").group_by(|_, click| click.user.clone()).count().named("counts");
+        let (clicks, user) = (app.stream::<(), Click>("clicks"), |(): &(), click: &Click| click.user.clone());
+        let counts =
+            if step.side == "logstead" { clicks.group_by(user).count() } else { clicks.count_by(user) };
+        counts.named("counts");
         app
     };
     report("count", super::rate_of_app(app(), &store, records));

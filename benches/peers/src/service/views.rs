@@ -87,7 +87,7 @@ fn read_pages(rooms: u64, mut read: impl FnMut(&str, &str) -> Vec<Row>) {
 /// Reports the events per second with which a new view counts four events of each stream.
 fn update(step: &Step<'_>) {
     for (figure, streams) in
-        [("view-update-few", step.size.records / 20), ("view-update-many", step.size.records / 2)]
+        [("view-update-few", step.size.records / 40), ("view-update-many", step.size.records / 4)]
     {
         let (events, count) = (events(step, figure), streams * 4);
         for first in (0..count).step_by(100) {
