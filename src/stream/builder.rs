@@ -49,9 +49,9 @@ impl Builder {
     /// Gives each result the headers of the record that has caused it, such as the id of a trace. By default results
     /// have no headers.
     ///
-    /// Results that come later than their records get none: those of timers, of windows that close, of `suppress`, and
-    /// those for which a join has found no partner in time. Headers whose names begin with `logstead.` or `logstead-`
-    /// are not passed on.
+    /// Results that come later than their records get none: those of timers, of windows that close, of `suppress` and
+    /// `count_by`, and those for which a join has found no partner in time. Headers whose names begin with `logstead.`
+    /// or `logstead-` are not passed on.
     #[must_use]
     pub fn pass_headers(self) -> Self {
         self.graph().passes_headers = true;

@@ -45,8 +45,9 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
     /// this is faster if the keys repeat, because each task adds up its records before the repartition.
     ///
     /// So a row does not change with each record. It changes about every 100 ms, at each commit, and when the input is
-    /// at its end. Which counts the steps after the table see in between depends on timing, and their results have no
-    /// headers. A [`TestDriver`](super::TestDriver) changes the row after each record.
+    /// at its end. The counts in between depend on timing, so use `group_by` if a window or a join with a stream
+    /// follows. A [`TestDriver`](super::TestDriver) changes the row after each record. The
+    /// [guide](crate::guide::streams#counting-faster) has the other differences.
     ///
     /// ```
     /// use logstead::stream::{Builder, TestDriver};
@@ -109,14 +110,14 @@ impl PartialCounts {
     }
 }
 
-/// Sends the counts of a task in the order of their first records, so that a test does the same in each run.
+/// Sends the counts of a task in the order of their timestamps, and then of their first records.
 fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepResult {
     let partial = task.memory(place);
     if std::mem::take(&mut partial.bytes) == 0 {
         return Ok(());
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
-    counts.sort_unstable_by_key(|(_, count)| count.number);
+    counts.sort_unstable_by_key(|(_, count)| (count.latest, count.number));
     task.without_headers(|task| {
         counts.iter().try_for_each(|(key, PartialCount { records, latest, .. })| {
             let key = |out: &mut Vec<u8>| {

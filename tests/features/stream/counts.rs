@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use logstead::stream::{AppConfig, Builder, Running, Serde, Session, TestDriver, Tumbling};
-use logstead::{HandlerError, ManualClock, OnError, Record, SimDisk};
+use logstead::{HandlerError, ManualClock, OnError, Record, SimDisk, Store};
 
 use super::{DIR, PATIENCE, count, once, run, send, store, values, with_topics};
 use crate::common::{Random, manual, seed};
@@ -60,6 +60,11 @@ fn by_value(is_partial: bool) -> Builder {
     let counts = if is_partial { input.count_by(select) } else { input.group_by(select).count() };
     counts.named("counts").to_stream().flatten().map_values(|_, count| count.to_string()).to("out");
     app
+}
+
+/// Returns a store with the topic `in`, whose clock stands still.
+fn frozen(partitions: u32) -> Store {
+    with_topics(manual(&ManualClock::new(0)).disk(&SimDisk::new(1)).open(DIR).unwrap(), &[("in", partitions)])
 }
 
 fn rows(running: &Running) -> Vec<(String, u64, i64)> {
@@ -132,8 +137,7 @@ fn partial_counts_arrive_at_the_end_of_the_input_after_100_ms_and_with_each_comm
 
 #[test]
 fn a_task_holds_a_limited_number_of_partial_counts() {
-    let store =
-        with_topics(manual(&ManualClock::new(0)).disk(&SimDisk::new(1)).open(DIR).unwrap(), &[("in", 1)]);
+    let store = frozen(1);
     let keys: Vec<String> = (0..600).map(|n| n.to_string()).collect();
     send(&store, "in", &keys.iter().map(|key| (&**key, "v", 1)).collect::<Vec<_>>());
     let (app, held) = (Builder::new("app"), Arc::new(AtomicU64::new(0)));
@@ -155,8 +159,7 @@ fn a_count_of_partial_counts_is_complete_when_it_is_committed() {
         changes.count_by(|_, _| "all".to_owned()).named("counts");
         app
     };
-    let store =
-        with_topics(manual(&ManualClock::new(0)).disk(&SimDisk::new(1)).open(DIR).unwrap(), &[("in", 2)]);
+    let store = frozen(2);
     send(&store, "in", &[("a", "v", 1), ("b", "v", 1), ("a", "v", 1)]);
     for threads in [2, 1] {
         let running = run(app(), &store, once().threads(threads));
@@ -179,4 +182,14 @@ fn a_failure_after_count_by_is_named_or_skipped_and_loses_no_count() {
     assert!(error.to_string().contains("count_by"), "{error}");
     let running = run(app(), &store, once().on_error(OnError::Skip));
     assert_eq!((rows(&running), running.skipped()), (vec![("bad".into(), 1, 1), ("good".into(), 1, 1)], 1));
+}
+
+#[test]
+fn a_task_releases_its_counts_in_the_order_of_their_timestamps() {
+    let store = frozen(1);
+    send(&store, "in", &[("a", "v", 1), ("b", "v", 5_000), ("a", "v", 6_000)]);
+    let app = Builder::new("app");
+    let changes = app.stream::<String, ()>("in").count_by(|key, ()| key.clone()).to_stream();
+    changes.group_all().windowed_by(Tumbling::of_ms(1_000)).count().named("changes");
+    assert_eq!(run(app, &store, once()).dropped().late, 0);
 }
