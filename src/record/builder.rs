@@ -88,7 +88,7 @@ impl HeadersIn<'_> {
 
     #[inline(always)]
     fn is_empty(&self) -> bool {
-        self.more.is_empty() && self.copied.is_empty()
+        self.more.is_empty() && self.copied.are_absent()
     }
 }
 
@@ -142,7 +142,7 @@ impl BatchBuilder {
     }
 
     /// Returns an upper bound for the size of a record in a batch, including its length fields.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn size_bound<'h>(
         key: Option<&[u8]>,
         value: Option<&[u8]>,
@@ -152,7 +152,7 @@ impl BatchBuilder {
     }
 
     /// Adds a record at the offset after the last one and returns its index in the batch.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push<'h>(
         &mut self,
         timestamp: i64,
@@ -176,7 +176,7 @@ impl BatchBuilder {
         headers: impl Into<HeadersIn<'h>>,
     ) -> Result<u32, Invalid> {
         let headers = headers.into();
-        if headers.len() > HEADERS_MAX {
+        if !headers.is_empty() && headers.len() > HEADERS_MAX {
             return Err(Invalid::Field { name: "headers", why: "it can have at most 1000 headers" });
         }
         let payload = payload_size(key, value, &headers);

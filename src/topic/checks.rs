@@ -47,7 +47,7 @@ impl TopicInner {
 
     /// Rejects a record whose timestamp is too far from the current time, or that has no key in a topic with
     /// compaction.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_record(&self, record: &Record<'_>) -> Result<()> {
         self.check_key(record.key)?;
         let now = || self.env.clock.now_ms();
