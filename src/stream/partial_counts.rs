@@ -3,8 +3,10 @@
 //! A task holds its partial counts only in memory. So the application releases them before each commit, and the
 //! committed offsets and tables belong together.
 
-use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::Arc;
+
+use hashbrown::HashTable;
 
 use super::edge::{Edge, Records};
 use super::fault::StepResult;
@@ -12,37 +14,36 @@ use super::graph::StepKind;
 use super::grouped::{Fold, GroupedStream};
 use super::ids::TopicId;
 use super::serde::{Data, Stored};
+use super::state::KeyHasher;
 use super::steps::{Stream, decode};
 use super::table::Table;
 use super::task::{Memory, Task};
 
 /// A task releases its counts when they take about this much memory.
 const BYTES_MAX: usize = 4 << 20;
-/// What a count takes in addition to its key.
-const COUNT_BYTES: usize = 80;
 
 /// The beginning of a partial count in the internal topic. Any other value is a single record, which an earlier version
 /// of this crate has left in the repartition topic of `group_by`.
 const MARK: &[u8; 8] = b"\xff\0counts";
 
+/// The keys are in one piece of memory, because the speed depends on how much of this fits into the CPU's cache.
 #[derive(Default)]
 struct PartialCounts {
-    counts: HashMap<Box<[u8]>, PartialCount>,
-    bytes: usize,
-    /// A buffer for keys.
-    key: Vec<u8>,
+    counts: HashTable<PartialCount>,
+    keys: Vec<u8>,
+    hasher: KeyHasher,
 }
 
 struct PartialCount {
+    /// Where the key is in [`PartialCounts::keys`].
+    key: Range<usize>,
     records: u64,
     latest: i64,
-    /// The number of keys that the task had before this one.
-    number: usize,
 }
 
 impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
     /// Counts the records of each key that `select` returns. The rows become those of `group_by(select).count()`, but
-    /// this is faster if the keys repeat, because each task adds up its records before the repartition.
+    /// this is faster if there are few keys, because each task adds up its records before the repartition.
     ///
     /// So a row does not change with each record. It changes about every 100 ms, at each commit, and when the input is
     /// at its end. The counts in between depend on timing, so use `group_by` if a window or a join with a stream
@@ -78,10 +79,8 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let partial = task.memory(&place);
-            partial.key.clear();
-            key.store(&mut partial.key);
-            partial.add(time);
-            if partial.bytes > BYTES_MAX { release(task, &place, topic) } else { Ok(()) }
+            partial.add(key, time);
+            if partial.bytes() > BYTES_MAX { release(task, &place, topic) } else { Ok(()) }
         }));
 
         let out: Arc<Records<K2::Inner, u64>> = Edge::new();
@@ -97,38 +96,45 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
 }
 
 impl PartialCounts {
-    /// Counts a record with the key in the buffer.
     #[inline]
-    fn add(&mut self, time: i64) {
-        if let Some(count) = self.counts.get_mut(&self.key[..]) {
+    fn add(&mut self, key: &impl Stored, time: i64) {
+        let PartialCounts { counts, keys, hasher } = self;
+        let start = keys.len();
+        key.store(keys);
+        let (key, of) = (&keys[start..], |count: &PartialCount| &keys[count.key.clone()]);
+        let hash = hasher.hash(key);
+        if let Some(count) = counts.find_mut(hash, |count| of(count) == key) {
             (count.records, count.latest) = (count.records + 1, count.latest.max(time));
+            keys.truncate(start);
         } else {
-            let count = PartialCount { records: 1, latest: time, number: self.counts.len() };
-            self.counts.insert(self.key[..].into(), count);
-            self.bytes += self.key.len() + COUNT_BYTES;
+            let count = PartialCount { key: start..keys.len(), records: 1, latest: time };
+            counts.insert_unique(hash, count, |count| hasher.hash(of(count)));
         }
+    }
+
+    #[inline]
+    fn bytes(&self) -> usize {
+        self.keys.len() + self.counts.len() * size_of::<PartialCount>()
     }
 }
 
 /// Sends the counts of a task in the order of their timestamps, and then of their first records.
 fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepResult {
     let partial = task.memory(place);
-    if std::mem::take(&mut partial.bytes) == 0 {
+    let keys = std::mem::take(&mut partial.keys);
+    if partial.counts.is_empty() {
         return Ok(());
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
-    counts.sort_unstable_by_key(|(_, count)| (count.latest, count.number));
+    counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
     task.without_headers(|task| {
-        counts.iter().try_for_each(|(key, PartialCount { records, latest, .. })| {
-            let key = |out: &mut Vec<u8>| {
-                out.extend_from_slice(key);
+        counts.into_iter().try_for_each(|count| {
+            let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
+                parts.iter().for_each(|part| out.extend_from_slice(part));
                 Some(())
             };
-            let value = |out: &mut Vec<u8>| {
-                out.extend(MARK.iter().chain(&records.to_be_bytes()));
-                Some(())
-            };
-            task.send(to, key, value, *latest)
+            let (key, records) = (&keys[count.key], count.records.to_be_bytes());
+            task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)
         })
     })
 }

@@ -20,11 +20,25 @@ pub(super) struct Changes {
     rows: Vec<Row>,
     /// The places in `rows`, by the hashes of the keys.
     places: HashTable<usize>,
-    hasher: RandomState,
+    hasher: KeyHasher,
     /// The place that was found last. Most steps write the row that they have just read.
     last: Cell<usize>,
     /// The places of the rows that the store lacks.
     unwritten: RefCell<Vec<usize>>,
+}
+
+/// Hashes keys with a random secret, so that nobody can choose keys that collide.
+#[derive(Default)]
+pub(in crate::stream) struct KeyHasher(RandomState);
+
+impl KeyHasher {
+    #[inline]
+    pub(in crate::stream) fn hash(&self, key: &[u8]) -> u64 {
+        // `hash_one` would also hash the length, which takes as long as a short key.
+        let mut hasher = self.0.build_hasher();
+        hasher.write(key);
+        hasher.finish()
+    }
 }
 
 struct Row {
@@ -66,7 +80,7 @@ impl Changes {
             is_logged,
             rows: Vec::new(),
             places: HashTable::new(),
-            hasher: RandomState::new(),
+            hasher: KeyHasher::default(),
             last: Cell::new(0),
             unwritten: RefCell::default(),
         }
@@ -82,27 +96,22 @@ impl Changes {
         self.rows.len()
     }
 
-    fn hash(&self, key: &[u8]) -> u64 {
-        // `hash_one` would also hash the length, which takes as long as a short key.
-        let mut hasher = self.hasher.build_hasher();
-        hasher.write(key);
-        hasher.finish()
-    }
-
     fn place(&self, hash: u64, key: &[u8]) -> Option<usize> {
         self.places.find(hash, |place| self.rows[*place].key() == key).copied()
     }
 
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
     pub(super) fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
-        let Some(place) = self.place(self.hash(key), key) else { return self.store.borrow().get(key, value) };
+        let Some(place) = self.place(self.hasher.hash(key), key) else {
+            return self.store.borrow().get(key, value);
+        };
         self.last.set(place);
         Ok(self.rows[place].value().map(|now| value.extend_from_slice(now)).is_some())
     }
 
     /// Returns the place of a key. A new row has room for a value of this length.
     fn place_or_add(&mut self, key: &[u8], value_len: usize) -> usize {
-        let hash = self.hash(key);
+        let hash = self.hasher.hash(key);
         self.place(hash, key).unwrap_or_else(|| {
             let mut bytes = Vec::with_capacity(key.len() + value_len);
             bytes.extend_from_slice(key);
@@ -138,7 +147,7 @@ impl Changes {
     /// Writes or removes a row that is restored, or that can be derived from others. This is no change that
     /// [`take`](Changes::take) returns.
     pub(super) fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), HandlerError> {
-        if let Some(place) = self.place(self.hash(key), key) {
+        if let Some(place) = self.place(self.hasher.hash(key), key) {
             self.rows[place].set(value);
         }
         write(self.store(), key, value)

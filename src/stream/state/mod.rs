@@ -22,6 +22,7 @@ use crate::{Error, HandlerError, Offset};
 use changes::Changes;
 
 pub(super) use builtin::Builtin;
+pub(super) use changes::KeyHasher;
 pub(super) use layout::{Layout, SpansOf};
 pub(super) use rows::Rows;
 pub(super) use spans::{Span, Spans};
