@@ -48,9 +48,9 @@ fn main() -> ExitCode {
         match arg {
             "--quick" => quick = true,
             "--rounds" => rounds = rest.next().and_then(|rounds| rounds.parse().ok()),
-            "--only" => only = rest.next().unwrap_or_default(),
+            "--only" => only = current_name(rest.next().unwrap_or_default()),
             "--out" => out = rest.next().map(PathBuf::from),
-            word => words.push(word),
+            word => words.push(current_name(word)),
         }
     }
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/benchmarks");
@@ -95,6 +95,19 @@ fn main() -> ExitCode {
         }
     }
     ExitCode::SUCCESS
+}
+
+/// Translates the earlier name of a workload or a side.
+fn current_name(name: &str) -> &str {
+    const WORKLOADS: [&str; 9] =
+        ["append-100", "append-1024", "append-single", "durable", "scan", "get", "open", "tail", "bytes"];
+    match name.as_bytes() {
+        [b'W', number @ b'1'..=b'9', ..] => WORKLOADS[usize::from(number - b'1')],
+        b"raw" => "plain file",
+        b"sqlite" => "SQLite",
+        b"lmdb" => "LMDB",
+        _ => name,
+    }
 }
 
 fn refuse(why: &str) -> ExitCode {

@@ -98,7 +98,8 @@ fn update(step: &Step<'_>) {
         }
         let view = events.view("counts", Query::all(), |event, rows| {
             let count = rows.get(event.stream())?.map_or(0, |count| count[0]);
-            Ok(rows.put(event.stream(), [count + 1]))
+            rows.put(event.stream(), [count + 1]);
+            Ok(())
         });
         let view = view.unwrap();
         report(figure, rate_of(count, || view.update().unwrap()));
