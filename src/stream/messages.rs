@@ -17,7 +17,7 @@ pub(super) struct Message<'a> {
     pub(super) time: i64,
     /// Whether the key with which the value was encrypted has been deleted.
     pub(super) erased: bool,
-    /// Whether a timer has caused it, and not a record of the input.
+    /// Whether a timer or a partial count has caused it, and not a record of the input.
     pub(super) is_of_timer: bool,
 }
 
@@ -99,6 +99,11 @@ impl Messages {
             erased: false,
             is_of_timer: false,
         });
+    }
+
+    /// Notes that the messages from this index on follow from no single record, like those of a timer.
+    pub(super) fn detach_from(&mut self, index: usize) {
+        self.entries[index..].iter_mut().for_each(|entry| entry.is_of_timer = true);
     }
 
     #[inline(always)]

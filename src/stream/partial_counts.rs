@@ -127,6 +127,7 @@ fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepR
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
+    let first = task.sent.len();
     task.without_headers(|task| {
         counts.into_iter().try_for_each(|count| {
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
@@ -136,5 +137,8 @@ fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepR
             let (key, records) = (&keys[count.key], count.records.to_be_bytes());
             task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)
         })
-    })
+    })?;
+    // If a later step fails, the record that has filled the memory must not become a dead letter.
+    task.sent.detach_from(first);
+    Ok(())
 }

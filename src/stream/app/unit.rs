@@ -234,7 +234,7 @@ impl Unit {
         Order::descend(&mut self.order);
         for (index, mut message) in task.sent.iter().enumerate() {
             let topic = &routes.plan.topics[message.topic.0];
-            (message.order, message.is_of_timer) = (&self.order, index >= of_record);
+            (message.order, message.is_of_timer) = (&self.order, message.is_of_timer || index >= of_record);
             if topic.is_passed_on {
                 let keyless = || from.unsigned_abs() % topic.partitions;
                 message.partition =

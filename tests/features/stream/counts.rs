@@ -136,8 +136,8 @@ fn partial_counts_arrive_at_the_end_of_the_input_after_100_ms_and_with_each_comm
 }
 
 #[test]
-fn a_task_holds_a_limited_number_of_partial_counts() {
-    let store = frozen(1);
+fn a_task_holds_a_limited_number_of_partial_counts_and_blames_no_record_for_them() {
+    let store = with_topics(frozen(1), &[("dead", 1)]);
     let keys: Vec<String> = (0..600).map(|n| n.to_string()).collect();
     send(&store, "in", &keys.iter().map(|key| (&**key, "v", 1)).collect::<Vec<_>>());
     let (app, held) = (Builder::new("app"), Arc::new(AtomicU64::new(0)));
@@ -148,7 +148,9 @@ fn a_task_holds_a_limited_number_of_partial_counts() {
     };
     let counts = app.stream("in").count_by(long_key).named("counts");
     counts.to_stream().for_each(move |_, _| _ = released.fetch_sub(1, SeqCst));
-    assert_eq!(rows(&run(app, &store, once())).len(), 600);
+    counts.to_stream().for_each(|key, _| assert_ne!(key.trim(), "0"));
+    let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
+    assert_eq!((rows(&running).len(), running.skipped(), values(&store, "dead").len()), (600, 1, 0));
 }
 
 #[test]
