@@ -31,7 +31,11 @@ fn storages() -> [StateStorage; 2] {
 }
 
 fn open_at(disk: &SimDisk, dir: &str, config: TopicConfig) -> (Store, Events) {
-    let options = manual(&ManualClock::new(1_700_000_000_000)).keyring(Key::from_bytes([1; 32]));
+    open_after(0, disk, dir, config)
+}
+
+fn open_after(ms: u64, disk: &SimDisk, dir: &str, config: TopicConfig) -> (Store, Events) {
+    let options = manual(&ManualClock::new(1_700_000_000_000 + ms)).keyring(Key::from_bytes([1; 32]));
     let store = options.disk(disk).open(dir).unwrap();
     let events = Events::open_with(&store, "e", config).unwrap();
     (store, events)
@@ -425,8 +429,8 @@ fn the_database_of_an_encrypted_view_has_no_value_and_returns_no_forgotten_row()
 #[test]
 fn after_a_power_cut_at_any_operation_a_database_has_the_rows_of_the_log() {
     let (disk, mut random) = (SimDisk::new(seed()), Random(seed()));
-    let open = |disk: &SimDisk| open_at(disk, "/s", TopicConfig::default().durability(Durability::PageCache));
-    let (_store, events) = open(&disk);
+    let config = TopicConfig::default().durability(Durability::PageCache);
+    let (_store, events) = open_at(&disk, "/s", config.clone());
     disk.record_states(true);
     for _ in 0..3 {
         change(&events, &mut random, 10);
@@ -435,7 +439,9 @@ fn after_a_power_cut_at_any_operation_a_database_has_the_rows_of_the_log() {
     let points = disk.crash_points();
     for point in sample(&points, 8) {
         for disk in point.states(cases(1, 10), seed()).chain([point.killed(1)]) {
-            let (_, events) = open(&disk);
+            // A restart takes time. With the old timestamp, a new event could equal the lost one at its position, and
+            // the view would not notice the loss: see docs/limits.md.
+            let (_, events) = open_after(1_000, &disk, "/s", config.clone());
             change(&events, &mut random, 10);
             telling(|| format!("operation {}", point.op()), || check(&events, &places(&events, database())));
         }
