@@ -151,7 +151,10 @@ impl Sample {
         let check = |partition: &Partition, who: &str| {
             let (found, lost) = self.read(partition);
             let missed: Vec<_> = untouched.difference(&found).collect();
-            assert!(missed.is_empty(), "{who} misses {missed:?}, damaged are {touched:?}");
+            assert!(
+                missed.is_empty(),
+                "{who} misses {missed:?}, damaged are {touched:?}, reported are {lost:?}"
+            );
             let silent: Vec<_> =
                 self.offsets.iter().filter(|o| !found.contains(o) && !lost.contains(o)).collect();
             // If nothing proves that a damaged end was committed, recovery may truncate it.
