@@ -133,9 +133,10 @@ impl Graph {
         TopicId(self.topics.len() - 1)
     }
 
-    /// Adds an internal topic, and a sink that writes the results of a step to it.
-    pub(super) fn repartition_after(&mut self, step: StepId) -> TopicId {
-        let topic = self.internal_topic(format!("KSTREAM-REPARTITION-{:010}-repartition", self.steps.len()));
+    /// Adds an internal topic, and a sink that writes the results of a step to it. The name of the topic begins
+    /// with `prefix`.
+    pub(super) fn repartition_after(&mut self, prefix: &str, step: StepId) -> TopicId {
+        let topic = self.internal_topic(format!("{prefix}-REPARTITION-{:010}-repartition", self.steps.len()));
         self.step("KSTREAM-SINK", &[step], StepKind::Sink(topic));
         topic
     }

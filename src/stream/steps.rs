@@ -308,7 +308,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         keep_all: bool,
         needs_values: impl Fn() -> bool + Send + Sync + 'static,
     ) -> TopicId {
-        let topic = self.app.graph().repartition_after(self.step);
+        let topic = self.app.graph().repartition_after("KSTREAM", self.step);
         self.out.add(Box::new(move |task, key, value, time| {
             if key.inner().is_none() && !keep_all {
                 return Ok(());
