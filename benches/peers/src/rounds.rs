@@ -36,7 +36,7 @@ pub struct Plan<'a> {
     pub home: &'a Path,
 }
 
-/// What a run has found so far.
+/// The results of the steps that have run.
 #[derive(Default)]
 struct Run {
     figures: Figures,

@@ -1,4 +1,4 @@
-//! What the tables of the page show.
+//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`.
 
 use crate::figures::{Figures, median};
 

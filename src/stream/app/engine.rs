@@ -112,10 +112,10 @@ impl<'a> Engine<'a> {
         self.finish_round()
     }
 
-    /// Processes what the tasks hold only in memory, and what follows from it.
+    /// Sends the partial counts of all tasks to their tables, and processes the results.
     pub(super) fn release(&mut self) -> Result<()> {
         let topology = &self.routes.plan.topology;
-        // What one step releases can be held by a later one.
+        // One `count_by` can feed another, so there is one round for each of them.
         for _ in &topology.releases {
             self.units.iter_mut().for_each(|unit| unit.act(self.routes, |task| topology.release(task)));
             self.finish_round()?;

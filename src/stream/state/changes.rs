@@ -27,7 +27,7 @@ pub(super) struct Changes {
     unwritten: RefCell<Vec<usize>>,
 }
 
-/// Hashes keys with a random secret, so that nobody can choose keys that collide.
+/// Hashes keys with a random seed, which protects against hash flooding.
 #[derive(Default)]
 pub(in crate::stream) struct KeyHasher(RandomState);
 
@@ -109,7 +109,7 @@ impl Changes {
         Ok(self.rows[place].value().map(|now| value.extend_from_slice(now)).is_some())
     }
 
-    /// Returns the place of a key. A new row has room for a value of this length.
+    /// Returns the index of a key in `rows`. If the key is missing, adds a row with capacity for `value_len` bytes.
     fn place_or_add(&mut self, key: &[u8], value_len: usize) -> usize {
         let hash = self.hasher.hash(key);
         self.place(hash, key).unwrap_or_else(|| {

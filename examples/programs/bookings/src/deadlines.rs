@@ -79,8 +79,8 @@ fn update_timer(timers: &Timers, event: &RecordedEvent, txn: &Transaction) -> lo
     }
 }
 
-/// The payment can come just before the timer fires, and the record can come twice after a crash. So the booking is
-/// cancelled only if there is no later event for that room and day.
+/// The payment can come just before the timer fires, and the record can come twice after a crash. So this function
+/// cancels the booking only if the booking is still the last event of its room and day.
 fn cancel(events: &Events, rooms: &Aggregates<Room>, record: RecordRef<'_>) -> Result<(), HandlerError> {
     let position: i64 = String::from_utf8_lossy(record.value().unwrap_or_default())
         .parse()
