@@ -218,7 +218,7 @@ impl Archiver {
     pub fn stop(self) -> Result<Round> {
         callback::check_outside("Archiver::stop")?;
         let (shared, store) = (self.shared.as_ref(), ArchivedStore::of(&self.store));
-        store.env().storage.check_process()?;
+        store.env().check_process()?;
         shared.begin_stop();
         shared.join();
         store.remove(shared);
@@ -292,7 +292,7 @@ fn without_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
 impl Shared {
     fn ask(&self, store: &Store, wanted: Wanted) -> Result<Arc<Outcome>> {
         // After a fork, the threads exist only in the parent process.
-        ArchivedStore::of(store).env().storage.check_process()?;
+        ArchivedStore::of(store).env().check_process()?;
         let outcome = Arc::new(Outcome::default());
         let mut control = self.control.lock();
         if control.ended.is_some() {

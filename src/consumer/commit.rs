@@ -52,6 +52,7 @@ impl Consumer {
     }
 
     fn commit_positions(&mut self, sync: bool) -> Result<()> {
+        self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
         if member.is_subscribed() && member.handle.is_none() {
             // The consumer has no partitions, so there is nothing to commit.

@@ -266,6 +266,7 @@ impl Consumer {
     pub fn unsubscribe(&mut self) -> Result<()> {
         let Some(member) = &self.member else { return Ok(()) };
         member.check_not_listening("Consumer::unsubscribe")?;
+        self.topics.env.check_process()?;
         if !member.is_subscribed() {
             return Ok(());
         }

@@ -711,9 +711,11 @@ impl Consumer {
 
 impl Drop for Consumer {
     fn drop(&mut self) {
-        self.disarm();
-        self.unregister_waiter();
-        self.abandon_group();
+        if self.topics.env.check_process().is_ok() {
+            self.disarm();
+            self.unregister_waiter();
+            self.abandon_group();
+        }
     }
 }
 

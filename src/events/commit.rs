@@ -157,6 +157,7 @@ impl Events {
         callback::check_outside("Events::commit")?;
         append.prepare()?;
         let partition = &self.inner.partition;
+        partition.topic().inner.env.check_process()?;
         let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
             if partition.log()?.are_outdated(&keys)? {

@@ -16,7 +16,7 @@ use super::append::first_after;
 use super::read::shared;
 use super::{Bookmark, Events, Query, RecordedEvent};
 use crate::group::OFFSETS_TOPIC;
-use crate::sync::{Arc, Condvar, Mutex};
+use crate::sync::{Arc, Condvar, Mutex, Process};
 use crate::{
     AutoOffsetReset, Consumer, ConsumerConfig, Error, ErrorKind, Offset, Producer, ProducerConfig, Records,
     Result, Transaction, Waker,
@@ -181,7 +181,7 @@ impl Subscription {
             committed_at: events.now(),
             producer: None,
             must_seek: false,
-            progress: ProgressGuard(Progress::default()),
+            progress: ProgressGuard(Progress::default(), Process::current()),
         }
     }
 
@@ -535,12 +535,14 @@ impl Progress {
 }
 
 /// Ends the waits for a subscription when it is dropped, even if storing its position panics.
-struct ProgressGuard(Progress);
+struct ProgressGuard(Progress, Process);
 
 impl Drop for ProgressGuard {
     fn drop(&mut self) {
-        let Progress(inner) = &self.0;
-        inner.state.lock().has_ended = true;
-        inner.moved.notify_all();
+        let ProgressGuard(Progress(inner), process) = self;
+        if process.is_current() {
+            inner.state.lock().has_ended = true;
+            inner.moved.notify_all();
+        }
     }
 }

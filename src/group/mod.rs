@@ -150,7 +150,7 @@ impl Groups {
         if self.env.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
         }
-        Ok(())
+        self.env.check_process()
     }
 
     /// Returns a group. Its epoch continues from the last one in the log.

@@ -183,6 +183,11 @@ impl LogCore {
         }
     }
 
+    /// Returns an error in a forked process.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.env.check_process()
+    }
+
     pub(crate) fn check_writable(&self) -> Result<()> {
         if let Some(failure) = self.health.failure.get() {
             return Err(failure.clone());

@@ -220,6 +220,7 @@ impl Delivery {
         if let Some(done) = self.try_receipt() {
             return done.map(Some);
         }
+        self.cell.log.check_process()?;
         self.wait_until(Instant::now().checked_add(timeout))
     }
 

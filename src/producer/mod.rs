@@ -197,6 +197,7 @@ impl Producer {
     /// - [`ErrorKind::KeysMoved`] if the producer has a name, continues after a restart, and the topic got
     ///   more partitions since
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
+        self.0.shared.env.check_process()?;
         match record.to {
             TopicRef::Handle(topic) => self.0.send(&topic.inner, record),
             TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record),
@@ -257,6 +258,7 @@ impl Producer {
 
     fn flush_until(&self, deadline: Option<Instant>) -> Result<()> {
         callback::check_outside("Producer::flush")?;
+        self.0.shared.env.check_process()?;
         let start = Instant::now();
         let mut queues = self.0.by_topic.queues();
         queues.retain(|queue| queue.needs_flush());
@@ -327,6 +329,7 @@ impl Producer {
 
     fn close_until(self, deadline: Option<Instant>) -> Result<()> {
         callback::check_outside("Producer::close")?;
+        self.0.shared.env.check_process()?;
         self.0.shared.close();
         let flushed = self.flush_until(deadline);
         self.0.shared.hook.forget();
@@ -393,7 +396,7 @@ impl Drop for ProducerInner {
     fn drop(&mut self) {
         // This thread may be the one that drains the queue. In that case it appends the rest later, or the
         // timer or the closing of the store does.
-        if !callback::may_wait() {
+        if !callback::may_wait() || self.shared.env.check_process().is_err() {
             return;
         }
         for queue in self.by_topic.queues() {

@@ -97,7 +97,9 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.slot.release();
+        if self.producer.0.shared.env.check_process().is_ok() {
+            self.slot.release();
+        }
     }
 }
 
@@ -114,9 +116,10 @@ impl Producer {
         self.0.idle.0.lock().committed.push_back(session);
     }
 
-    /// Returns the error of all calls, if the producer is closed or fenced.
+    /// Returns the error of all calls, if the producer is closed or fenced, or if the process was forked.
     pub(crate) fn check_open(&self) -> Result<()> {
-        if self.0.shared.is_closed() { Err(self.0.shared.closed_error()) } else { Ok(()) }
+        let shared = &self.0.shared;
+        if shared.is_closed() { Err(shared.closed_error()) } else { shared.env.check_process() }
     }
 
     /// Returns the settings, and the identity of a producer with a name.

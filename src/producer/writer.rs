@@ -68,6 +68,7 @@ impl Partition {
             return Err(ErrorKind::InvalidConfig { name: "producer.name", value, why }.into());
         }
         self.topic().inner.check_user_topic()?;
+        self.topic().inner.env.check_process()?;
         let log = self.log()?;
         log.check_writable()?;
         let identity =
@@ -113,6 +114,7 @@ impl Writer {
         }
         if self.builder.is_empty() {
             // Once per batch, check that the store is open and read the current settings of the topic.
+            self.partition.topic().inner.env.check_process()?;
             self.partition.log()?;
             let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
             (self.codec, self.batch_size) = (codec, self.config.batch_size.min(largest));
@@ -166,6 +168,7 @@ impl Writer {
 
     /// Appends the sealed batches. After an error the remaining ones are kept.
     fn append(&mut self) -> Result<()> {
+        self.partition.topic().inner.env.check_process()?;
         while !self.appender.is_empty() {
             let log = self.partition.log()?;
             self.appended.leave_all_but(&log)?;
@@ -192,6 +195,9 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
+        if self.partition.topic().inner.env.check_process().is_err() {
+            return;
+        }
         // Nobody can receive the error here, so closing the store returns it.
         let appended = self.seal().and_then(|()| self.append());
         if let Some(error) = appended.err().or(self.discarded.take()) {

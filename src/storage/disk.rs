@@ -68,7 +68,9 @@ struct DiskFile {
 
 impl Drop for DiskFile {
     fn drop(&mut self) {
-        self.pool.forget(&self.slot);
+        if self.pool.writer.check_process().is_ok() {
+            self.pool.forget(&self.slot);
+        }
     }
 }
 
@@ -224,7 +226,7 @@ impl Storage for RawDisk {
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let path = absolute(path)?;
-        self.check_process()?;
+        self.pool.writer.check(|| Path::new("the store").into())?;
         let lock = Arc::new(self.pool.with_spare(|| lock::lock(&path))?);
         // The guard is created first, so that an error below releases the lock.
         let guard = Box::new(Guard { _lock: Arc::clone(&lock) });
@@ -239,7 +241,7 @@ impl Storage for RawDisk {
     }
 
     fn check_process(&self) -> Result<()> {
-        self.pool.writer.check(|| Path::new("the store").into())
+        self.pool.writer.check_process()
     }
 
     fn may_be_locked(&self, path: &Path) -> bool {

@@ -75,12 +75,13 @@ impl LockFile {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
+        if std::process::id() != self.pid {
+            return;
+        }
         let mut held = held().lock();
         let file = self.file.lock();
-        if std::process::id() == self.pid {
-            self.claims.drain(..).for_each(|claim| claim.release());
-            file.release();
-        }
+        self.claims.drain(..).for_each(|claim| claim.release());
+        file.release();
         held.remove(&self.root);
         held.remove(&file.id);
     }

@@ -160,7 +160,8 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
         Ok(None)
     }
     /// Returns an error in a process that was forked from the one that opened the disk. Such a process has
-    /// neither its locks nor its threads, so it must not write.
+    /// neither the lock of the directory nor the other threads, so it must not write. Calls that write, and
+    /// drops, check this before they lock anything: see [`Process`](crate::sync::Process).
     fn check_process(&self) -> Result<()> {
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use super::lock::{DirLock, Lost};
 use crate::error::{Error, ErrorKind, Result};
-use crate::sync::{Arc, AtomicBool, OnceLock, Ordering, Rank, RwLock, Weak};
+use crate::sync::{Arc, AtomicBool, OnceLock, Ordering, Process, Rank, RwLock, Weak};
 use crate::sys::WipedPage;
 
 const TAKEN: &str = "its lock file was removed, and another program has locked the directory since; close that \
@@ -23,13 +23,13 @@ const MOVED: &str = "the directory was moved, deleted or replaced while it was o
 struct ForkMark {
     page: Option<WipedPage>,
     /// The process that created the mark. If there is no such page, its id is compared.
-    pid: u32,
+    process: Process,
 }
 
 impl ForkMark {
     #[inline]
     fn is_forked(&self) -> bool {
-        self.page.as_ref().map_or_else(|| std::process::id() != self.pid, WipedPage::is_wiped)
+        self.page.as_ref().map_or_else(|| !self.process.is_current(), WipedPage::is_wiped)
     }
 }
 
@@ -47,7 +47,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new() -> Writer {
         Writer {
-            mark: ForkMark { page: WipedPage::new(), pid: std::process::id() },
+            mark: ForkMark { page: WipedPage::new(), process: Process::current() },
             locks: RwLock::ranked(Rank::DirLocks, Vec::new()),
             own: OnceLock::new(),
             is_over: AtomicBool::new(false),
@@ -70,13 +70,17 @@ impl Writer {
         }
     }
 
+    /// Returns an error in a forked process.
+    #[inline]
+    pub(super) fn check_process(&self) -> Result<()> {
+        if self.mark.is_forked() { Err(self.mark.process.refusal()) } else { Ok(()) }
+    }
+
     /// Returns an error if this process may not write. Called before every write.
     #[inline]
     pub(super) fn check(&self, path: impl Fn() -> Arc<Path>) -> Result<()> {
-        match self.mark.is_forked() || self.is_over.load(Ordering::Acquire) {
-            true => Err(self.refuse(&path())),
-            false => Ok(()),
-        }
+        self.check_process()?;
+        if self.is_over.load(Ordering::Acquire) { Err(lost(&path(), TAKEN)) } else { Ok(()) }
     }
 
     /// Like `check`, but also checks the locks. Called before a sync, after which data is acknowledged, and
@@ -95,26 +99,14 @@ impl Writer {
                 }
             };
             if path().starts_with(lock.dir()) {
-                return Err(lost(lock.dir(), why.to_owned()));
+                return Err(lost(lock.dir(), why));
             }
         }
         Ok(())
     }
-
-    #[cold]
-    fn refuse(&self, path: &Path) -> Error {
-        let why = match self.mark.is_forked() {
-            true => format!(
-                "process {} opened the store before it forked this one; open the store after the fork",
-                self.mark.pid
-            ),
-            false => TAKEN.to_owned(),
-        };
-        lost(path, why)
-    }
 }
 
 #[cold]
-fn lost(path: &Path, why: String) -> Error {
-    ErrorKind::LockLost { path: path.to_owned(), why }.into()
+fn lost(path: &Path, why: &str) -> Error {
+    ErrorKind::LockLost { path: path.to_owned(), why: why.to_owned() }.into()
 }

@@ -176,7 +176,7 @@ struct OwnedResources {
 /// the store open.
 ///
 /// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not
-/// change its files. Open the store after the fork instead.
+/// change its files. Its reads can block for ever. So [fork before you open a store](crate::guide::stores).
 ///
 /// ```
 /// use logstead::{Record, Store, TopicConfig};
@@ -467,11 +467,11 @@ impl Drop for StoreHandle {
 }
 
 impl OwnedResources {
-    fn close(self, shared: &StoreInner) -> Result<()> {
+    fn close(self, shared: &Arc<StoreInner>) -> Result<()> {
         shared.closed.store(true, Ordering::Release);
-        if let Err(error) = shared.env.storage.check_process() {
-            // After a fork, the store's threads and the lock exist only in the parent process.
-            std::mem::forget(self.threads);
+        if let Err(error) = shared.env.check_process() {
+            // After a fork, the store's threads exist only in the parent process. Dropping its logs would take locks.
+            std::mem::forget((self.threads, Arc::clone(shared)));
             return Err(error);
         }
         if let Some(threads) = self.threads {
@@ -495,7 +495,7 @@ impl StoreInner {
         if self.env.is_read_only() {
             return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
         }
-        Ok(())
+        self.env.check_process()
     }
 
     fn live_producers(&self) -> Vec<Arc<ProducerShared>> {

@@ -252,6 +252,7 @@ impl StoreInner {
     /// threads may wait for the hook.
     pub(super) fn change_catalog(&self, call: &'static str) -> Result<CatalogGuard<'_>> {
         callback::check_outside(call)?;
+        self.env.check_process()?;
         let (hold, still) = (callback::DelayedNotifications::begin(), self.env.freeze_clock());
         let catalog = self.catalog.lock();
         self.check_writable()?;

@@ -259,6 +259,7 @@ impl Transaction {
     }
 
     fn begin_commit(&mut self) -> Result<Session> {
+        self.store.env.check_process()?;
         let session = self.session.take().ok_or(ErrorKind::Closed)?;
         self.store.env.prepare_room(STATES_BYTES);
         session.slot.begin_commit()?;
@@ -299,6 +300,7 @@ impl Transaction {
     }
 
     fn abort_session(&mut self) -> Result<()> {
+        self.store.env.check_process()?;
         let Some(session) = self.session.take() else { return Ok(()) };
         let why = "it was dropped, or Transaction::abort was called".to_owned();
         let transactional_id = session.slot.id.clone();

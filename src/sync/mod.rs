@@ -11,6 +11,7 @@ mod notify;
 mod oneshot;
 mod order;
 mod parallel;
+mod process;
 mod thread_pool;
 mod timer;
 #[cfg(logstead_shuttle)]
@@ -25,6 +26,7 @@ pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;
 pub(crate) use parallel::in_parallel;
+pub(crate) use process::Process;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Task, ThreadPool};
 pub(crate) use timer::Timer;

@@ -263,6 +263,7 @@ impl Timers {
 
     fn writable(&self, call: &'static str) -> Result<&Arc<SharedTimers>> {
         callback::check_outside(call)?;
+        self.shared.topic.inner.env.check_process()?;
         self.shared.producer.as_ref().map(|_| &self.shared).map_err(Error::clone)
     }
 

@@ -138,6 +138,7 @@ impl Partition {
         }
         let topic = &self.topic.inner;
         topic.check_user_topic()?;
+        topic.env.check_process()?;
         let now = topic.env.clock.now_ms();
         let records = records.into_iter();
         // With room for more than one record, a single one seldom makes the buffer grow.

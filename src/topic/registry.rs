@@ -9,7 +9,7 @@ use crate::log::LogEnv;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
 
 pub(crate) struct Topics {
-    env: Arc<LogEnv>,
+    pub(crate) env: Arc<LogEnv>,
     by_name: RwLock<HashMap<Arc<str>, Arc<TopicInner>>>,
     next_index: AtomicUsize,
     table_indexes: Mutex<TableIndexes>,

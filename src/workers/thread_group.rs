@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle};
 
+use crate::sync::Process;
 use crate::{Error, ErrorKind, Result};
 
 thread_local! {
@@ -77,11 +78,18 @@ pub(crate) struct ThreadGroup<C: Stoppable> {
     threads: Vec<JoinHandle<()>>,
     /// The public method that waits for the threads, for errors.
     join_call: &'static str,
+    /// The process that has the threads. The child of a `fork()` has only their handles.
+    process: Process,
 }
 
 impl<C: Stoppable> ThreadGroup<C> {
     pub(crate) fn new(context: &Arc<C>, join_call: &'static str) -> Self {
-        ThreadGroup { context: Arc::clone(context), threads: Vec::new(), join_call }
+        ThreadGroup {
+            context: Arc::clone(context),
+            threads: Vec::new(),
+            join_call,
+            process: Process::current(),
+        }
     }
 
     pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
@@ -98,6 +106,7 @@ impl<C: Stoppable> ThreadGroup<C> {
     /// Waits until all threads have ended, and returns the first error. If one of them has panicked, this does too.
     /// A thread of the group gets an error instead of waiting for itself.
     pub(crate) fn join(&mut self) -> Result<()> {
+        self.check_process()?;
         let threads = std::mem::take(&mut self.threads);
         if self.context.signal().is_own_thread() {
             return Err(ErrorKind::WouldWaitForItself { call: self.join_call }.into());
@@ -113,8 +122,18 @@ impl<C: Stoppable> ThreadGroup<C> {
     }
 
     pub(crate) fn stop_and_join(&mut self) -> Result<()> {
+        self.check_process()?;
         self.context.stop();
         self.join()
+    }
+
+    /// Returns an error in a forked process. It must neither join nor detach the threads, nor take their locks.
+    pub(crate) fn check_process(&mut self) -> Result<()> {
+        if self.process.is_current() {
+            return Ok(());
+        }
+        self.threads.drain(..).for_each(std::mem::forget);
+        Err(self.process.refusal())
     }
 }
 

@@ -6,10 +6,13 @@
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use logstead::{Acks, Error, ErrorKind, Maintenance, Record, Store, TopicConfig};
-use nix::sys::wait::waitpid;
+use logstead::events::{Event, Events, Expected, Query};
+use logstead::stream::Builder;
+use logstead::{Acks, Error, ErrorKind, Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
 use crate::common::ran_alone;
@@ -17,17 +20,19 @@ use crate::common::ran_alone;
 /// Runs a closure in a forked process and returns its result.
 fn in_fork(home: &Path, child: impl FnOnce() -> String) -> String {
     let said = home.join("said");
-    // SAFETY: the other threads of this process are the waiting test harness and those of a store. The child
-    // does not need their locks, because its calls are refused before they lock anything.
+    // SAFETY: the other threads of this process wait for the test, or use a store. The child does not need their
+    // locks, because its calls are refused before they lock anything.
     match unsafe { fork() }.unwrap() {
         ForkResult::Child => {
+            // SAFETY: the call has no preconditions. Its signal ends a child that waits for a lock.
+            unsafe { nix::libc::alarm(60) };
             let done = catch_unwind(AssertUnwindSafe(child)).unwrap_or_else(|_| "it panicked".to_owned());
             std::fs::write(said, done).unwrap();
             // SAFETY: `_exit` ends the process and runs no code of the test harness.
             unsafe { nix::libc::_exit(0) }
         }
         ForkResult::Parent { child } => {
-            waitpid(child, None).unwrap();
+            assert_eq!(waitpid(child, None).unwrap(), WaitStatus::Exited(child, 0));
             std::fs::read_to_string(said).unwrap()
         }
     }
@@ -47,10 +52,8 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 fn refused<T>(result: Result<T, Error>) -> bool {
     result.is_err_and(|error| {
-        let said = error.to_string();
-        // After the first refused call the partition is poisoned, and its error gives the same reason.
-        let kind = matches!(error.kind(), ErrorKind::LockLost { .. } | ErrorKind::Poisoned { .. });
-        kind && said.contains("open the store after the fork")
+        matches!(error.kind(), ErrorKind::LockLost { .. })
+            && error.to_string().contains("open the store after the fork")
     })
 }
 
@@ -72,7 +75,7 @@ fn a_forked_process_writes_nothing_and_the_one_that_opened_the_store_goes_on() {
     let said = in_fork(home.path(), || {
         let read = partition.read(0, 1 << 20).unwrap().len();
         let appended = refused(partition.append([Record::to("t").value("child")], None, Acks::All));
-        let sent = send("child").is_err();
+        let sent = refused(send("child"));
         let made = refused(store.create_topic("u", TopicConfig::default()));
         let copied = refused(store.checkpoint(home.path().join("copy")));
         let again = Store::open(&dir).unwrap_err();
@@ -106,6 +109,7 @@ fn a_forked_process_writes_nothing_and_the_one_that_opened_the_store_goes_on() {
     assert_eq!(said, "t");
 }
 
+/// The threads of the parent are busy, so that at most forks one of them holds a lock that the child must not need.
 #[test]
 fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
     if ran_alone(a_forked_process_is_refused_at_once_by_a_store_with_threads) {
@@ -113,17 +117,82 @@ fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
     }
     let home = tempfile::tempdir().unwrap();
     let store = Store::open(home.path().join("data")).unwrap();
-    store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer = store.producer().unwrap();
-    let send = || producer.send(Record::to("t").value("v"))?.wait_timeout(Duration::from_secs(10));
-    send().unwrap();
-    let said = in_fork(home.path(), || {
-        let sent = send().map_or_else(|error| error.to_string(), |_| "stored".to_owned());
-        let closed = refused(store.clone().close());
-        format!("{sent} {closed}")
+    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    let (producer, group) = (store.producer().unwrap(), store.group("g"));
+    let (events, timers) = (Events::open(&store, "e").unwrap(), store.timers("timers").unwrap());
+    let record = || Record::to("t").value("v");
+    let append = || events.append("s", Expected::Any, [Event::new("made", "")]);
+    let commit = || {
+        let transaction = producer.begin()?;
+        transaction.send(record())?;
+        transaction.commit()
+    };
+    let writes: [(&str, &(dyn Fn() -> Result<(), Error> + Sync)); 9] = [
+        ("send", &|| producer.send(record()).map(drop)),
+        ("flush", &|| producer.flush()),
+        ("append", &|| partition.append([record()], None, Acks::All).map(drop)),
+        ("transaction", &commit),
+        ("event", &|| append().map(drop)),
+        ("timer", &|| timers.send_after("id", Duration::ZERO, record())),
+        ("topic", &|| store.create_topic("u", TopicConfig::default()).and_then(|_| store.delete_topic("u"))),
+        ("producer", &|| store.producer().map(drop)),
+        ("retention", &|| store.run_retention_now().map(drop)),
+    ];
+    let is_over = AtomicBool::new(false);
+    let fork_with_handles = || {
+        let (own, transaction) = (store.producer().unwrap(), producer.begin().unwrap());
+        let delivery = transaction.send(record()).unwrap();
+        let mut writer = partition.writer(ProducerConfig::default()).unwrap();
+        writer.send(record()).unwrap();
+        own.send(record()).unwrap();
+        let mut consumer = group.consumer().unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        consumer.poll(Duration::ZERO).unwrap();
+        let mut subscription = events.subscribe("all", Query::all()).unwrap();
+        subscription.next_within(Duration::ZERO).unwrap();
+        let pool = store.group("pool").run(["t"], 1, |_| Ok(())).unwrap();
+        let app = Builder::new("app");
+        app.stream::<(), ()>("t").for_each(|(), ()| ());
+        let app = app.start(&store).unwrap();
+        let mut handles = Some((own, transaction, writer, consumer, subscription, pool, app));
+        let served = in_fork(home.path(), || {
+            let served = writes.iter().filter(|(_, write)| !refused(write()));
+            served.map(|(name, _)| *name).collect::<Vec<_>>().join(" ")
+        });
+        assert_eq!(served, "");
+        assert_eq!(in_fork(home.path(), || format!("{}", handles.take().is_some())), "true");
+        let said = in_fork(home.path(), || {
+            let (own, transaction, mut writer, mut consumer, _, pool, app) = handles.take().unwrap();
+            let waited = delivery.try_receipt().is_some() || refused(delivery.wait_timeout(Duration::MAX));
+            let ends = [
+                own.close(),
+                transaction.commit(),
+                writer.flush().map(drop),
+                consumer.commit(),
+                consumer.close(),
+                pool.stop(),
+                app.stop(),
+                store.clone().close(),
+            ];
+            format!("{waited} {:?}", ends.map(refused))
+        });
+        assert_eq!(said, format!("true {:?}", [true; 8]));
+        let (_, transaction, ..) = handles.unwrap();
+        transaction.commit().unwrap();
+    };
+    let forked = std::thread::scope(|scope| {
+        for (_, write) in &writes {
+            scope.spawn(|| {
+                while !is_over.load(Ordering::Relaxed) {
+                    write().unwrap();
+                    std::thread::yield_now();
+                }
+            });
+        }
+        let forked = catch_unwind(AssertUnwindSafe(|| (0..10).for_each(|_| fork_with_handles())));
+        is_over.store(true, Ordering::Relaxed);
+        forked
     });
-    assert!(said.contains("open the store after the fork") && said.ends_with("true"), "{said}");
-    send().unwrap();
-    drop(producer);
+    forked.unwrap();
     store.close().unwrap();
 }

@@ -156,6 +156,12 @@ impl LogEnv {
         matches!(self.mode, Mode::Reader { .. })
     }
 
+    /// Returns an error in a forked process: see [`Storage::check_process`].
+    #[inline]
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.storage.check_process()
+    }
+
     pub(super) fn is_in_memory(&self) -> bool {
         matches!(self.mode, Mode::Writer { in_memory: true })
     }

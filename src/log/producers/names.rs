@@ -27,7 +27,7 @@ use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::{Ledger, Storage};
-use crate::sync::{Arc, Mutex, Rank};
+use crate::sync::{Arc, Mutex, Process, Rank};
 
 pub(crate) const FILE_NAME: &str = "logstead-producers";
 
@@ -99,6 +99,7 @@ type OpenIds = Arc<Mutex<HashSet<i64>>>;
 struct OpenId {
     id: i64,
     all: OpenIds,
+    process: Process,
 }
 
 impl PartialEq for OpenId {
@@ -111,7 +112,9 @@ impl Eq for OpenId {}
 
 impl Drop for OpenId {
     fn drop(&mut self) {
-        self.all.lock().remove(&self.id);
+        if self.process.is_current() {
+            self.all.lock().remove(&self.id);
+        }
     }
 }
 
@@ -298,7 +301,7 @@ impl ProducerNames {
     /// Registers a producer without a name as open.
     fn open(&self, identity: Identity) -> Identity {
         self.open.lock().insert(identity.id);
-        let open = OpenId { id: identity.id, all: Arc::clone(&self.open) };
+        let open = OpenId { id: identity.id, all: Arc::clone(&self.open), process: Process::current() };
         Identity { open: Some(Arc::new(open)), ..identity }
     }
 

@@ -216,6 +216,7 @@ impl<'s> Checkpointer<'s> {
     fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
         callback::check_outside("Store::checkpoint")?;
         self.store.check_open()?;
+        self.env.check_process()?;
         let storage = self.env.storage.as_ref();
         let root = super::absolute(dir)?;
         let root = resolved(storage, &self.env.root, root)?;

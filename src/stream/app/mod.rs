@@ -211,7 +211,9 @@ impl RunningApp {
 
 impl Drop for RunningApp {
     fn drop(&mut self) {
-        let _ = self.threads.stop_and_join();
-        self.context.hide_tables();
+        if self.threads.check_process().is_ok() {
+            let _ = self.threads.stop_and_join();
+            self.context.hide_tables();
+        }
     }
 }
