@@ -30,7 +30,7 @@ step() {
   log=$(mktemp "$work/step.XXXXXX")
   echo "==== $name: started"
   set +e
-  (time { (set -euo pipefail; "${@:2}") >"$log" 2>&1 </dev/null; }) 2>"$log.cpu"
+  (time { (set -euo pipefail; limit_time; "${@:2}") >"$log" 2>&1 </dev/null; }) 2>"$log.cpu"
   status=$?
   set -e
   case $status in
@@ -43,11 +43,33 @@ step() {
   flock "$work/summary" cat "$log"
 }
 
+# Ends the calling subshell after `step_seconds`, if that is set. So a step that hangs fails, and prints its output.
+limit_time() {
+  local step=$BASHPID
+  [ -n "${step_seconds:-}" ] || return 0
+  (
+    timeout "$step_seconds" tail --pid="$step" -f /dev/null || if [ $? -eq 124 ]; then
+      need pgrep procps
+      mapfile -t processes < <(descendants "$step")
+      echo "failed: the step has not ended after $step_seconds s. These processes were killed:"
+      ps -o args= -p "${processes[*]}" | tac
+      kill -KILL "${processes[@]}"
+    fi &
+  )
+}
+
+# descendants PID: prints this id, and those of all processes below it.
+descendants() {
+  local child
+  echo "$1"
+  for child in $(pgrep -P "$1"); do descendants "$child"; done
+}
+
 # causes LOG: prints the lines of a failed step that most likely tell why it failed, and how to repeat it.
 causes() {
   # Tests that pass print seeds too, so the first panics come separately, with the lines before them.
   { grep -a -m2 -B5 -A3 'panicked at' "$1" || true; } | cut -c1-200
-  { grep -aE -A2 '^error|^failed:|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
+  { grep -aE -A2 '^error|^failed:|running for over|LOGSTEAD_SEED|"same":false|Exception|signal: ' "$1" || tail -n 10 "$1"; } |
     tail -n 20 | cut -c1-200
 }
 
