@@ -145,7 +145,9 @@ impl<'f> Batches<'f> {
             if self.range.end == Some(next_offset) && self.scan.ends_at(position)? {
                 return Ok(false);
             }
-            if self.try_at(position)?.is_some_and(|(_, in_place)| in_place) {
+            if self.is_in_place(position)? {
+                let next = self.skipped_by_length(damage.position, position, next_offset)?;
+                self.scan.move_to(next.unwrap_or(position));
                 return Ok(true);
             }
         }
@@ -162,6 +164,23 @@ impl<'f> Batches<'f> {
             }
         }
         Ok(false)
+    }
+
+    /// The header at `damage` says that a batch with `next_offset` begins at `told`. If the batch there has another
+    /// offset, the length may be wrong. Returns the position of the batch with that offset, if there is one in between.
+    fn skipped_by_length(&mut self, damage: u64, told: u64, next_offset: Offset) -> Result<Option<u64>> {
+        if self.scan.base_at(told)? == Some(next_offset) {
+            return Ok(None);
+        }
+        let offsets = self.scan.offsets();
+        let Some(first) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
+        let is_next =
+            first < told && self.scan.base_at(first)? == Some(next_offset) && self.is_in_place(first)?;
+        Ok(is_next.then_some(first))
+    }
+
+    fn is_in_place(&mut self, position: u64) -> Result<bool> {
+        Ok(self.try_at(position)?.is_some_and(|(_, in_place)| in_place))
     }
 
     /// Moves to `position` and checks the batch there. Returns its length and whether it is in its place, or

@@ -539,11 +539,12 @@ impl Segment {
         let mut times = TimeIndex::from_bytes(self.base, times, index_bytes_max);
         offsets.truncate_to(proven);
         let Some(last) = offsets.last() else { return Ok(None) };
-        let Some(header) =
-            self.header_if(u64::from(last.position), len)?.filter(|h| h.last_offset() == last.offset)
-        else {
-            return Ok(None);
-        };
+        // The checksum is verified, because the caller continues where the length of this batch leads.
+        let header =
+            match self.scan(self.file(Open::Read)?.as_ref(), u64::from(last.position), len).next(true)? {
+                Step::Batch { header, .. } if header.last_offset() == last.offset => header,
+                Step::Batch { .. } | Step::Bad { .. } | Step::End => return Ok(None),
+            };
         // The last time entry of a closed log may come after the last offset entry.
         times.truncate_to(if clean { proven } else { last.offset + 1 });
         let mut growing = GrowingIndex::new(self.base, &self.config);

@@ -10,7 +10,7 @@ use logstead::{
     TopicConfig,
 };
 
-use crate::common::{Random, in_parallel, manual, prove, seed, soak, telling, value};
+use crate::common::{Random, cases, in_parallel, manual, prove, seed, soak, telling, value};
 
 const DIR: &str = "/data";
 
@@ -145,6 +145,17 @@ impl Sample {
         (found, lost)
     }
 
+    /// Returns the offsets that may be lost if these are damaged.
+    fn lost_with(&self, mut touched: BTreeSet<i64>) -> BTreeSet<i64> {
+        let last = self.batches().pop().unwrap().offsets;
+        let is_unproven = (self.durability, self.end) == (Durability::PageCache, End::Killed);
+        if is_unproven && touched.last() == Some(&(last.start - 1)) {
+            // Nothing else stores the offsets of the last batch.
+            touched.extend(last);
+        }
+        touched
+    }
+
     /// Checks a damaged copy in which only these offsets are damaged.
     fn holds(&self, disk: &SimDisk, touched: &BTreeSet<i64>) {
         let untouched: BTreeSet<i64> = self.offsets.difference(touched).copied().collect();
@@ -212,14 +223,10 @@ fn damage_anywhere(durability: Durability, end: End) {
         let is_touched = |batch: &&Batch| {
             batch.log == border.log && bytes[batch.bytes.clone()] != before[batch.bytes.clone()]
         };
-        let mut touched: BTreeSet<i64> =
+        let touched: BTreeSet<i64> =
             batches.iter().filter(is_touched).flat_map(|b| b.offsets.clone()).collect();
-        let Some(last_touched) = touched.last().copied() else { return };
-        let last = batches.last().unwrap();
-        if (durability, end) == (Durability::PageCache, End::Killed) && last_touched + 1 == last.offsets.start
-        {
-            // Nothing else stores the offsets of the last batch.
-            touched.extend(last.offsets.clone());
+        if touched.is_empty() {
+            return;
         }
         let disk = sample.disk.kill();
         disk.write_file(&border.log, &bytes).unwrap();
@@ -230,9 +237,37 @@ fn damage_anywhere(durability: Durability, end: End) {
                     border.log.display()
                 )
             },
-            || sample.holds(&disk, &touched),
+            || sample.holds(&disk, &sample.lost_with(touched.clone())),
         );
     });
+}
+
+/// A length has no checksum. These lead into the batch, into the next one, to the one after it, and to the end.
+#[test]
+fn a_wrong_length_hides_no_other_batch() {
+    for durability in [Durability::Disk, Durability::PageCache] {
+        for end in [End::Closed, End::Killed] {
+            let sample = Sample::new(seed(), durability, end);
+            let batches = sample.batches();
+            // The last batches include the one at which an open continues the index.
+            let damaged = &batches[batches.len() - cases(8, batches.len())..];
+            in_parallel(damaged.len(), |at| {
+                let batch = &damaged[at];
+                let later: Vec<_> = damaged[at + 1..].iter().filter(|later| later.log == batch.log).collect();
+                let ends = later.first().into_iter().chain(later.last()).map(|later| later.bytes.end);
+                for to in ends.chain([batch.bytes.end - 5, batch.bytes.end + 32]) {
+                    let (disk, mut bytes) = (sample.disk.kill(), sample.disk.read_file(&batch.log).unwrap());
+                    let length = (to - batch.bytes.start - 12) as i32;
+                    bytes[batch.bytes.start + 8..][..4].copy_from_slice(&length.to_be_bytes());
+                    disk.write_file(&batch.log, &bytes).unwrap();
+                    telling(
+                        || format!("{durability}, {end:?}, {:?} ends at byte {to}", batch.offsets),
+                        || sample.holds(&disk, &sample.lost_with(batch.offsets.clone().collect())),
+                    );
+                }
+            });
+        }
+    }
 }
 
 #[test]
