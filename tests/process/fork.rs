@@ -9,7 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use logstead::events::{Event, Events, Expected, Query};
+use logstead::codec::Json;
+use logstead::events::{Event, Events, Expected, Query, ViewConfig};
+use logstead::state::StateStorage;
 use logstead::stream::Builder;
 use logstead::{Acks, Error, ErrorKind, Maintenance, ProducerConfig, Record, Store, TopicConfig};
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -109,7 +111,9 @@ fn a_forked_process_writes_nothing_and_the_one_that_opened_the_store_goes_on() {
     assert_eq!(said, "t");
 }
 
-/// The threads of the parent are busy, so that at most forks one of them holds a lock that the child must not need.
+type Write<'w> = &'w (dyn Fn() -> Result<(), Error> + Sync);
+
+/// The threads of the parent are busy, so one of them usually holds a lock at the fork.
 #[test]
 fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
     if ran_alone(a_forked_process_is_refused_at_once_by_a_store_with_threads) {
@@ -127,7 +131,7 @@ fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
         transaction.send(record())?;
         transaction.commit()
     };
-    let writes: [(&str, &(dyn Fn() -> Result<(), Error> + Sync)); 9] = [
+    let writes: [(&str, Write<'_>); 9] = [
         ("send", &|| producer.send(record()).map(drop)),
         ("flush", &|| producer.flush()),
         ("append", &|| partition.append([record()], None, Acks::All).map(drop)),
@@ -154,7 +158,11 @@ fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
         let app = Builder::new("app");
         app.stream::<(), ()>("t").for_each(|(), ()| ());
         let app = app.start(&store).unwrap();
-        let mut handles = Some((own, transaction, writer, consumer, subscription, pool, app));
+        let config = ViewConfig::<String, u64>::new(Json).storage(StateStorage::database(1 << 20));
+        let view = events.view_with("v", Query::all(), config, |_, rows| Ok(rows.put("k".to_owned(), &1)?));
+        let view = view.unwrap();
+        view.rows().take(1).unwrap();
+        let mut handles = Some((own, transaction, writer, consumer, (subscription, view), pool, app));
         let served = in_fork(home.path(), || {
             let served = writes.iter().filter(|(_, write)| !refused(write()));
             served.map(|(name, _)| *name).collect::<Vec<_>>().join(" ")

@@ -369,7 +369,9 @@ impl fmt::Debug for View {
 
 impl Drop for ViewInner {
     fn drop(&mut self) {
-        self.replica.get_mut().take().into_iter().for_each(Replica::close);
+        let Some(replica) = self.replica.get_mut().take() else { return };
+        // The database belongs to the parent of a forked process.
+        if self.topic.inner.env.check_process().is_ok() { replica.close() } else { std::mem::forget(replica) }
     }
 }
 
