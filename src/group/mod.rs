@@ -147,10 +147,7 @@ impl Groups {
         if self.topics.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
-        if self.env.is_read_only() {
-            return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
-        }
-        self.env.check_process()
+        self.env.check_writable()
     }
 
     /// Returns a group. Its epoch continues from the last one in the log.

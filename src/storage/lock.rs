@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use super::{bad_file, parent, trash};
 use crate::error::{Error, ErrorKind, Result};
-use crate::sync::{AtomicU64, Mutex, OnceLock, Ordering, Rank};
+use crate::sync::{AtomicU64, Mutex, OnceLock, Ordering, Process, Rank};
 use crate::sys::access::Access;
 use crate::sys::fs::{info_of, info_of_name, info_of_target};
 use crate::sys::lock::Claim;
@@ -35,13 +35,13 @@ type FileId = (u64, u64);
 /// The lock files and directories that this process has locked, with its process id. A forked process has a
 /// copy of the map but no locks, and recognizes this by the id. The mutex is held whenever a lock file is
 /// opened or closed.
-fn held() -> &'static Mutex<HashMap<FileId, u32>> {
-    static HELD: OnceLock<Mutex<HashMap<FileId, u32>>> = OnceLock::new();
+fn held() -> &'static Mutex<HashMap<FileId, Process>> {
+    static HELD: OnceLock<Mutex<HashMap<FileId, Process>>> = OnceLock::new();
     HELD.get_or_init(|| Mutex::ranked(Rank::LockFiles, HashMap::new()))
 }
 
-fn is_held(held: &HashMap<FileId, u32>, id: FileId) -> bool {
-    held.get(&id) == Some(&std::process::id())
+fn is_held(held: &HashMap<FileId, Process>, id: FileId) -> bool {
+    held.get(&id) == Some(&Process::current())
 }
 
 /// All locks of a directory. Dropping it releases them.
@@ -50,7 +50,7 @@ pub(super) struct DirLock {
     path: PathBuf,
     root: FileId,
     /// The process that took the locks. A copy in a forked process must not release them.
-    pid: u32,
+    process: Process,
     file: Mutex<LockFile>,
     /// The id of `file`, which is compared before each sync and so can be read without a lock.
     id: (AtomicU64, AtomicU64),
@@ -75,7 +75,7 @@ impl LockFile {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
-        if std::process::id() != self.pid {
+        if !self.process.is_current() {
             return;
         }
         let mut held = held().lock();
@@ -142,7 +142,7 @@ impl DirLock {
                 Ok(new) => {
                     let access = self.access.get();
                     let _ = access.map(|access| access.give(&self.path, &new.file, false));
-                    held.insert(new.id, self.pid);
+                    held.insert(new.id, self.process);
                     self.id.0.store(new.id.0, Ordering::Release);
                     self.id.1.store(new.id.1, Ordering::Release);
                     let old = std::mem::replace(&mut *self.file.lock(), new);
@@ -172,11 +172,11 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     }
     let file = take_file(path, &held)?;
     let claims = claim(path).inspect_err(|_| file.release())?;
-    let pid = std::process::id();
-    held.extend([(root, pid), (file.id, pid)]);
+    let process = Process::current();
+    held.extend([(root, process), (file.id, process)]);
     let access = OnceLock::new();
     let id = (AtomicU64::new(file.id.0), AtomicU64::new(file.id.1));
-    Ok(DirLock { path: path.to_owned(), root, pid, file: Mutex::new(file), id, claims, access })
+    Ok(DirLock { path: path.to_owned(), root, process, file: Mutex::new(file), id, claims, access })
 }
 
 /// Returns false only if it is certain that nobody has taken the lock whose file is `path`. Without the file this is
@@ -221,7 +221,7 @@ fn claim(path: &Path) -> Result<Vec<Claim>> {
 }
 
 /// Opens the lock file, creating it if necessary, and locks it.
-fn take_file(path: &Path, held: &HashMap<FileId, u32>) -> Result<LockFile> {
+fn take_file(path: &Path, held: &HashMap<FileId, Process>) -> Result<LockFile> {
     for _ in 0..ATTEMPTS {
         match info_of_name(path) {
             Ok(info) => {

@@ -492,10 +492,7 @@ impl StoreInner {
 
     fn check_writable(&self) -> Result<()> {
         self.check_open()?;
-        if self.env.is_read_only() {
-            return Err(ErrorKind::ReadOnly { path: self.env.root.clone() }.into());
-        }
-        self.env.check_process()
+        self.env.check_writable()
     }
 
     fn live_producers(&self) -> Vec<Arc<ProducerShared>> {

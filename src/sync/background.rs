@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::callback;
 use super::thread_pool::{IDLE, Task};
+use super::{Process, callback};
 use crate::error::{Error, Result};
 
 const TIMER: &str = "logstead-timer";
@@ -28,8 +28,8 @@ const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
 /// How long the timer waits after the system has refused a thread.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
 
-/// The threads that are in use, with the id of their process. The child of a `fork()` does not have them.
-static SHARED: Mutex<(u32, Weak<Background>)> = Mutex::new((0, Weak::new()));
+/// The threads that are in use, with their process. The child of a `fork()` does not have them.
+static SHARED: Mutex<Option<(Process, Weak<Background>)>> = Mutex::new(None);
 
 /// Keeps the threads running. Dropping it waits for them, so none of them may do that.
 #[derive(Debug)]
@@ -69,14 +69,15 @@ struct QueueState {
 impl Background {
     /// Returns the threads of this process, and starts them if nobody uses them.
     pub(crate) fn shared() -> Result<Arc<Background>> {
-        let (mut shared, process) = (SHARED.lock(), std::process::id());
-        if shared.0 == process
-            && let Some(running) = shared.1.upgrade()
+        let mut shared = SHARED.lock();
+        if let Some((process, threads)) = &*shared
+            && process.is_current()
+            && let Some(running) = threads.upgrade()
         {
             return Ok(running);
         }
         let started = Arc::new(Background::start(IDLE)?);
-        *shared = (process, Arc::downgrade(&started));
+        *shared = Some((Process::current(), Arc::downgrade(&started)));
         Ok(started)
     }
 

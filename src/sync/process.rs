@@ -6,7 +6,7 @@
 use crate::error::{Error, ErrorKind};
 
 /// The process that has made a value. Checking it is a system call; frequent calls use `Storage::check_process`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Process(u32);
 
 impl Process {

@@ -162,6 +162,14 @@ impl LogEnv {
         self.storage.check_process()
     }
 
+    /// Returns an error in a read-only store and in a forked process.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        if self.is_read_only() {
+            return Err(ErrorKind::ReadOnly { path: self.root.clone() }.into());
+        }
+        self.check_process()
+    }
+
     pub(super) fn is_in_memory(&self) -> bool {
         matches!(self.mode, Mode::Writer { in_memory: true })
     }
