@@ -174,3 +174,21 @@ fn no_way_to_append_writes_to_the_topics_of_the_store() {
         }
     }
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn closing_a_store_whose_lock_another_program_has_taken_fails_and_changes_no_file() {
+    let home = tempfile::tempdir().unwrap();
+    let (data, lock) = (home.path().join("data"), home.path().join("data/.lock"));
+    let store = with_orders(&data);
+    std::fs::remove_file(&lock).unwrap();
+    let other = std::fs::File::create(&lock).unwrap();
+    other.try_lock().unwrap();
+    let is_lost = |error: logstead::Error| matches!(error.kind(), ErrorKind::LockLost { .. });
+    assert!(store.create_topic("more", TopicConfig::default()).is_err_and(is_lost));
+    let before = files(&data.join("orders-0"));
+    let error = store.close().unwrap_err();
+    assert!(is_lost(error.clone()), "{error}");
+    assert_eq!(files(&data.join("orders-0")), before);
+    assert!(!data.join(".kafka_cleanshutdown").exists());
+}
