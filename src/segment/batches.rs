@@ -166,8 +166,8 @@ impl<'f> Batches<'f> {
         Ok(false)
     }
 
-    /// The header at `damage` says that a batch with `next_offset` begins at `told`. If the batch there has another
-    /// offset, the length may be wrong. Returns the position of the batch with that offset, if there is one in between.
+    /// Searches between the positions `damage` and `told` for an intact batch with the base offset `next_offset`, and
+    /// returns its position. Such a batch exists if the length field at `damage` is too large.
     fn skipped_by_length(&mut self, damage: u64, told: u64, next_offset: Offset) -> Result<Option<u64>> {
         if self.scan.base_at(told)? == Some(next_offset) {
             return Ok(None);

@@ -539,7 +539,7 @@ impl Segment {
         let mut times = TimeIndex::from_bytes(self.base, times, index_bytes_max);
         offsets.truncate_to(proven);
         let Some(last) = offsets.last() else { return Ok(None) };
-        // The checksum is verified, because the caller continues where the length of this batch leads.
+        // Verify the checksum, because the caller's scan starts at the end of this batch and its length may be damaged.
         let header =
             match self.scan(self.file(Open::Read)?.as_ref(), u64::from(last.position), len).next(true)? {
                 Step::Batch { header, .. } if header.last_offset() == last.offset => header,

@@ -1,11 +1,11 @@
-//! Recognizes the copy of a value that a `fork()` has made.
+//! Detects that the current process is the child of a `fork()`.
 //!
 //! The child has only the thread that called `fork()`. A mutex that another thread held at that moment stays locked
 //! for ever, so the child must not take it, not even to drop a value.
 
 use crate::error::{Error, ErrorKind};
 
-/// The process that has made a value. Checking it is a system call; frequent calls use `Storage::check_process`.
+/// A process id. Comparing it with the current one is a system call, so hot paths use `Storage::check_process`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Process(u32);
 

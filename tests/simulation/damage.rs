@@ -242,14 +242,15 @@ fn damage_anywhere(durability: Durability, end: End) {
     });
 }
 
-/// A length has no checksum. These lead into the batch, into the next one, to the one after it, and to the end.
+/// The checksum does not cover the length field. The wrong lengths make a batch end too early, inside the next batch,
+/// at the end of the next batch, and at the end of the segment.
 #[test]
 fn a_wrong_length_hides_no_other_batch() {
     for durability in [Durability::Disk, Durability::PageCache] {
         for end in [End::Closed, End::Killed] {
             let sample = Sample::new(seed(), durability, end);
             let batches = sample.batches();
-            // The last batches include the one at which an open continues the index.
+            // These include the last indexed batch, after which opening the log starts its scan.
             let damaged = &batches[batches.len() - cases(8, batches.len())..];
             in_parallel(damaged.len(), |at| {
                 let batch = &damaged[at];

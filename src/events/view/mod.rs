@@ -370,7 +370,7 @@ impl fmt::Debug for View {
 impl Drop for ViewInner {
     fn drop(&mut self) {
         let Some(replica) = self.replica.get_mut().take() else { return };
-        // The database belongs to the parent of a forked process.
+        // A forked process must not close the database, because the parent still uses it.
         if self.topic.inner.env.check_process().is_ok() { replica.close() } else { std::mem::forget(replica) }
     }
 }

@@ -79,8 +79,8 @@ fn update_timer(timers: &Timers, event: &RecordedEvent, txn: &Transaction) -> lo
     }
 }
 
-/// The payment can come just before the timer fires, and the record can come twice after a crash. So this function
-/// cancels the booking only if the booking is still the last event of its room and day.
+/// Cancels an unpaid booking. Does nothing if a newer event exists for the same room and day: the guest may have paid
+/// just before the timer fired, or this record was already handled before a crash.
 fn cancel(events: &Events, rooms: &Aggregates<Room>, record: RecordRef<'_>) -> Result<(), HandlerError> {
     let position: i64 = String::from_utf8_lossy(record.value().unwrap_or_default())
         .parse()
