@@ -34,7 +34,7 @@ impl TransactionTracker {
 
     /// Returns true if a batch is no longer needed. `marker` is its type if it is a marker.
     pub(super) fn may_go(&mut self, header: &BatchHeader, marker: Option<ControlType>) -> bool {
-        self.come_to(header.last_offset());
+        self.come_to(header);
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
@@ -69,10 +69,19 @@ impl TransactionTracker {
         }
     }
 
-    fn come_to(&mut self, offset: Offset) {
-        while let Some(entry) = self.ahead.first_entry().filter(|entry| entry.key().0 <= offset) {
+    /// An abort only applies up to the offset of its marker. The marker itself is not always read: a walk can begin
+    /// after it.
+    fn come_to(&mut self, header: &BatchHeader) {
+        let has_ended = |txn: &AbortedTxn| txn.last_offset < header.base_offset;
+        if self.aborted.get(&header.producer_id).is_some_and(|(txn, _)| has_ended(txn)) {
+            self.aborted.remove(&header.producer_id);
+        }
+        while let Some(entry) = self.ahead.first_entry().filter(|entry| entry.key().0 <= header.last_offset())
+        {
             let txn = entry.remove();
-            self.aborted.entry(txn.producer_id).or_insert((txn, false));
+            if !has_ended(&txn) {
+                self.aborted.entry(txn.producer_id).or_insert((txn, false));
+            }
         }
     }
 

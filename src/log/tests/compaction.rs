@@ -286,6 +286,22 @@ fn only_markers_and_index_entries_of_aborted_transactions_stay() {
 }
 
 #[test]
+fn an_abort_in_the_compacted_part_does_not_hide_later_commits_of_its_producer() {
+    each(|bench| {
+        let (log, _) = bench.open(&compacted());
+        let mut p = Writer::transactional(1);
+        puts(&log, &["a", "b"]);
+        p.put(&log, &["b"]);
+        p.end(&log, ControlType::Abort);
+        clean(&log);
+        let replacing = p.put(&log, &["a"]);
+        p.end(&log, ControlType::Commit);
+        clean(&log);
+        assert_eq!(keys(&log), [(1, "b".to_owned()), (replacing, "a".to_owned())]);
+    });
+}
+
+#[test]
 fn a_marker_is_removed_after_its_records_when_its_horizon_has_passed() {
     each(|bench| {
         let (log, _) = bench.open(&compacted().delete_retention_ms(1_000));
