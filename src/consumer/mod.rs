@@ -372,6 +372,12 @@ impl Consumer {
             .collect()
     }
 
+    /// Returns `true` once after a [`Waker`] was used, for callers that have records left from an earlier poll.
+    #[cfg(feature = "events")]
+    pub(crate) fn take_wake(&self) -> bool {
+        self.woken.swap(false, Ordering::SeqCst)
+    }
+
     /// Returns a handle that wakes this consumer from another thread.
     pub fn waker(&self) -> Waker {
         Waker { notify: Arc::clone(&self.notify), woken: Arc::clone(&self.woken) }

@@ -770,9 +770,7 @@ pub enum ErrorKind {
         app: String,
     },
     /// An application could not process a record.
-    #[error(
-        "{app:?} stopped at {place}: {why}; fix the cause and start it again, or choose an OnError that skips such records or sends them to a dead-letter topic"
-    )]
+    #[error("{app:?} stopped at {place}: {why}; fix the cause and start it again")]
     StreamFailed {
         /// The name of the application.
         app: String,
@@ -916,7 +914,7 @@ pub enum ErrorKind {
     Woken,
     /// The call would wait for the callback from which it was made.
     #[error(
-        "{call} would wait for itself, because it was called from inside a callback of the store (a delivery hook, a rebalance listener, or a handler); do this on another thread"
+        "{call} would wait for itself, because it was called from inside a callback of the store (a delivery hook, a rebalance listener, a handler, or the decision of a command); do this after the callback, or on another thread"
     )]
     WouldWaitForItself {
         /// The name of the call.
