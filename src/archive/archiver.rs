@@ -220,7 +220,8 @@ impl Archiver {
         let (shared, store) = (self.shared.as_ref(), ArchivedStore::of(&self.store));
         store.env().check_process()?;
         shared.begin_stop();
-        shared.join();
+        // The outcome below has its error.
+        let _ = shared.join();
         store.remove(shared);
         let ended = shared.control.lock().ended.clone();
         ended.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
@@ -411,8 +412,9 @@ impl StoreArchiver for Shared {
         self.changed.notify_all();
     }
 
-    fn join(&self) {
+    fn join(&self) -> Result<()> {
         // The threads catch their panics.
         self.threads.lock_apart().drain(..).for_each(|thread| drop(thread.join()));
+        self.control.lock().ended.clone().map_or(Ok(()), |ended| ended.map(drop))
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::stats::ArchiveStats;
 use super::{ChangingPartitions, Cut, Store, StoreInner};
-use crate::error::Result;
+use crate::error::{Result, each};
 use crate::log::LogEnv;
 use crate::sync::{Arc, Mutex};
 
@@ -18,8 +18,8 @@ pub(crate) trait StoreArchiver: Send + Sync {
     fn stats(&self, now: Duration) -> ArchiveStats;
     /// Asks for a last round.
     fn begin_stop(&self);
-    /// Waits until that round has ended, or its time is up.
-    fn join(&self);
+    /// Waits until that round has ended, or its time is up. Returns its error.
+    fn join(&self) -> Result<()>;
 }
 
 #[derive(Default)]
@@ -34,10 +34,10 @@ impl Archivers {
         self.all().iter().map(|archiver| archiver.stats(now)).collect()
     }
 
-    pub(super) fn stop(&self) {
+    pub(super) fn stop(&self) -> Result<()> {
         let all = self.all();
         all.iter().for_each(|archiver| archiver.begin_stop());
-        all.iter().for_each(|archiver| archiver.join());
+        each(all.iter().map(|archiver| archiver.join()))
     }
 }
 

@@ -407,8 +407,9 @@ impl Store {
     ///
     /// # Errors
     /// Returns the first error, which tells what may not have reached the disk. The rest is closed
-    /// nevertheless. Later calls return the same error. If a delivery hook calls this, it returns
-    /// [`ErrorKind::WouldWaitForItself`] and closes nothing.
+    /// nevertheless. If only the last round of an archiver has failed, it returns the error of that round. Later calls
+    /// return the same error. If a delivery hook calls this, it returns [`ErrorKind::WouldWaitForItself`] and closes
+    /// nothing.
     pub fn close(self) -> Result<()> {
         self.0.close()
     }
@@ -502,17 +503,17 @@ impl StoreInner {
     fn close(&self) -> Result<()> {
         if let Some(watcher) = self.env.watcher() {
             watcher.stop();
-            self.archivers.stop();
-            return self.topics.close();
+            let archived = self.archivers.stop();
+            return self.topics.close().and(archived);
         }
         let settled = self.coordinator.close();
         for producer in self.live_producers() {
             producer.shut();
         }
-        self.archivers.stop();
+        let archived = self.archivers.stop();
         let closed = self.close_partitions(settled);
         let unreported = self.env.producers.unreported.lock().take();
-        closed.and(unreported.map_or(Ok(()), Err))
+        closed.and(unreported.map_or(Ok(()), Err)).and(archived)
     }
 
     /// `settled`: no transaction is left for the next open to end.

@@ -74,7 +74,7 @@ fn a_put_without_an_answer_keeps_the_store_from_closing_only_for_a_limited_time(
     std::thread::scope(|scope| {
         scope.spawn(|| assert_unavailable(block_on(archiver.wait_async())));
         objects.wait_until_it_hangs();
-        store.close().unwrap();
+        assert_unavailable(store.close());
     });
     assert!(matches!(archiver.wait().unwrap_err().kind(), ErrorKind::Closed));
     assert_unavailable(archiver.stop());
