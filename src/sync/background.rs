@@ -25,6 +25,8 @@ const WORKER: &str = "logstead-worker";
 
 /// How long a task waits before a further worker is started, for each worker that exists.
 const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
+/// When a task has waited this long, the workers are blocked and not just busy. Then their number does not matter.
+const WAIT_OF_BLOCKED: Duration = Duration::from_millis(100);
 /// How long the timer waits after the system has refused a thread.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
 
@@ -58,6 +60,8 @@ struct QueueState {
     sleeping: Vec<Arc<Condvar>>,
     /// How many workers were started or woken, and have not looked at the queue yet.
     coming: usize,
+    /// When the timer last started a worker.
+    last_start: Option<Instant>,
     /// No worker is started before this time.
     next_start: Option<Instant>,
     /// When the timer wakes up by itself.
@@ -115,7 +119,9 @@ impl QueueState {
     fn distribute(&mut self) -> Option<Instant> {
         while self.ready.len() > self.coming && self.wake_worker() {}
         let (since, _) = self.ready.get(self.coming)?;
-        Some((*since + self.wait_for_worker()).max(self.next_start.unwrap_or(*since)))
+        let earliest = self.next_start.unwrap_or(*since);
+        let paced = self.last_start.map_or(*since, |last| last.max(*since)) + self.wait_for_worker();
+        Some(paced.min(*since + WAIT_OF_BLOCKED).max(earliest))
     }
 
     fn wait_for_worker(&self) -> Duration {
@@ -187,8 +193,8 @@ impl TaskQueue {
             if state.distribute().is_some_and(|start| start <= now) {
                 // Without a further worker, the others do the tasks.
                 let is_started = self.start_worker(&mut state).is_ok();
-                state.next_start =
-                    Some(now + if is_started { state.wait_for_worker() } else { WAIT_AFTER_REFUSAL });
+                state.last_start = Some(now);
+                state.next_start = Some(now + if is_started { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
             }
             let first = state.later.first_key_value().map(|((time, _), _)| *time);
             state.timer_wakes = state.distribute().into_iter().chain(first).min();

@@ -1,8 +1,8 @@
 //! Many stores in one process, such as one for each customer, share their background threads.
 #![cfg(target_os = "linux")]
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
 use logstead::{Acks, ProducerConfig, Record, SimDisk, Store, TopicConfig};
@@ -64,6 +64,20 @@ fn three_hundred_stores_share_a_few_threads_which_end_with_the_last_store() {
         wait_until("nobody writes the record", || is_written.load(Ordering::SeqCst));
     }
     drop((release, blocked));
+
+    // Nor do the hooks of all other stores together.
+    let (gate, entered) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
+    let closed = gate.write().unwrap();
+    let block = |store| {
+        let (gate, entered) = (Arc::clone(&gate), Arc::clone(&entered));
+        send_by_linger(store, move || {
+            entered.fetch_add(1, Ordering::SeqCst);
+            drop(gate.read());
+        })
+    };
+    let blocked: Vec<_> = stores.iter().map(block).collect();
+    wait_until("a store waits for the others", || entered.load(Ordering::SeqCst) == stores.len());
+    drop((closed, blocked));
     stores.into_iter().for_each(|store| store.close().unwrap());
     wait_until("threads are left", || threads_of_stores() == 0);
 }
