@@ -62,8 +62,8 @@ pub(crate) const FOLLOW_INTERVAL: Duration = Duration::from_millis(10);
 /// by this much at most.
 pub(crate) const CLOCK_TOLERANCE: Duration = Duration::from_secs(300);
 
-/// Timestamps further in the future than this are not used to determine the age of records. Retention uses
-/// the time of writing instead. Kafka 4 rejects such records (`message.timestamp.after.max.ms`).
+/// Timestamps further in the future than this are not used to determine the age of anything. The time of writing
+/// is used instead. Kafka 4 rejects such records (`message.timestamp.after.max.ms`).
 pub(crate) const FUTURE_MS: i64 = 3_600_000;
 
 /// The largest small file (offsets, metadata, catalog) that is read into memory as a whole.

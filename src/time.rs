@@ -6,7 +6,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
 
-use crate::limits::CLOCK_TOLERANCE;
+use crate::limits::{CLOCK_TOLERANCE, FUTURE_MS};
 use crate::sync::{Arc, AtomicI64, AtomicU64, Mutex, Ordering, thread_local};
 use crate::sys;
 
@@ -160,8 +160,13 @@ impl CheckedTime {
     pub(crate) fn age_ms(self, stamp_ms: i64) -> Option<i64> {
         let age = self.now_ms.saturating_sub(stamp_ms);
         let is_early = self.now_ms >= FIRST_STORES_MS && stamp_ms < FIRST_STORES_MS;
-        let is_late = self.ahead_ms == 0 && self.now_ms >= FIRST_STORES_MS && age < -AHEAD_MS;
+        let is_late = self.ahead_ms == 0 && self.now_ms >= FIRST_STORES_MS && age < -FUTURE_MS;
         (!is_early && !is_late).then_some(age)
+    }
+
+    /// Returns how long it is until a time, or zero if that has passed.
+    pub(crate) fn until(self, at_ms: i64) -> Duration {
+        Duration::from_millis(at_ms.saturating_sub(self.now_ms).max(0).unsigned_abs())
     }
 
     /// Returns the corrected timestamp, if it has to be corrected.
@@ -176,10 +181,6 @@ impl CheckedTime {
 
 /// The first of January 2025. An earlier timestamp comes from a wrong clock, because no store is older.
 const FIRST_STORES_MS: i64 = 1_735_689_600_000;
-
-/// How far in the future a correct timestamp may be. Clocks are set back by small amounts, and time zones are
-/// confused.
-const AHEAD_MS: i64 = 3_600_000;
 
 /// The wall clock, checked against the steady clock. Otherwise a jump forward would make all records old.
 ///

@@ -1,11 +1,12 @@
 //! Appends sealed batches: checks them, gives them offsets, writes and publishes them.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::time::Duration;
 
 use super::producers::state::goes_on;
 use super::producers::{FirstBatch, refusal};
-use super::roll::{RollCheck, should_roll};
-use super::sizes::RollLimits;
+use super::roll::{RollCheck, should_roll, time_left};
+use super::sizes::{RollLimits, span_ms};
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
@@ -94,7 +95,7 @@ impl Log {
     /// Appends the first of `batches`, and as many more as fit into the same segment, with one write. Returns
     /// their number, and sets the offsets in their headers. After an error nothing was appended.
     ///
-    /// Returns 0 if too many bytes are unsynced. Then call [`Log::wait_for_sync_window`] and try again.
+    /// Returns 0 if too many bytes or segments are unsynced. Then call [`Log::wait_for_sync_window`] and try again.
     ///
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
@@ -233,11 +234,17 @@ impl Log {
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
                     let count = self.place(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
+                    if tail.active.written() == 0 {
+                        tail.active.set_began(now_ms);
+                    }
                     return self.write(&mut tail, group, |active| producers.apply(active, group));
                 }
                 FirstBatch::Append => drop(producers),
             }
-            tail = self.roll_with(tail, now_ms)?;
+            if self.must_sync_before_roll() {
+                return Ok(0);
+            }
+            tail = self.roll_with(tail)?;
         }
     }
 
@@ -298,13 +305,13 @@ impl Log {
     }
 
     /// Creates a new active segment at the log's end. The tail is unlocked in the meantime.
-    fn roll_with<'l>(&'l self, mut tail: MutexGuard<'l, Tail>, now_ms: i64) -> Result<MutexGuard<'l, Tail>> {
+    fn roll_with<'l>(&'l self, mut tail: MutexGuard<'l, Tail>) -> Result<MutexGuard<'l, Tail>> {
         tail.rolling = true;
         let (base, old, config) = (tail.next_offset, Arc::clone(&tail.active), Arc::clone(&tail.config));
         drop(tail);
         // A subscriber of `tracing` can panic. Other threads must not go on waiting for the new segment.
-        let rolled = catch_unwind(AssertUnwindSafe(|| self.roll(&config, &old, base, now_ms)))
-            .unwrap_or_else(|panic| {
+        let rolled =
+            catch_unwind(AssertUnwindSafe(|| self.roll(&config, &old, base))).unwrap_or_else(|panic| {
                 self.fail(&ErrorKind::Panicked { work: "created a segment" }.into());
                 self.writer.tail.lock().rolling = false;
                 self.writer.rolled.notify_all();
@@ -329,19 +336,32 @@ impl Log {
         self.roll_active_if(|_| true).map(drop)
     }
 
+    /// Closes the active segment if its time is over. Returns how long the next call can wait, or `None` if the age of
+    /// a segment does not matter.
+    pub(crate) fn roll_if_due(self: &Arc<Self>) -> Result<Option<Duration>> {
+        let Some(span_ms) = span_ms(&self.config()) else { return Ok(None) };
+        let (active, now_ms) = (self.writer.wait_for_roll(), self.env.clock.now_ms());
+        let began_ms = active.began_ms().filter(|_| active.written() > 0);
+        let left = began_ms.map(|began_ms| time_left(began_ms, span_ms, now_ms));
+        if left.is_some_and(|left| left <= 0) {
+            self.roll_active_if(|_| self.segments.last().is_some_and(|last| Arc::ptr_eq(&last, &active)))?;
+        }
+        // An empty segment can get its first record at any moment.
+        Ok(Some(Duration::from_millis(left.filter(|left| *left > 0).map_or(span_ms, i64::unsigned_abs))))
+    }
+
     /// Like [`Log::roll_active`], but only if `wanted` accepts the log's end. Returns true if the active
     /// segment is empty now.
     pub(super) fn roll_active_if(self: &Arc<Self>, wanted: impl Fn(Offset) -> bool) -> Result<bool> {
         // Loads the state of the producers: its snapshot is written with the next segment, and the segments
         // that it is read from may be removed soon.
         self.producers.prepare_to_write()?;
-        let now_ms = self.env.clock.now_ms();
         let tail = self.writer.after_roll(self.writer.tail.lock());
         self.check_writable()?;
         if tail.active.written() == 0 || !wanted(tail.next_offset) {
             return Ok(tail.active.written() == 0);
         }
-        drop(self.roll_with(tail, now_ms).inspect_err(|_| self.notify_failure())?);
+        drop(self.roll_with(tail).inspect_err(|_| self.notify_failure())?);
         // The sealed segment must be synced even if no append follows.
         self.schedule_sync();
         Ok(true)
@@ -349,13 +369,7 @@ impl Log {
 
     /// Seals the active segment and creates the next one. The tail is unlocked, but `rolling` makes other
     /// threads wait.
-    fn roll(
-        &self,
-        config: &TopicConfig,
-        old: &Arc<Segment>,
-        base: Offset,
-        now_ms: i64,
-    ) -> Result<Arc<Segment>> {
+    fn roll(&self, config: &TopicConfig, old: &Arc<Segment>, base: Offset) -> Result<Arc<Segment>> {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         old.cut_zeros()?;
         old.check_name().map_err(|error| self.fail(&error))?;
@@ -365,7 +379,7 @@ impl Log {
             let _ = self.producers.take_snapshot(false);
             let _ = old.flush_aborted(false);
             // This comes before the check, because another thread's sync can move the recovery point after it.
-            self.flush.unsynced.add_unfinished(old.base()..base);
+            self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {
                 old.sync().map_err(|error| match error.kind() {
@@ -381,7 +395,6 @@ impl Log {
             base,
             LogCore::segment_config(config, self.contiguous),
             &self.source.pins,
-            now_ms,
         )?;
         let new = Arc::new(new);
         // An empty segment whose indexes are full is created again with the same base.
@@ -402,12 +415,15 @@ impl Tail {
         let pending_bytes: u64 = pending.iter().map(|batch| batch.bytes().len() as u64).sum();
         let first_timestamp =
             self.fill.first_timestamp.or(pending.first().map(|first| first.header().max_timestamp));
+        let follows_segment_ms = limits.follows_segment_ms(&self.config, self.active.written());
         should_roll(&RollCheck {
             segment_base: self.active.base(),
             segment_bytes: self.active.written() + pending_bytes,
             segment_bytes_max: limits.bytes,
-            segment_ms: self.segment_ms.min(limits.ms(self.active.written())),
-            created_ms: self.active.created_ms,
+            segment_ms: if follows_segment_ms { self.segment_ms } else { u64::MAX },
+            span_ms: limits.span_ms,
+            began_ms: self.active.began_ms().unwrap_or(now_ms),
+            max_timestamp: self.fill.max_timestamp,
             first_timestamp,
             indexes_full: self.fill.is_full_with(pending.len()),
             incoming_bytes: batch.bytes().len() as u64,

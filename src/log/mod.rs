@@ -16,6 +16,7 @@
 //!   never belong to the next log of this directory. Closing or abandoning a log also waits for its
 //!   compaction, which writes to the directory.
 
+mod age;
 mod alter;
 mod append;
 pub(crate) mod checkpoint;
@@ -62,6 +63,8 @@ use key_index::{KeyIndex, LazyKeyIndex};
 use producers::Producers;
 use retention::log_start::Retention;
 
+pub use age::AgeBasis;
+pub(crate) use age::Ages;
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
 pub(crate) use env::opened::OpenedLog;
@@ -80,7 +83,7 @@ pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::open::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
-pub use retention::{AgeBasis, GroupPositions, RetentionDecision};
+pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
@@ -193,6 +196,9 @@ impl Log {
             // All records are stored, and the next open rebuilds the index files.
             Err(full) if full.is_full() => self.health.set_lacks_index(),
             written => written?,
+        }
+        if !self.segments.all().iter().all(|segment| segment.complete_index()) {
+            self.health.set_lacks_index();
         }
         self.producers.take_last_snapshot();
         Ok(())

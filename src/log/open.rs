@@ -1,5 +1,8 @@
 //! Opens a partition's log. Recovery examines the directory, and a read-only log starts to follow its writer.
 
+use std::time::Duration;
+
+use super::age::Ages;
 use super::append::LogWriter;
 use super::encryption::Encryption;
 use super::ends::Ends;
@@ -11,12 +14,14 @@ use super::records::Source;
 use super::recovery::open::{OpenHints, Opening};
 use super::segments::Segments;
 use super::settings::Settings;
+use super::sizes::span_ms;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
-use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::metrics::TrafficCounter;
 use crate::sync::{Arc, Mutex, Rank, Waiters};
+use crate::time::CheckedTime;
 use crate::types::{Durability, Offset, TopicName};
 
 impl Log {
@@ -59,6 +64,15 @@ impl Log {
             }
             .into());
         };
+        let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
+        if !env.is_read_only() && config.cleanup.compact {
+            compaction.load_progress(env.storage.as_ref(), &dir);
+        }
+        if !env.is_read_only() && active.written() > 0 {
+            // Appends use the wall clock as it is.
+            let ages = Ages::new(env, &dir, CheckedTime { now_ms: env.clock.now_ms(), ahead_ms: 0 });
+            active.set_began(ages.began(&active, span_ms(config).unwrap_or(config.segment_ms))?);
+        }
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
         let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
@@ -84,7 +98,7 @@ impl Log {
             flush: LogFlush::default(),
             producers,
             waiters,
-            compaction: compact::CompactionState::new(cleaned, hints.cleaned_to),
+            compaction,
             // A reader cannot know whether its writer has crashed.
             key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven }),
             follow: env.is_read_only().then(Box::default),
@@ -105,6 +119,10 @@ impl Log {
         log.follower().map_or(Ok(()), |follower| follower.begin())?;
         if !env.is_read_only() && config.index.is_on() {
             env.cleaner.request(CleanerWork::Index);
+        }
+        if let Some(span_ms) = span_ms(config).filter(|_| !env.is_read_only()) {
+            // The deadline of a partition that is not open does not allow for new records.
+            env.cleaner.request_check(log.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
         }
         let mut events = events;
         if !log.contiguous && !env.is_read_only() {

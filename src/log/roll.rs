@@ -1,5 +1,6 @@
 //! Decides when a new segment starts, as Kafka's `LogSegment.shouldRoll` does.
 
+use super::age::{is_believed, is_future};
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::types::Offset;
 
@@ -11,7 +12,12 @@ pub(crate) struct RollCheck {
     pub(crate) segment_bytes_max: u64,
     /// `segment.ms` minus this segment's jitter.
     pub(crate) segment_ms: u64,
-    pub(crate) created_ms: i64,
+    /// See [`span_ms`](super::sizes::span_ms).
+    pub(crate) span_ms: Option<u64>,
+    /// When the segment's first record was written.
+    pub(crate) began_ms: i64,
+    /// The largest timestamp of the segment.
+    pub(crate) max_timestamp: i64,
     /// The largest timestamp of the segment's first batch.
     pub(crate) first_timestamp: Option<i64>,
     pub(crate) indexes_full: bool,
@@ -26,14 +32,33 @@ pub(crate) fn should_roll(check: &RollCheck) -> bool {
         check.segment_bytes + check.incoming_bytes > check.segment_bytes_max.min(SEGMENT_BYTES_MAX);
     let offset_overflow = !(0..=Offset::from(i32::MAX))
         .contains(&(check.incoming_last_offset.saturating_sub(check.segment_base)));
-    let waited = match check.first_timestamp {
+    let believed = |timestamp: &i64| is_believed(*timestamp, check.now_ms);
+    let waited = match check.first_timestamp.filter(believed) {
         // If records have timestamps, these count. So a replay of old data is split as the original was.
-        Some(first) if first >= 0 => check.incoming_max_timestamp.saturating_sub(first),
-        _ => check.now_ms.saturating_sub(check.created_ms),
+        Some(first) => {
+            Some(check.incoming_max_timestamp).filter(believed).unwrap_or(check.now_ms).saturating_sub(first)
+        }
+        None => check.now_ms.saturating_sub(check.began_ms),
     };
-    let too_old = i128::from(waited) > i128::from(check.segment_ms);
+    let is_longer = |ms: u64| i128::from(waited) > i128::from(ms);
+    // The batch would make a segment younger that should have been closed. A segment without a usable timestamp
+    // becomes younger with every write.
+    let is_late = |span_ms: u64| {
+        time_left(check.began_ms, span_ms, check.now_ms) < 0
+            && (is_longer(span_ms) || !believed(&check.max_timestamp))
+    };
+    let too_old = is_longer(check.segment_ms) || check.span_ms.is_some_and(is_late);
     // An empty segment takes a batch of any size. Only indexes or offsets can be in the way.
     (check.segment_bytes > 0 && (too_large || too_old)) || check.indexes_full || offset_overflow
+}
+
+/// Returns for how many milliseconds a segment may still be written. If the clock was set back, its time is over.
+pub(super) fn time_left(began_ms: i64, span_ms: u64, now_ms: i64) -> i64 {
+    if is_future(began_ms, now_ms) {
+        -1
+    } else {
+        began_ms.saturating_add_unsigned(span_ms).saturating_sub(now_ms)
+    }
 }
 
 #[cfg(test)]
@@ -45,7 +70,9 @@ mod tests {
         segment_bytes: 90,
         segment_bytes_max: 100,
         segment_ms: 1_000,
-        created_ms: 10_000,
+        span_ms: None,
+        began_ms: 10_000,
+        max_timestamp: -1,
         first_timestamp: None,
         indexes_full: false,
         incoming_bytes: 10,
@@ -75,6 +102,26 @@ mod tests {
         assert!(!should_roll(&timed));
         assert!(!should_roll(&RollCheck { incoming_max_timestamp: 1_500, ..timed }));
         assert!(should_roll(&RollCheck { incoming_max_timestamp: 1_501, ..timed }));
+    }
+
+    #[test]
+    fn the_clock_replaces_timestamps_from_the_future() {
+        const FUTURE: i64 = 10_000_000;
+        let first = RollCheck { first_timestamp: Some(FUTURE), incoming_max_timestamp: 10_000, ..BASE };
+        assert!(!should_roll(&first) && should_roll(&RollCheck { now_ms: 11_001, ..first }));
+        let incoming = RollCheck { first_timestamp: Some(10_000), incoming_max_timestamp: FUTURE, ..BASE };
+        assert!(!should_roll(&incoming) && should_roll(&RollCheck { now_ms: 11_001, ..incoming }));
+    }
+
+    #[test]
+    fn a_segment_whose_time_is_over_takes_no_batch_that_makes_it_younger() {
+        let times =
+            RollCheck { first_timestamp: Some(5), max_timestamp: 5, incoming_max_timestamp: 200, ..BASE };
+        let open = RollCheck { span_ms: Some(100), ..times };
+        let late = RollCheck { now_ms: 10_101, ..open };
+        assert!(!should_roll(&open) && should_roll(&late));
+        let old = RollCheck { incoming_max_timestamp: 5, ..late };
+        assert!(!should_roll(&old) && should_roll(&RollCheck { max_timestamp: i64::MAX, ..old }));
     }
 
     #[test]

@@ -106,9 +106,11 @@ impl Segments {
         self.closed_bytes.store(closed_bytes(&list), Ordering::Relaxed);
     }
 
+    /// Removes the first segments.
     pub(super) fn remove(&self, gone: &[Arc<Segment>]) {
         let mut list = self.list.write();
-        list.retain(|segment| !gone.iter().any(|gone| Arc::ptr_eq(gone, segment)));
+        let count = list.iter().zip(gone).take_while(|(first, gone)| Arc::ptr_eq(first, gone)).count();
+        list.drain(..count);
         self.changed(&list);
     }
 

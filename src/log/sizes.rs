@@ -1,13 +1,16 @@
-//! Chooses the size of segments where the program has not set `segment.bytes`. Only closed segments are deleted or
-//! compacted, so the size follows from the limits of the topic and the store, and from what compaction leaves.
+//! Chooses the size of segments, and for how long they are written, where the program has not set `segment.bytes` or
+//! `segment.ms`. Only whole segments are deleted or compacted, so both follow from the limits of the topic and the
+//! store, and from what compaction leaves.
 //!
 //! Invariants:
 //! - `segment.bytes` stays the upper limit, and a segment takes at least one batch of any allowed size.
-//! - Nothing of this is stored. The default value of `segment.bytes` stands for "not set", also in older stores.
+//! - Nothing of this is stored. The default value of a setting stands for "not set", also in older stores.
+
+use std::time::Duration;
 
 use super::LogCore;
 use crate::config::TopicConfig;
-use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::cleaner::CHECK_PAUSE;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
@@ -18,8 +21,13 @@ const STORE_PARTS: u64 = 16;
 /// However low a limit is, segments are not smaller than this.
 const BYTES_MIN: u64 = 16 * 1024;
 
-/// A segment is not closed because of its age, of compaction or of deleted records before it has this size. Closing it
-/// costs several files and syncs.
+/// A compaction rewrites a segment in one piece. One of this size fits into the time that closing a store may take.
+const COMPACTED_BYTES_MAX: u64 = 64 * 1024 * 1024;
+
+/// However short `retention.ms` is, a segment is written for this long.
+const SPAN_MS_MIN: u64 = 1_000;
+
+/// Unless a limit needs it, a segment is not closed before it has this size. Closing it costs several files and syncs.
 pub(super) const WORTH_CLOSING: u64 = 1024 * 1024;
 
 /// Returns `true` if the program has not chosen the size of the segments. Earlier versions of this crate gave fixed
@@ -43,6 +51,7 @@ fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>) -> u64 {
     of_topic
         .into_iter()
         .chain(of_store)
+        .chain(config.cleanup.compact.then_some(COMPACTED_BYTES_MAX))
         .map(|bytes| bytes.max(BYTES_MIN))
         .fold(config.segment_bytes, u64::min)
 }
@@ -53,29 +62,31 @@ fn roll_bytes(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: 
     within_limits(config, max_store_bytes).min(of_state)
 }
 
-/// Returns after how much time a segment is closed that has [`WORTH_CLOSING`] bytes, if the program has set
-/// `retention.ms` but not `segment.ms`.
-fn roll_ms(config: &TopicConfig) -> Option<u64> {
-    let is_set = |ms: &u64| config.cleanup.delete && *ms != TopicConfig::WEEK_MS;
-    config
-        .retention
-        .ms
-        .filter(is_set)
-        .filter(|_| config.segment_ms == TopicConfig::WEEK_MS)
-        .map(|ms| ms / PARTS)
+/// Returns the part of `retention.ms` by which the records of one segment may differ in age.
+pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
+    config.retention.ms.filter(|_| config.cleanup.delete).map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
+}
+
+/// Returns how long after its first write a segment is closed, or `None` if nothing depends on that.
+pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
+    if config.segment_ms != TopicConfig::WEEK_MS {
+        return Some(config.roll_ms());
+    }
+    retention_span_ms(config).into_iter().chain(config.cleanup.compact.then(|| config.roll_ms())).min()
 }
 
 /// When the active segment is closed, besides the topic's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RollLimits {
     pub(super) bytes: u64,
-    ms: Option<u64>,
+    pub(super) span_ms: Option<u64>,
 }
 
 impl RollLimits {
-    /// Returns the time limit for a segment of this size.
-    pub(super) fn ms(&self, segment_bytes: u64) -> u64 {
-        self.ms.filter(|_| segment_bytes >= WORTH_CLOSING).unwrap_or(u64::MAX)
+    /// Returns true if `segment.ms` applies to a segment of this size. Its default alone would give a quiet topic a
+    /// small segment for each week.
+    pub(super) fn follows_segment_ms(&self, config: &TopicConfig, segment_bytes: u64) -> bool {
+        segment_bytes >= WORTH_CLOSING || self.span_ms.is_some_and(|ms| ms <= config.segment_ms)
     }
 }
 
@@ -85,11 +96,12 @@ impl LogCore {
     }
 
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
+        let span_ms = span_ms(config);
         if !self.has_automatic_sizes(config) {
-            return RollLimits { bytes: config.segment_bytes, ms: None };
+            return RollLimits { bytes: config.segment_bytes, span_ms };
         }
         let closed_bytes = if config.cleanup.compact { self.segments.closed_bytes() } else { 0 };
-        RollLimits { bytes: roll_bytes(config, self.env.quota.limit(), closed_bytes), ms: roll_ms(config) }
+        RollLimits { bytes: roll_bytes(config, self.env.quota.limit(), closed_bytes), span_ms }
     }
 
     /// Returns up to which size closed segments are merged.
@@ -103,11 +115,10 @@ impl LogCore {
     /// Has the segment that was just closed deleted or compacted soon, if it can be.
     pub(super) fn request_cleaning(&self, config: &TopicConfig) {
         let has_limit = config.retention.bytes.or(config.retention.hold.max_bytes).is_some();
-        if config.cleanup.delete && has_limit {
-            self.env.cleaner.add_grown(self.key());
-        }
-        if config.cleanup.compact && self.has_automatic_sizes(config) {
-            self.env.cleaner.request(CleanerWork::Compact);
+        if config.cleanup.delete && has_limit || config.cleanup.compact && self.has_automatic_sizes(config) {
+            self.env.cleaner.request_check(self.key(), Duration::ZERO);
+        } else if config.cleanup.compact {
+            self.env.cleaner.request_check(self.key(), CHECK_PAUSE);
         }
     }
 }
@@ -135,14 +146,19 @@ mod tests {
     fn segments_of_a_compacted_topic_grow_with_its_state() {
         let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).retention_bytes(1);
         assert_eq!(roll_bytes(&compacted, None, 0), MIB);
-        assert_eq!(roll_bytes(&compacted, None, 400 * MIB), 100 * MIB);
-        assert_eq!(roll_bytes(&compacted, None, 1 << 40), 1 << 30);
+        assert_eq!(roll_bytes(&compacted, None, 200 * MIB), 50 * MIB);
+        assert_eq!(roll_bytes(&compacted, None, 1 << 40), COMPACTED_BYTES_MAX);
     }
 
     #[test]
-    fn a_time_limit_counts_only_if_it_was_set_without_a_time_for_segments() {
-        assert_eq!(roll_ms(&TopicConfig::default()), None);
-        assert_eq!(roll_ms(&TopicConfig::default().retention_ms(4_000)), Some(1_000));
-        assert_eq!(roll_ms(&TopicConfig::default().retention_ms(4_000).segment_ms(9_000)), None);
+    fn a_segment_is_written_for_a_quarter_of_the_retention_unless_its_time_is_set() {
+        assert_eq!(span_ms(&TopicConfig::keep_all()), None);
+        assert_eq!(span_ms(&TopicConfig::default()), Some(TopicConfig::WEEK_MS / 4));
+        assert_eq!(span_ms(&TopicConfig::default().retention_ms(8_000).segment_bytes(MIB)), Some(2_000));
+        assert_eq!(span_ms(&TopicConfig::default().retention_ms(0)), Some(SPAN_MS_MIN));
+        assert_eq!(span_ms(&TopicConfig::default().retention_ms(4_000).segment_ms(9_000)), Some(9_000));
+        let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+        assert_eq!(span_ms(&compacted), Some(TopicConfig::WEEK_MS));
+        assert_eq!(span_ms(&compacted.max_compaction_lag_ms(7_000)), Some(7_000));
     }
 }

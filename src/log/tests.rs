@@ -46,7 +46,7 @@ impl Bench {
             keyring: Default::default(),
             mode,
             threads: 1,
-            dirty_max: 100,
+            max_open_files: 200,
             producer_names: Arc::default(),
             producer_id_expiration_ms: 86_400_000,
             index_memory: Arc::new(IndexMemory::new(0, 100)),
@@ -167,7 +167,9 @@ impl Storage for Hooked {
 
 /// Runs a case on the simulated disk and on the real one.
 fn each(case: impl Fn(&Bench)) {
-    case(&Bench::new(Arc::new(SimDisk::new(1)), None));
+    let disk = SimDisk::new(1);
+    disk.set_time_ms(NOW_MS.cast_signed());
+    case(&Bench::new(Arc::new(disk), None));
     case(&Bench::new(Arc::new(Disk::new(16)), Some(tempfile::tempdir().unwrap())));
 }
 
@@ -448,14 +450,16 @@ fn a_new_segment_begins_when_the_active_one_is_full() {
 }
 
 #[test]
-fn without_timestamps_a_new_segment_begins_by_age_unless_the_active_one_is_empty() {
+fn without_timestamps_a_new_segment_begins_by_the_time_since_the_first_write() {
     each(|bench| {
         let (log, _) = bench.open(&page_cache().segment_ms(1_000));
         bench.clock.advance(Duration::from_millis(1_001));
         append(&log, -1);
-        assert_eq!(segments(&log), [0]);
         append(&log, -1);
-        assert_eq!(segments(&log), [0, 1]);
+        assert_eq!(segments(&log), [0]);
+        bench.clock.advance(Duration::from_millis(1_001));
+        append(&log, -1);
+        assert_eq!(segments(&log), [0, 2]);
     });
 }
 
@@ -506,9 +510,9 @@ fn an_offset_too_far_from_the_base_begins_a_new_segment() {
         let far = Offset::from(i32::MAX);
         bench.plant(0, &[one(0), one(far - 1)]);
         let (log, _) = bench.open_kafkas();
-        assert_eq!(append(&log, -1), far);
+        assert_eq!(append(&log, 0), far);
         assert_eq!(segments(&log), [0]);
-        assert_eq!(append(&log, -1), far + 1);
+        assert_eq!(append(&log, 0), far + 1);
         assert_eq!(segments(&log), [0, far + 1]);
         log.close().unwrap();
         let (log, events) = bench.open_kafkas();

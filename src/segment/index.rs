@@ -113,6 +113,8 @@ pub(crate) struct IndexBytes {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Fill {
     pub(crate) first_timestamp: Option<i64>,
+    /// The largest timestamp, or -1 if no record has one.
+    pub(crate) max_timestamp: i64,
     offset_slots: usize,
     time_slots: usize,
 }
@@ -129,10 +131,16 @@ impl Index {
         match self {
             Index::Growing(growing) => Fill {
                 first_timestamp: growing.first_timestamp,
+                max_timestamp: growing.max_timestamp,
                 offset_slots: growing.offsets.slots_free(),
                 time_slots: growing.times.slots_free(),
             },
-            _ => Fill { first_timestamp: None, offset_slots: usize::MAX, time_slots: usize::MAX },
+            _ => Fill {
+                first_timestamp: None,
+                max_timestamp: -1,
+                offset_slots: usize::MAX,
+                time_slots: usize::MAX,
+            },
         }
     }
 }
@@ -213,14 +221,26 @@ impl Segment {
     /// removed: a missing index is rebuilt, but an incomplete one would be trusted.
     pub(crate) fn settle_index(&self) -> bool {
         self.end_index();
-        if self.sync_index().is_ok() {
+        let is_written = self.sync_index().is_ok();
+        self.lacks_index.store(!is_written, Ordering::Release);
+        if is_written {
             return true;
+        }
+        if let Index::Growing(growing) = &mut *self.index.write() {
+            growing.flushed = (0, 0);
         }
         for name in [name::offset_index(self.base), name::time_index(self.base)] {
             let _ = self.storage.remove_file(&self.dir.join(name));
         }
         let _ = self.storage.sync_dir(&self.dir);
         false
+    }
+
+    /// Writes the index files of a sealed segment if an earlier attempt has failed. Returns false if they are still
+    /// missing.
+    pub(crate) fn complete_index(&self) -> bool {
+        let is_missing = || self.is_sealed() && self.lacks_index.load(Ordering::Acquire);
+        !is_missing() || self.repair_index().is_ok() && !is_missing()
     }
 
     /// Writes index entries that are only in memory to the files, if there are many or `all` is set.

@@ -125,6 +125,8 @@ pub(crate) struct Segment {
     lost_from: AtomicI64,
     /// Whether many entries of the growing index are not in its files yet.
     index_is_due: AtomicBool,
+    /// Whether the index files were removed, because they could not be written.
+    lacks_index: AtomicBool,
     aborted: RwLock<Aborted>,
     /// Whether aborted transactions are known that are not in the index file yet.
     aborted_is_due: AtomicBool,
@@ -152,7 +154,8 @@ pub(crate) struct Segment {
     entry_synced: AtomicBool,
     /// Counts the memory that readers keep alive.
     pins: Arc<Pins>,
-    pub(crate) created_ms: i64,
+    /// When the first batch was written, by the wall clock, or [`NOT_ASKED`].
+    began_ms: AtomicI64,
 }
 
 impl Drop for Segment {
@@ -171,7 +174,6 @@ impl Segment {
         base: Offset,
         config: SegmentConfig,
         pins: &Arc<Pins>,
-        now_ms: i64,
     ) -> Result<Self> {
         for index in [name::offset_index(base), name::time_index(base)] {
             storage.open(&dir.join(index), Open::Truncate)?;
@@ -179,7 +181,7 @@ impl Segment {
         // The `.log` comes last. If creating an index failed after it, an empty `.log` would remain, and the
         // previous segment would grow beyond its base offset.
         let log = storage.open(&dir.join(name::log(base)), Open::Truncate)?;
-        let segment = Segment::existing(storage, dir, base, config, pins, now_ms);
+        let segment = Segment::existing(storage, dir, base, config, pins);
         *segment.index.write() = Index::Growing(GrowingIndex::new(base, &config));
         *segment.aborted.write() = Aborted::none();
         segment.set_compared(base, None);
@@ -196,7 +198,6 @@ impl Segment {
         base: Offset,
         config: SegmentConfig,
         pins: &Arc<Pins>,
-        now_ms: i64,
     ) -> Self {
         Segment {
             base,
@@ -212,6 +213,7 @@ impl Segment {
             compacted_len: None,
             lost_from: AtomicI64::new(-1),
             index_is_due: AtomicBool::new(false),
+            lacks_index: AtomicBool::new(false),
             aborted: RwLock::new(Aborted::InFile),
             aborted_is_due: AtomicBool::new(false),
             compared_from: AtomicI64::new(Offset::MAX),
@@ -228,7 +230,7 @@ impl Segment {
             ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
             pins: Arc::clone(pins),
-            created_ms: now_ms,
+            began_ms: AtomicI64::new(NOT_ASKED),
         }
     }
 
@@ -375,6 +377,15 @@ impl Segment {
         }
     }
 
+    /// Returns when the first batch was written, if this is known.
+    pub(crate) fn began_ms(&self) -> Option<i64> {
+        Some(self.began_ms.load(Ordering::Relaxed)).filter(|ms| *ms != NOT_ASKED)
+    }
+
+    pub(crate) fn set_began(&self, ms: i64) {
+        self.began_ms.store(ms, Ordering::Relaxed);
+    }
+
     /// Counts written batches: adds them to the indexes, then raises the written length. Returns how full the
     /// indexes are.
     pub(crate) fn publish<'h>(
@@ -412,6 +423,17 @@ impl Segment {
 
     pub(crate) fn modified_ms(&self) -> Result<i64> {
         self.file(Open::Read)?.modified_ms()
+    }
+
+    /// Cuts off bytes that are no records. The time of the file stays, because it stands for that of the last record.
+    pub(crate) fn cut_keeping_time(&self, cut: impl FnOnce(&dyn File) -> Result<()>) -> Result<()> {
+        let modified_ms = self.file(Open::Write)?.modified_ms()?;
+        cut(self.file(Open::Write)?.as_ref())?;
+        // On Windows, writes through a handle no longer change the time once it was set through that handle. If this
+        // fails, records are only kept longer.
+        let _ =
+            self.storage.open(&self.path(), Open::Write).and_then(|file| file.set_modified_ms(modified_ms));
+        Ok(())
     }
 
     /// Makes everything durable that was written before the call: first the name, then the content.

@@ -130,7 +130,7 @@ impl Segment {
     pub(crate) fn cut_zeros(&self) -> Result<()> {
         let written = self.written();
         if self.ahead.file_end.load(Ordering::Relaxed) > written {
-            self.cut_file(self.file(Open::Write)?.as_ref(), written)?;
+            self.cut_keeping_time(|file| self.cut_file(file, written))?;
         }
         Ok(())
     }

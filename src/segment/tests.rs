@@ -45,7 +45,7 @@ impl Bench {
             segment_index_bytes: 1 << 20,
             maps: true,
         };
-        let segment = Segment::create(&storage, &dir, base, config, &Arc::default(), 0).unwrap();
+        let segment = Segment::create(&storage, &dir, base, config, &Arc::default()).unwrap();
         Bench { storage, dir, config, segment, _home: home }
     }
 
@@ -64,7 +64,7 @@ impl Bench {
     /// Returns the sealed segment as it is after the log was opened again.
     fn reopened(&self) -> Segment {
         let segment =
-            Segment::existing(&self.storage, &self.dir, self.segment.base(), self.config, &Arc::default(), 0);
+            Segment::existing(&self.storage, &self.dir, self.segment.base(), self.config, &Arc::default());
         segment.set_end(self.segment.written());
         segment.seal();
         segment
@@ -164,7 +164,7 @@ fn an_index_with_zeros_at_its_end_keeps_its_entries() {
             for name in ["00000000000000000000.index", "00000000000000000000.timeindex"] {
                 bench.storage.open(&bench.dir.join(name), Open::Write).unwrap().set_len(index_bytes).unwrap();
             }
-            let segment = Segment::existing(&bench.storage, &bench.dir, 0, bench.config, &Arc::default(), 0);
+            let segment = Segment::existing(&bench.storage, &bench.dir, 0, bench.config, &Arc::default());
             let (_, next) = segment.resume_index(Offset::MAX, bench.segment.written(), true, false).unwrap();
             assert_eq!(next, if entries == 0 { 0 } else { 4 });
             segment.with_index(|offsets, _| assert_eq!(offsets.len(), entries * 8)).unwrap();

@@ -9,7 +9,7 @@
 
 use super::dirs::{list_root, partition_dirs};
 use super::{RecoveryReport, StoreInner, open};
-use crate::error::Result;
+use crate::error::{Result, each};
 use crate::log::checkpoint::is_unfinished;
 use crate::sync::{Arc, Ordering};
 use crate::topic::catalog::{Catalog, TopicState};
@@ -52,6 +52,17 @@ impl StoreInner {
         drop(catalog);
         gone.iter().for_each(|topic| topic.delete());
         Ok(())
+    }
+
+    /// Closes the files that the writer has deleted, so that their space is freed although nobody reads here.
+    pub(super) fn release_deleted_files(&self) {
+        let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
+        let released =
+            each(logs.map(|(_, log)| log.follower().map_or(Ok(()), |follower| follower.release_deleted())));
+        if released.is_err() {
+            // A topic may be deleted. The next reader gets other errors itself.
+            let _ = self.follow_topics(None);
+        }
     }
 
     /// Returns true if there are the same directories as before, so that a store with many partitions does not

@@ -34,6 +34,7 @@ mod verify;
 use std::any::Any;
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use crate::config::{ConsumerConfig, ProducerConfig};
 use crate::consumer::Consumer;
@@ -49,9 +50,9 @@ use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
 use crate::txn::{Coordinator, Ended};
-use maintenance::Scheduler;
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
+use maintenance::{CLOSING_TIME, Scheduler};
 use offset_files::OffsetFiles;
 
 pub(crate) use archivers::{ArchivedStore, StoreArchiver};
@@ -145,7 +146,7 @@ struct StoreInner {
     archivers: archivers::Archivers,
     report: RecoveryReport,
     /// On the monotonic clock.
-    opened_at: std::time::Duration,
+    opened_at: Duration,
     #[cfg(feature = "metrics")]
     exporter: metrics_export::MetricsExporter,
     closed: AtomicBool,
@@ -249,7 +250,7 @@ impl Store {
             keyring: options.keyring.clone(),
             mode,
             threads,
-            dirty_max: options.open_files() / 2,
+            max_open_files: options.open_files(),
             producer_names: Arc::default(),
             producer_id_expiration_ms: options.producer_id_expiration_ms,
             index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
@@ -296,7 +297,9 @@ impl Store {
             // On a full disk the store opens nevertheless. The files are written again later.
             let _ = shared.offset_files.write();
         }
-        let threads = match own_threads && !read_only {
+        let threads = match own_threads {
+            // A reader also works where no thread can be started.
+            true if read_only => Threads::start(&shared, 1).ok(),
             true => Some(Threads::start(&shared, options.flush_threads)?),
             false => None,
         };
@@ -405,6 +408,9 @@ impl Store {
     /// Commits everything and closes the store for all handles. Their calls then return
     /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
     ///
+    /// With [`Maintenance::Threads`], this first spends up to a second on retention and compaction that are due. The
+    /// next run continues them.
+    ///
     /// # Errors
     /// Returns the first error, which tells what may not have reached the disk. The rest is closed
     /// nevertheless. If only the last round of an archiver has failed, it returns the error of that round. Later calls
@@ -475,10 +481,13 @@ impl OwnedResources {
             std::mem::forget((self.threads, Arc::clone(shared)));
             return Err(error);
         }
-        if let Some(threads) = self.threads {
-            threads.stop(shared);
-        }
-        let result = shared.close();
+        // A program without threads decides itself when records are deleted.
+        let clean_until = self.threads.map(|threads| {
+            let end = Instant::now() + CLOSING_TIME;
+            threads.stop(shared, end);
+            end
+        });
+        let result = shared.close(clean_until);
         #[cfg(feature = "metrics")]
         shared.exporter.export(shared);
         drop(self.lock);
@@ -500,7 +509,7 @@ impl StoreInner {
         self.producers.lock().all()
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self, clean_until: Option<Instant>) -> Result<()> {
         if let Some(watcher) = self.env.watcher() {
             watcher.stop();
             let archived = self.archivers.stop();
@@ -511,6 +520,9 @@ impl StoreInner {
             producer.shut();
         }
         let archived = self.archivers.stop();
+        if let Some(end) = clean_until {
+            self.scheduler.clean_until(&self.env, end);
+        }
         let closed = self.close_partitions(settled);
         let unreported = self.env.producers.unreported.lock().take();
         closed.and(unreported.map_or(Ok(()), Err)).and(archived)

@@ -164,11 +164,11 @@ impl StoreOptions {
         self
     }
 
-    /// `log.retention.check.interval.ms`: how often the store looks for segments to delete. At least 1 (0
-    /// counts as 1). Default 300,000. The first check runs after this time or after 30 seconds, whichever is
-    /// shorter.
+    /// `log.retention.check.interval.ms`: makes the store delete segments only once in this time. At least 1 (0 counts
+    /// as 1). The first deletion comes after this time, after 30 seconds, or when the store is closed.
     ///
-    /// If this is not set, a partition with a limit in bytes is also checked whenever it closes a segment.
+    /// If this is not set, a segment is deleted when it is due, and each partition is checked at least every five
+    /// minutes.
     #[doc(alias = "log.retention.check.interval.ms")]
     #[must_use]
     pub fn retention_check_interval_ms(mut self, ms: u64) -> Self {

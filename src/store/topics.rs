@@ -371,6 +371,7 @@ impl StoreInner {
         topic.set_config(config);
         let hint = OpenHints { contiguous: old.state != TopicState::Foreign, ..NEW };
         topic.add(partitions.map(|_| Some(hint.clone())).collect());
+        topic.request_check();
         Ok(())
     }
 

@@ -89,7 +89,9 @@ pub(crate) enum Rank {
     SegmentMap,
     /// The queues of a producer with batches that wait for `linger.ms`: `producer::lingering`.
     Lingering,
-    /// What retention does next: `store::maintenance::retention`.
+    /// When partitions are checked next: `store::maintenance::checks`.
+    Deadlines,
+    /// Whether a thread deletes segments: `store::maintenance::retention`.
     Cleaner,
     /// The steps in which a file that is in use is replaced: `storage::tolerant`.
     Replacing,

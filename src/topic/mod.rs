@@ -172,6 +172,13 @@ impl TopicInner {
         self.env.flush.timer.wake();
     }
 
+    /// Has the store find out what is due in the partitions, because they are new or have new settings.
+    pub(crate) fn request_check(&self) {
+        if !self.env.is_read_only() {
+            self.env.cleaner.request_topic_check(self.name.as_str(), self.env.clock.monotonic());
+        }
+    }
+
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
     pub(crate) fn sync_all(&self) -> Result<()> {
         // The caller may hold a lock. So notifications are collected, and sent by the caller's thread when

@@ -101,6 +101,7 @@ impl Topics {
             self.table_indexes.lock().free.push_back(before.place.load(Ordering::Relaxed));
         }
         self.version.fetch_add(1, Ordering::SeqCst);
+        topic.request_check();
     }
 
     /// Returns a number that changes whenever topics or partitions are created or deleted.

@@ -19,6 +19,7 @@ mod broker;
 mod cases;
 mod catalog;
 mod checkpoint_cut;
+mod cleaning;
 mod codecs;
 mod compaction;
 mod consumer;

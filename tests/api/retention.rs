@@ -413,7 +413,8 @@ fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.clock.jump(400 * DAY);
     bench.advance(DAY + 1);
-    assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
+    // The jump has closed a segment.
+    assert_eq!(bench.store.run_retention_now().unwrap().segments, 4);
 }
 
 // ───────── when retention runs

@@ -46,6 +46,27 @@ fn topics_are_created_changed_and_deleted() {
 }
 
 #[test]
+fn of_the_commands_that_change_a_store_only_those_that_write_records_apply_retention() {
+    let shell = Shell::new();
+    let clock = logstead::ManualClock::new(1_000_000_000_000);
+    let store = crate::common::manual(&clock).open(shell.store()).unwrap();
+    store.create_topic("old", logstead::TopicConfig::default()).unwrap();
+    store.producer().unwrap().send(Record::to("old").value("v")).unwrap().wait().unwrap();
+    store.close().unwrap();
+    let segment =
+        std::fs::File::options().write(true).open(shell.store().join("old-0/00000000000000000000.log"));
+    segment.unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    shell.good(&["create", "new"]);
+    shell.good(&["alter", "old", "retention.ms=1000"]);
+    shell.good(&["delete", "new"]);
+    assert_eq!(shell.good(&["read", "old", "--format", "raw"]), "v\n");
+    let input = shell.store().with_file_name("input.txt");
+    std::fs::write(&input, "line\n").unwrap();
+    shell.good(&["write", "new", "--create", input.to_str().unwrap()]);
+    assert_eq!(shell.good(&["read", "old", "--format", "raw"]), "");
+}
+
+#[test]
 fn a_group_is_moved_only_when_it_is_said() {
     let shell = orders();
     let store = Store::open(shell.store()).unwrap();

@@ -6,11 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use logstead::{ManualClock, Store, TopicConfig};
+use logstead::{Clock, ManualClock, Record, Store, TopicConfig};
 use serde_json::{Value, json};
 
-use crate::common::{copy_dir, seed};
+use crate::common::{Random, copy_dir, manual, seed};
 use crate::support::oracle::Oracle;
 
 const CHECKPOINTS: [&str; 4] = [
@@ -210,6 +211,71 @@ fn compaction_keeps_the_same_records_as_kafkas_cleaner() {
     let Some(oracle) = Oracle::find() else { return };
     let home = tempfile::tempdir().unwrap();
     compare(&oracle, &random(&oracle, 20, home.path()), home.path());
+}
+
+/// Appends records and tombstones of a few keys: without a transaction, or in one that commits or aborts.
+fn write_round(store: &Store, random: &mut Random) {
+    let producer = store.producer().unwrap();
+    for _ in 0..40 {
+        let transaction = (!random.one_in(3)).then(|| producer.begin().unwrap());
+        for _ in 0..=random.below(3) {
+            let (key, value) = (random.below(12).to_string(), random.next().to_string());
+            let record = Record::to("t").key(&key);
+            let record = if random.one_in(4) { record } else { record.value(&value) };
+            transaction
+                .as_ref()
+                .map_or_else(|| producer.send(record), |txn| txn.send(record))
+                .unwrap()
+                .wait()
+                .unwrap();
+        }
+        match transaction {
+            Some(transaction) if random.one_in(3) => transaction.abort().unwrap(),
+            Some(transaction) => transaction.commit().unwrap(),
+            None => {}
+        }
+    }
+}
+
+#[test]
+fn both_cleaners_agree_in_each_of_several_rounds_of_appends_aborts_and_compactions() {
+    let Some(oracle) = Oracle::find() else { return };
+    let (home, mut random) = (tempfile::tempdir().unwrap(), Random(seed()));
+    let (ours, clock) = (home.path().join("ours"), ManualClock::new(1_790_000_000_000));
+    let properties = [
+        ("cleanup.policy", "compact"),
+        ("min.cleanable.dirty.ratio", "0"),
+        ("segment.bytes", "2000"),
+        ("delete.retention.ms", "90000"),
+    ];
+    let config = TopicConfig::from_properties(properties).unwrap();
+    let of_kafka = BTreeMap::from([properties[0], properties[3]]);
+    for round in 0..5 {
+        let store = manual(&clock).open(&ours).unwrap();
+        store.open_topic("t", config.clone()).unwrap();
+        write_round(&store, &mut random);
+        store.close().unwrap();
+        let [source, theirs] = ["source", "theirs"].map(|name| home.path().join(format!("{name}-{round}")));
+        copy_dir(&ours, &source);
+        let settings = json!({ "now": clock.now_ms(), "topics": { "t": of_kafka } });
+        std::fs::write(source.with_extension("oracle.json"), settings.to_string()).unwrap();
+        oracle.ask(["compact"], &[source.clone(), theirs.clone()]);
+        let store = manual(&clock).open(&ours).unwrap();
+        store.maintain().unwrap();
+        store.close().unwrap();
+
+        let [before, our, their] = [source, ours.clone(), theirs].map(|dir| {
+            let mut lines = kept(&oracle.ask(["dump"], &[dir]), &BTreeMap::new());
+            // Which empty batches stay depends on the version of Kafka.
+            lines.retain(|line| line["partition"] == "t-0" && line["count"] != 0);
+            lines
+        });
+        let first = our.iter().zip(&their).find(|(our, their)| our != their);
+        assert_eq!((first, our.len()), (None, their.len()), "round {round}");
+        assert!(our.len() < before.len());
+        // The tombstones and markers of one round are removed two rounds later.
+        clock.advance(Duration::from_secs(60));
+    }
 }
 
 /// Of these directories, about 200 can be compared.

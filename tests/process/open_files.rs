@@ -1,11 +1,15 @@
-//! A store with more partitions than the process may have open files. The test runs in a process of its own,
-//! because the limit applies to the whole process.
+//! Stores with more partitions or segments than the process may have open files. Each test runs in a process of its
+//! own, because the limit applies to the whole process.
 #![cfg(target_os = "linux")]
 
-use logstead::{Acks, Durability, Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use std::time::{Duration, Instant};
+
+use logstead::{
+    Acks, CleanupPolicy, Durability, Maintenance, ManualClock, ProducerConfig, Record, Store, TopicConfig,
+};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::common::{cases, ran_alone};
+use crate::common::{cases, manual, ran_alone};
 
 const LIMIT: u64 = 200;
 const PARTITIONS: u32 = 500;
@@ -114,5 +118,90 @@ fn many_partitions_need_few_open_files() {
         assert!(open_files() - before <= 100, "{durability}: {}", open_files() - before);
         assert_eq!(partition.log_end_offset(), records);
         store.close().unwrap();
+    }
+}
+
+#[test]
+fn bursts_of_small_segments_are_written_compacted_and_deleted_within_the_limit_of_open_files() {
+    if ran_alone(bursts_of_small_segments_are_written_compacted_and_deleted_within_the_limit_of_open_files) {
+        return;
+    }
+    let (home, maximum) = (tempfile::tempdir().unwrap(), getrlimit(Resource::Nofile).maximum);
+    let before = open_files();
+    // A few descriptors are for locks and directories.
+    setrlimit(Resource::Nofile, Rlimit { current: Some(before as u64 + 32 + 8), maximum }).unwrap();
+    let store =
+        Store::options().max_open_files(32).maintenance(Maintenance::Manual).open(home.path()).unwrap();
+    let config = TopicConfig::default().partitions(2).durability(Durability::PageCache).segment_bytes(1_000);
+    let producer = store.producer().unwrap();
+    for name in ["deleted", "compacted"] {
+        store.create_topic(name, config.clone()).unwrap();
+        for number in 0..120 {
+            let record = Record::to(name).partition(number % 2).key("k").value(&[0; 800]);
+            producer.send(record).unwrap().wait().unwrap();
+            assert!(open_files() - before <= 32 + 4, "{} files", open_files() - before);
+        }
+    }
+    store.alter_topic("deleted", config.clone().retention_bytes(0)).unwrap();
+    assert_eq!(store.run_retention_now().unwrap().segments, 120);
+    store
+        .alter_topic("compacted", config.cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(1 << 20))
+        .unwrap();
+    assert_eq!(
+        store.compact_now("compacted").unwrap().iter().map(|report| report.records_after).sum::<u64>(),
+        2
+    );
+}
+
+#[test]
+fn an_idle_reader_closes_the_files_that_the_writer_has_deleted() {
+    if ran_alone(an_idle_reader_closes_the_files_that_the_writer_has_deleted) {
+        return;
+    }
+    let deleted_files = || {
+        let targets =
+            std::fs::read_dir("/proc/self/fd").unwrap().filter_map(|fd| fd.ok()?.path().read_link().ok());
+        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        let names = targets.map(|target| target.display().to_string()).chain(maps.lines().map(str::to_owned));
+        names.filter(|name| name.contains(".log") && name.ends_with("(deleted)")).count()
+    };
+    let (home, clock) = (tempfile::tempdir().unwrap(), ManualClock::new(1_790_000_000_000));
+    let writer = manual(&clock).open(home.path()).unwrap();
+    let config = TopicConfig::keep_all().segment_bytes(1_000);
+    let mut readers = Vec::new();
+    for name in ["cut", "compacted", "dropped"] {
+        let policy = if name == "compacted" { CleanupPolicy::COMPACT } else { CleanupPolicy::DELETE };
+        let partition =
+            writer.create_topic(name, config.clone().cleanup_policy(policy)).unwrap().partition(0).unwrap();
+        (0..4).for_each(|_| {
+            drop(partition.append([Record::to(name).key("k").value(&[0; 800])], None, Acks::All).unwrap())
+        });
+        let options = if name == "cut" { Store::options() } else { manual(&clock) };
+        let reader = options.open_read_only(home.path()).unwrap();
+        assert_eq!(
+            reader
+                .topic(name)
+                .unwrap()
+                .partition(0)
+                .unwrap()
+                .scan(0)
+                .map(|read| read.unwrap().len())
+                .sum::<usize>(),
+            4
+        );
+        readers.push(reader);
+    }
+    writer.compact_now("compacted").unwrap();
+    writer.delete_topic("dropped").unwrap();
+    assert!(deleted_files() >= 8);
+    clock.advance(Duration::from_secs(5));
+    readers[1..].iter().for_each(|reader| _ = reader.maintain().unwrap());
+    assert_eq!(deleted_files(), 0);
+    // The first reader has a background thread for this.
+    writer.delete_records("cut", 0, 3).unwrap();
+    let began = Instant::now();
+    while deleted_files() > 0 {
+        assert!(began.elapsed() < Duration::from_secs(60), "the reader keeps deleted files open");
+        std::thread::yield_now();
     }
 }

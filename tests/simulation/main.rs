@@ -17,6 +17,7 @@ mod commands_crash;
 mod crash_states;
 mod damage;
 mod damage_unknown;
+mod deadline_model;
 mod events_crash;
 mod every_feature;
 mod exactly_once;

@@ -99,12 +99,16 @@ fn the_space_of_deleted_segments_is_freed_as_soon_as_no_reader_has_them() {
     read(&store, "t");
     let (full, held) = (used(&disk), [store.topic("t").unwrap().partition(0).unwrap().read(0, 1).unwrap()]);
     store.delete_records("t", 0, 6).unwrap();
-    let pinned = used(&disk);
+    // A scanner can hold a file for five attempts.
+    let used_after_checks = || {
+        (0..6).for_each(|_| _ = store.run_retention_now().unwrap());
+        used(&disk)
+    };
+    let pinned = used_after_checks();
     assert!(pinned < full - 1_200, "two segments are gone: {pinned} of {full} bytes");
     assert_eq!(offsets(&held), [0]);
     drop(held);
-    store.run_retention_now().unwrap();
-    assert!(used(&disk) < pinned - 600);
+    assert!(used_after_checks() < pinned - 600);
 }
 
 #[test]

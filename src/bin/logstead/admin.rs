@@ -35,7 +35,7 @@ pub(crate) struct Create {
 impl Create {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let config = with(&TopicConfig::default().partitions(self.partitions), &self.settings)?;
-        let store = common.options()?.open(&common.dir)?;
+        let store = common.open()?;
         store.create_topic(&self.topic, config)?;
         store.close()?;
         said(common.json, format!("created {}", self.topic), &json!({ "created": self.topic }))

@@ -126,7 +126,7 @@ impl FromKafka {
             _ => error.into(),
         })?;
         drop(broker);
-        let store = common.options()?.open(&common.dir)?;
+        let store = common.open()?;
         let copied = store.take_from_broker(&self.log_dir, &self.topic, TopicConfig::keep_all())?;
         store.close()?;
         told(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))

@@ -134,7 +134,12 @@ impl Common {
     /// an empty store.
     fn open_existing(&self) -> Result<Store, Failure> {
         drop(self.open_read_only()?);
-        Ok(self.options()?.open(&self.dir)?)
+        self.open()
+    }
+
+    /// Opens or creates the store, and applies neither retention nor compaction to it.
+    fn open(&self) -> Result<Store, Failure> {
+        Ok(self.options()?.maintenance(logstead::admin::Maintenance::Manual).open(&self.dir)?)
     }
 }
 

@@ -1,7 +1,7 @@
 //! The command `timers`, which lists the waiting timers, and cancels them.
 
+use logstead::Store;
 use logstead::timers::{Timer, Timers};
-use logstead::{Maintenance, Store};
 use serde_json::{Value, json};
 
 use crate::Common;
@@ -115,7 +115,7 @@ fn timer_json(timer: &Timer) -> Value {
 
 fn cancel(common: &Common, name: &str, id: &str) -> Done {
     // Without threads no timer fires.
-    let store = common.options()?.maintenance(Maintenance::Manual).open(&common.dir)?;
+    let store = common.open()?;
     let was_waiting = store.timers(name)?.cancel(id)?;
     store.close()?;
     if !was_waiting {

@@ -4,18 +4,16 @@
 //! The segments with these records are written again, and replace the old ones in the same way as after a compaction.
 //! So a crash leaves either the old or the new segments. All other records keep their offsets and their content.
 
-use std::collections::HashMap;
 #[cfg(feature = "encryption")]
 use std::ops::Range;
 
 use super::filter::{Change, Filter, FilterRules};
 use super::map::OffsetMap;
-use super::plan::{self, Cleanable, Limits};
+use super::pass::{CompactionPass, Stopped};
 #[cfg(feature = "encryption")]
 use super::source::BatchReader;
-use super::throttle::Throttle;
 use super::transactions::TransactionTracker;
-use super::{CompactOptions, CompactionPass, Compactor, Stopped};
+use super::{CompactOptions, Compactor};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
@@ -68,32 +66,19 @@ impl Compactor<'_> {
     fn change_once(&self, change: Change<'_>) -> Result<(), Stopped> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
-        let config = self.log.config();
-        let closed = self.closed(&config, true)?;
-        let limits =
-            Limits { segment_bytes: self.log.merged_bytes(&config), index_bytes: config.segment_index_bytes };
-        let groups = plan::groups(&closed.pieces, limits, closed.active_base);
+        let (config, now) = (self.log.config(), self.log.env.checked_now());
+        let closed = self.closed(&config, now, true)?;
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each()?;
         let options = CompactOptions { map_bytes: 0, bytes_per_second: None, wait: true, stop: &|| false };
-        let (now_ms, throttle) = (self.log.env.checked_now().now_ms, Throttle::new(None));
-        let mut pass = CompactionPass {
-            log: self.log,
-            options: &options,
-            config,
-            closed,
-            what: Cleanable::default(),
-            aborted: Vec::new(),
-            producers: HashMap::new(),
-            now_ms,
-            throttle,
-        };
+        let mut pass = CompactionPass::new(self.log, &options, config, closed, now.now_ms);
+        let groups = pass.groups(0..pass.closed.pieces.len(), pass.closed.active_base);
         let no_keys = OffsetMap::new(0, 0);
         let mut filter = Filter::new(FilterRules {
             map: &no_keys,
             change: Some(change),
             producers: &producers,
-            now_ms,
+            now_ms: now.now_ms,
             delete_retention_ms: 0,
             drops_commits: false,
             high_watermark: self.log.high_watermark(),
@@ -115,6 +100,8 @@ impl Compactor<'_> {
             let made = pass.rewrite_group(group.clone(), &mut filter, &mut walked, 0);
             // Nothing later replaces what was erased.
             made.and_then(|made| pass.exchange(group, made, 0)).inspect_err(|_| pass.discard(base))?;
+            // What is known about compactions holds for the new segment too.
+            self.log.compaction.known_progress().into_iter().for_each(|progress| pass.save(progress));
         }
         Ok(())
     }

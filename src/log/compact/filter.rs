@@ -165,7 +165,10 @@ impl<'r> Filter<'r> {
             true => Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms)),
             false => header.delete_horizon(),
         };
-        if let Some(horizon) = horizon.filter(|_| tombstone) {
+        // A later pass decides about the tombstones after the end of the map.
+        if let Some(horizon) =
+            horizon.filter(|_| tombstone && header.last_offset() <= self.rules.map.latest())
+        {
             self.first_horizon = self.first_horizon.min(horizon);
         }
         if kept == header.count.unsigned_abs() && !needs_horizon {

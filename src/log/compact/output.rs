@@ -34,8 +34,10 @@ pub(super) struct Output<'o> {
 }
 
 /// A segment that was written. `sum` is the CRC-32 of its `.log`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NewSegment {
+    /// The names of its files, without their suffix.
+    pub(super) files: Vec<String>,
     pub(super) bytes: u64,
     pub(super) sum: u32,
 }
@@ -107,13 +109,16 @@ impl<'o> Output<'o> {
         let indexes = self.index.end();
         put(name::offset_index(self.base), &indexes.offsets)?;
         put(name::time_index(self.base), &indexes.times)?;
+        let mut files =
+            [name::log, name::offset_index, name::time_index, name::digest].map(|of| of(self.base)).to_vec();
         if !aborted.is_empty() {
+            files.push(name::txn_index(self.base));
             put(name::txn_index(self.base), &txn_index::encoded(aborted))?;
         }
         self.digest.end(self.written)?;
         // Retention uses this time if records have no timestamps. It becomes durable with the content.
         self.file.set_modified_ms(modified_ms)?;
         self.file.sync_data()?;
-        Ok(NewSegment { bytes: self.written, sum: self.sum.finalize() })
+        Ok(NewSegment { files, bytes: self.written, sum: self.sum.finalize() })
     }
 }

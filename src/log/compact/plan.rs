@@ -3,8 +3,13 @@
 
 use std::ops::Range;
 
+use super::progress::{Paused, Progress};
 use crate::config::TopicConfig;
 use crate::types::Offset;
+
+/// Each pass rewrites the whole log. So tombstones are not removed one by one, but may be late by this part of
+/// `delete.retention.ms`.
+const TOMBSTONE_PARTS: u64 = 4;
 
 /// The sizes and times of a closed segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -13,16 +18,18 @@ pub(crate) struct SegmentInfo {
     pub(crate) bytes: u64,
     pub(crate) index_bytes: u64,
     pub(crate) time_index_bytes: u64,
-    /// The largest timestamp, or the time of the last write to the file. Only set if `min.compaction.lag.ms`
-    /// is.
+    /// The time of the newest record. Only set if `min.compaction.lag.ms` is.
     pub(crate) largest_timestamp: i64,
-    /// The timestamp of the first batch. Only set if `max.compaction.lag.ms` is.
+    /// The time of the first record. Only set if `max.compaction.lag.ms` is.
     pub(crate) first_timestamp: Option<i64>,
+    /// If retention deletes by age, only segments with the same value are merged. Otherwise old records would become as
+    /// young as the newest one with each pass. The value is a period of time, and whether timestamps have decided it.
+    pub(crate) generation: Option<(i64, bool)>,
 }
 
 /// The state of a log at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct CleanerView<'v> {
+pub(super) struct CleanerView<'v> {
     /// In the order of their bases, without the active one.
     pub(crate) closed: &'v [SegmentInfo],
     pub(crate) active_base: Offset,
@@ -31,6 +38,7 @@ pub(crate) struct CleanerView<'v> {
     /// Below this offset all records are committed and all transactions have ended.
     pub(crate) stable_end: Offset,
     pub(crate) cleaned_to: Option<Offset>,
+    pub(super) progress: Progress,
 }
 
 /// The part of a log that a compaction may work on.
@@ -42,8 +50,14 @@ pub(crate) struct Cleanable {
     pub(crate) first_uncleanable: Offset,
     pub(crate) clean_bytes: u64,
     pub(crate) cleanable_bytes: u64,
-    /// Whether some of it is older than `max.compaction.lag.ms` allows.
+    /// Whether a deadline has passed: that of `max.compaction.lag.ms`, or that of a tombstone.
     pub(crate) overdue: bool,
+    /// The next time at which more is due or can be compacted.
+    pub(crate) next_ms: Option<i64>,
+    /// Whether closed segments wait for a commit, or for the end of a transaction.
+    pub(crate) is_blocked: bool,
+    /// The interrupted pass, if it can be continued.
+    pub(super) paused: Option<Paused>,
     /// Whether the stored end of the last compaction is outside the log, and must be written again.
     pub(crate) reset: bool,
 }
@@ -58,7 +72,7 @@ impl Cleanable {
     /// Returns true if the topic's settings require a compaction now.
     pub(crate) fn is_due(&self, config: &TopicConfig) -> bool {
         // As in Kafka, a ratio that equals the limit is not enough.
-        self.ratio() > config.min_cleanable_dirty_ratio.0 || (self.overdue && self.cleanable_bytes > 0)
+        self.ratio() > config.min_cleanable_dirty_ratio.0 || self.overdue || self.paused.is_some()
     }
 }
 
@@ -68,9 +82,9 @@ fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
     closed.get(first..).unwrap_or_default()
 }
 
-pub(crate) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
+pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
     let known = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
-    let first_dirty = known.unwrap_or(view.log_start);
+    let first_dirty = known.map_or(view.log_start, |at| at.min(view.progress.cleaned_to).max(view.log_start));
     // If the offset is in the active segment, all closed ones were compacted.
     let dirty = if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
     let min_lag = i64::try_from(config.min_compaction_lag_ms).unwrap_or(i64::MAX);
@@ -91,12 +105,26 @@ pub(crate) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let cleanable = dirty.partition_point(|piece| piece.base < first_uncleanable.max(first_dirty));
     let max_lag = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
     let oldest = dirty.iter().filter_map(|piece| piece.first_timestamp).filter(|t| *t > 0).min();
+    let clean_bytes: u64 = sum(view.closed.get(..clean).unwrap_or_default());
+    let cleanable_bytes = sum(dirty.get(..cleanable).unwrap_or_default());
+    let lag_ends = oldest.map(|oldest| oldest.saturating_add(max_lag).saturating_add(1));
+    let tombstones_go =
+        view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
+    let is_old_enough = too_young.map(|piece| piece.largest_timestamp.saturating_add(min_lag));
+    let times = [lag_ends, Some(tombstones_go), is_old_enough].into_iter().flatten();
+    let continues = |paused: &Paused| {
+        (view.progress.cleaned_to..=paused.end).contains(&first_dirty) && paused.end <= first_uncleanable
+    };
     Cleanable {
         first_dirty,
         first_uncleanable,
-        clean_bytes: sum(view.closed.get(..clean).unwrap_or_default()),
-        cleanable_bytes: sum(dirty.get(..cleanable).unwrap_or_default()),
-        overdue: oldest.is_some_and(|oldest| oldest < now_ms.saturating_sub(max_lag)),
+        clean_bytes,
+        cleanable_bytes,
+        overdue: cleanable_bytes > 0 && lag_ends.is_some_and(|at| at <= now_ms)
+            || clean_bytes + cleanable_bytes > 0 && tombstones_go <= now_ms,
+        next_ms: times.filter(|at| *at > now_ms).min(),
+        is_blocked: view.stable_end < view.active_base,
+        paused: view.progress.paused.filter(continues),
         reset: view.cleaned_to.is_some() && known.is_none(),
     }
 }
@@ -105,6 +133,8 @@ pub(crate) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
 pub(crate) struct Limits {
     pub(crate) segment_bytes: u64,
     pub(crate) index_bytes: u64,
+    /// The files of all segments of a group are open while they are replaced.
+    pub(crate) segments: usize,
 }
 
 /// Returns which segments are merged: as many as fit into one segment and its indexes, with all offsets in
@@ -115,7 +145,7 @@ pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: 
     while let Some(first) = rest.next() {
         let Some(head) = closed.get(first) else { break };
         let (mut bytes, mut index, mut times) = (head.bytes, head.index_bytes, head.time_index_bytes);
-        let mut end = first + 1;
+        let (mut end, mut generation) = (first + 1, head.generation);
         while let Some(piece) = closed.get(end) {
             // An empty segment can always join. Otherwise one would remain for every 2^31 offsets.
             let last = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;
@@ -124,9 +154,12 @@ pub(crate) fn groups(closed: &[SegmentInfo], limits: Limits, first_uncleanable: 
                 || index + piece.index_bytes > limits.index_bytes
                 || times + piece.time_index_bytes > limits.index_bytes
                 || !reaches
+                || end - first >= limits.segments
+                || generation.zip(piece.generation).is_some_and(|(one, other)| one != other)
             {
                 break;
             }
+            generation = generation.or(piece.generation);
             bytes += piece.bytes;
             index += piece.index_bytes;
             times += piece.time_index_bytes;
@@ -159,6 +192,7 @@ mod tests {
             log_end: active_base + 5,
             stable_end: active_base + 5,
             cleaned_to: None,
+            progress: Progress::assumed(0, false),
         }
     }
 
@@ -238,11 +272,12 @@ mod tests {
 
     #[test]
     fn groups_respect_the_limits_of_bytes_indexes_and_offsets() {
-        let limits = Limits { segment_bytes: 250, index_bytes: 1_000 };
+        let limits = Limits { segment_bytes: 250, index_bytes: 1_000, segments: 100 };
         let closed = pieces(&[0, 10, 20, 30, 40]);
         assert_eq!(groups(&closed, limits, 50), [0..2, 2..4, 4..5]);
         let all = Limits { segment_bytes: 10_000, ..limits };
         assert_eq!(groups(&closed, all, 50), vec![0..5]);
+        assert_eq!(groups(&closed, Limits { segments: 3, ..all }, 50), [0..3, 3..5]);
 
         let mut full = closed.clone();
         full.iter_mut().for_each(|piece| piece.index_bytes = 400);

@@ -141,19 +141,61 @@ fn has_digest(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     }
 }
 
+/// The files of a directory that an exchange concerns. It keeps track of its own changes, so a compaction lists the
+/// directory once, however many exchanges it makes.
+pub(super) struct SwapFiles<'f> {
+    storage: &'f dyn Storage,
+    dir: &'f Path,
+    /// Old files that are named here may be missing.
+    names: BTreeSet<String>,
+}
+
+impl<'f> SwapFiles<'f> {
+    pub(super) fn new(storage: &'f dyn Storage, dir: &'f Path, names: BTreeSet<String>) -> Self {
+        SwapFiles { storage, dir, names }
+    }
+
+    fn listed(storage: &'f dyn Storage, dir: &'f Path) -> Result<Self> {
+        Ok(SwapFiles::new(storage, dir, listed(storage, dir)?))
+    }
+
+    fn ending(&self, suffix: &'static str, bases: Range<Offset>) -> Vec<String> {
+        ending(&self.names, suffix, bases).map(str::to_owned).collect()
+    }
+
+    fn rename(&mut self, from: &str, to: String) -> Result<()> {
+        self.names.remove(from);
+        self.storage.rename(&self.dir.join(from), &self.dir.join(&to))?;
+        self.names.insert(to);
+        Ok(())
+    }
+
+    fn remove_deleted(&mut self, bases: Range<Offset>) -> Result<()> {
+        for plain in self.ending(DELETED, bases) {
+            let name = plain + DELETED;
+            unless_missing(self.storage.remove_file(&self.dir.join(&name)))?;
+            self.names.remove(&name);
+        }
+        self.storage.sync_dir(self.dir)
+    }
+}
+
+fn unless_missing(result: Result<()>) -> Result<()> {
+    result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
+}
+
 /// Replaces the old segments by the new one of `swap`, whose files exist as `.cleaned` and are synced, and
 /// updates `cleaned`. After an error, the next open completes or reverts the exchange.
-pub(crate) fn exchange(
-    storage: &dyn Storage,
-    dir: &Path,
+pub(super) fn exchange(
+    mut files: SwapFiles<'_>,
     cleaned: &mut Cleaned,
     swap: Swap,
     needed_to: Offset,
 ) -> Result<(), Exchange> {
-    let begin = || {
+    let (storage, dir) = (files.storage, files.dir);
+    let mut begin = || {
         // What an earlier exchange has left must not be mistaken for the old segments of this one.
-        remove_deleted(storage, dir, swap.base..swap.end)?;
-        storage.sync_dir(dir)?;
+        files.remove_deleted(swap.base..swap.end)?;
         let new = dir.join(name::log(swap.base) + CLEANED);
         if !is_whole(storage, &new, swap)? {
             let why = "its content differs from what was written".to_owned();
@@ -175,12 +217,10 @@ pub(crate) fn exchange(
     }
     *cleaned = begun;
     let done = Cleaned { swap: None, ..begun };
-    roll_forward(storage, dir, swap, false)
-        .and_then(|()| done.write(storage, dir))
-        .map_err(Exchange::Begun)?;
+    roll_forward(&mut files, swap, false).and_then(|()| done.write(storage, dir)).map_err(Exchange::Begun)?;
     *cleaned = done;
     // The next open removes what is left.
-    let _ = remove_deleted(storage, dir, swap.base..swap.end);
+    let _ = files.remove_deleted(swap.base..swap.end);
     Ok(())
 }
 
@@ -194,7 +234,7 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
     swap.sum = sum_of(file.as_ref(), bytes)?.unwrap_or(0);
     let mut cleaned = Cleaned::read(storage, dir)?;
     let needed_to = cleaned.needed_to;
-    match exchange(storage, dir, &mut cleaned, swap, needed_to) {
+    match exchange(SwapFiles::listed(storage, dir)?, &mut cleaned, swap, needed_to) {
         Ok(()) => Ok(()),
         Err(Exchange::NotBegun(error) | Exchange::Begun(error)) => Err(error),
     }
@@ -254,33 +294,30 @@ fn ending<'n>(
 
 /// Completes an exchange, wherever it has stopped. If it is complete, nothing changes. `named` is true if the
 /// new `.log` may already have its regular name.
-fn roll_forward(storage: &dyn Storage, dir: &Path, swap: Swap, named: bool) -> Result<()> {
-    let (base, one) = (swap.base, swap.base..swap.base + 1);
-    let rename = |from: String, to: String| storage.rename(&dir.join(from), &dir.join(to));
-    let names = listed(storage, dir)?;
-    for plain in ending(&names, CLEANED, one.clone()) {
-        rename(format!("{plain}{CLEANED}"), format!("{plain}{SWAP}"))?;
+fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, named: bool) -> Result<()> {
+    let (storage, dir, base) = (files.storage, files.dir, swap.base);
+    for plain in files.ending(CLEANED, base..base + 1) {
+        files.rename(&format!("{plain}{CLEANED}"), plain + SWAP)?;
     }
     storage.sync_dir(dir)?;
-    let names = listed(storage, dir)?;
     let moving = name::log(base) + SWAP;
-    if names.contains(&moving) {
-        for old in ending(&names, "", base..swap.end) {
+    if files.names.contains(&moving) {
+        for old in files.ending("", base..swap.end) {
             // The snapshot of the producers at the base is still valid.
-            if SegmentFile::parse(old) != Some(SegmentFile::Snapshot(base)) {
-                rename(old.to_owned(), format!("{old}{DELETED}"))?;
+            if SegmentFile::parse(&old) != Some(SegmentFile::Snapshot(base)) {
+                unless_missing(files.rename(&old, format!("{old}{DELETED}")))?;
             }
         }
         storage.sync_dir(dir)?;
         // Until this rename, the next open and a broker take all files with regular names for old ones.
-        rename(moving, name::log(base))?;
+        files.rename(&moving, name::log(base))?;
         storage.sync_dir(dir)?;
     } else if !named {
         let why = "another program removed it while it was being renamed".to_owned();
         return Err(ErrorKind::BadFile { file: dir.join(moving), why }.into());
     }
-    for plain in ending(&names, SWAP, one).filter(|plain| *plain != name::log(base)) {
-        rename(format!("{plain}{SWAP}"), plain.to_owned())?;
+    for plain in files.ending(SWAP, base..base + 1) {
+        files.rename(&format!("{plain}{SWAP}"), plain)?;
     }
     storage.sync_dir(dir)
 }
@@ -311,13 +348,6 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     }
     storage.sync_dir(dir)?;
     Ok(true)
-}
-
-fn remove_deleted(storage: &dyn Storage, dir: &Path, bases: Range<Offset>) -> Result<()> {
-    for plain in ending(&listed(storage, dir)?, DELETED, bases) {
-        storage.remove_file(&dir.join(format!("{plain}{DELETED}")))?;
-    }
-    storage.sync_dir(dir)
 }
 
 /// Completes what a crash has interrupted, when a log is opened for writing. `ours` is true if only
@@ -353,7 +383,7 @@ pub(crate) fn settle(
                 };
         }
         if whole {
-            roll_forward(storage, dir, swap, true)?;
+            roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, true)?;
             events.push(RecoveryEvent::SwapFinished { file: log });
         } else if roll_back(storage, dir, swap)? {
             let why = "the compacted segment is damaged".to_owned();
@@ -438,7 +468,7 @@ fn settle_brokers(
             None => old_is_there || covers(storage, dir, &names, &[(base, base)])?,
         };
         if whole && !old_has_all {
-            roll_forward(storage, dir, Swap { base, end, bytes: 0, sum: 0 }, false)?;
+            roll_forward(&mut SwapFiles::listed(storage, dir)?, Swap { base, end, bytes: 0, sum: 0 }, false)?;
             if ours && cleaned.sparse_below < end {
                 cleaned.sparse_below = end;
                 cleaned.write(storage, dir)?;

@@ -18,12 +18,20 @@ pub(super) struct TransactionTracker {
     committed: HashSet<i64>,
     /// Aborted transactions whose markers remain.
     kept: Vec<AbortedTxn>,
+    /// If earlier batches of the log are skipped: the producers of which a marker was read. The first marker of a
+    /// producer may belong to a skipped batch, so it stays.
+    ended: Option<HashSet<i64>>,
 }
 
 impl TransactionTracker {
     pub(super) fn new(aborted: &[AbortedTxn]) -> TransactionTracker {
         let ahead = aborted.iter().map(|txn| ((txn.first_offset, txn.producer_id), *txn)).collect();
         TransactionTracker { ahead, ..TransactionTracker::default() }
+    }
+
+    /// For a pass that continues in the middle of the log.
+    pub(super) fn continuing(aborted: &[AbortedTxn]) -> TransactionTracker {
+        TransactionTracker { ended: Some(HashSet::new()), ..TransactionTracker::new(aborted) }
     }
 
     /// For a pass that removes neither transactions nor markers: `kept` has those whose markers it meets.
@@ -38,17 +46,19 @@ impl TransactionTracker {
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
+        let is_first =
+            marker.is_some() && self.ended.as_mut().is_some_and(|ended| ended.insert(header.producer_id));
         match marker {
             // This marker was already removed from its batch.
             None => true,
             Some(ControlType::Abort) => match self.aborted.remove(&header.producer_id) {
-                Some((txn, true)) => {
+                Some((txn, met)) if met || is_first => {
                     self.kept.push(txn);
                     false
                 }
                 _ => true,
             },
-            Some(ControlType::Commit) => !self.committed.remove(&header.producer_id),
+            Some(ControlType::Commit) => !self.committed.remove(&header.producer_id) && !is_first,
             Some(ControlType::Other(_)) => false,
         }
     }

@@ -1,10 +1,14 @@
-//! The work that logs pass to the thread that deletes, compacts and indexes.
+//! The work that logs pass to the tasks that delete, compact and index.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::log::Log;
 use crate::sync::{AtomicBool, Mutex, Ordering, Timer, Weak};
+
+/// How long after its last check a partition is checked again, if it has changed and is in no hurry: Kafka's
+/// `log.cleaner.backoff.ms`.
+pub(crate) const CHECK_PAUSE: Duration = Duration::from_secs(15);
 
 /// Work that can be requested. Requests for the same work count once.
 #[derive(Clone, Copy, Debug)]
@@ -13,8 +17,15 @@ pub(crate) enum CleanerWork {
     FreeSpace,
     /// There may be new work on indexes by keys and headers.
     Index,
-    /// A compacted log has closed a segment.
-    Compact,
+}
+
+/// The partitions whose deadlines may have changed.
+#[derive(Debug, Default)]
+pub(crate) struct CheckRequests {
+    /// Topics that are new or have new settings, with the time of that on the monotonic clock.
+    pub(crate) topics: BTreeMap<String, Duration>,
+    /// Partitions, with the time that may pass after their last check.
+    pub(crate) partitions: BTreeMap<(String, i32), Duration>,
 }
 
 /// Files of removed segments that will be deleted later.
@@ -32,17 +43,22 @@ pub(crate) struct PendingDelete {
 #[derive(Debug, Default)]
 pub(crate) struct CleanerQueue {
     /// By [`CleanerWork`].
-    requested: [AtomicBool; 3],
-    /// The partitions with a limit in bytes that have closed a segment since retention last checked them.
-    grown: Mutex<BTreeSet<(String, i32)>>,
+    requested: [AtomicBool; 2],
+    checks: Mutex<CheckRequests>,
     deletes: Mutex<Vec<PendingDelete>>,
-    pub(crate) wake: Timer,
+    /// Each kind of work has its own task, so that none waits for another.
+    pub(crate) wake_checks: Timer,
+    pub(crate) wake_compaction: Timer,
+    pub(crate) wake_indexing: Timer,
 }
 
 impl CleanerQueue {
     pub(crate) fn request(&self, work: CleanerWork) {
         if !self.requested[work as usize].swap(true, Ordering::SeqCst) {
-            self.wake.wake_always();
+            match work {
+                CleanerWork::FreeSpace => self.wake_checks.wake_always(),
+                CleanerWork::Index => self.wake_indexing.wake_always(),
+            }
         }
     }
 
@@ -55,24 +71,30 @@ impl CleanerQueue {
         self.requested[work as usize].swap(false, Ordering::SeqCst)
     }
 
-    /// Has retention check a partition that has closed a segment.
-    pub(crate) fn add_grown(&self, partition: (String, i32)) {
-        if self.grown.lock().insert(partition) {
-            self.wake.wake_always();
+    /// Has a partition checked when `pause` has passed since its last check, or earlier.
+    pub(crate) fn request_check(&self, partition: (String, i32), pause: Duration) {
+        let mut checks = self.checks.lock();
+        let known = checks.partitions.entry(partition).or_insert(Duration::MAX);
+        if pause < *known {
+            *known = pause;
+            drop(checks);
+            self.wake_checks.wake_always();
         }
     }
 
-    pub(crate) fn has_grown(&self) -> bool {
-        !self.grown.lock().is_empty()
+    /// Has all partitions of a topic checked that was added or changed at this time.
+    pub(crate) fn request_topic_check(&self, topic: &str, now: Duration) {
+        self.checks.lock().topics.insert(topic.to_owned(), now);
+        self.wake_checks.wake_always();
     }
 
-    pub(crate) fn take_grown(&self) -> BTreeSet<(String, i32)> {
-        std::mem::take(&mut *self.grown.lock())
+    pub(crate) fn take_checks(&self) -> CheckRequests {
+        std::mem::take(&mut *self.checks.lock())
     }
 
     pub(crate) fn add_delete(&self, files: PendingDelete) {
         self.deletes.lock().push(files);
-        self.wake.wake();
+        self.wake_checks.wake();
     }
 
     /// Removes the files that are due from the queue and returns them, or all of them if `all` is set.

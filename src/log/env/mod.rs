@@ -77,8 +77,8 @@ pub(crate) struct EnvOptions {
     pub(crate) mode: Mode,
     /// How many threads may sync, create or recover partitions together.
     pub(crate) threads: usize,
-    /// How many logs may have unsynced files.
-    pub(crate) dirty_max: usize,
+    /// The store's own limit of open files.
+    pub(crate) max_open_files: usize,
     pub(crate) producer_names: Arc<ProducerNames>,
     pub(crate) producer_id_expiration_ms: u64,
     pub(crate) index_memory: Arc<IndexMemory>,
@@ -89,7 +89,7 @@ pub(crate) struct EnvOptions {
 pub(crate) struct FlushScheduler {
     pub(super) rounds: SyncRounds,
     pub(crate) unsynced: UnsyncedLogs,
-    dirty_max: usize,
+    max_open_files: usize,
     /// Set if a recovery point has changed since the offset files were written.
     pub(crate) offset_files_due: AtomicBool,
     /// Wakes the thread that looks for work that is due.
@@ -109,7 +109,7 @@ pub(crate) struct ProducerRegistry {
 
 impl LogEnv {
     pub(crate) fn new(options: EnvOptions) -> LogEnv {
-        let EnvOptions { storage, clock, root, keyring, mode, dirty_max, index_memory, .. } = options;
+        let EnvOptions { storage, clock, root, keyring, mode, max_open_files, index_memory, .. } = options;
         let (names, expiration_ms) = (options.producer_names, options.producer_id_expiration_ms);
         let checked_clock = CheckedClock::default();
         LogEnv {
@@ -122,7 +122,7 @@ impl LogEnv {
             clock,
             checked_clock,
             pool: ThreadPool::new("logstead-io", options.threads),
-            flush: FlushScheduler { dirty_max, ..Default::default() },
+            flush: FlushScheduler { max_open_files, ..Default::default() },
             cleaner: CleanerQueue::default(),
             quota: Quota::default(),
             producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
@@ -142,7 +142,7 @@ impl LogEnv {
             keyring: self.keyring.clone(),
             mode: Mode::Reader { shows, watcher: None },
             threads: 1,
-            dirty_max: self.flush.dirty_max,
+            max_open_files: self.flush.max_open_files,
             producer_names: Arc::clone(&self.producers.names),
             producer_id_expiration_ms: self.producers.expiration_ms,
             index_memory: Arc::clone(&self.index_memory),
@@ -281,11 +281,15 @@ impl LogEnv {
         self.flush.rounds.sync(&self.pool, request, deadline)
     }
 
+    pub(super) fn max_open_files(&self) -> usize {
+        // Other stores of the process may have been opened since, and get a share of the descriptors.
+        self.flush.max_open_files.min(self.storage.max_open_files())
+    }
+
     /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay
     /// open. For threads that have appended; a leader must not call it.
     pub(crate) fn bound_dirty(&self) {
-        // Other stores of the process may have been opened since, and get a share of the descriptors.
-        let max = self.flush.dirty_max.min(self.storage.max_open_files() / 2);
+        let max = self.max_open_files() / 2;
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
         if callback::is_inside() {
             return;

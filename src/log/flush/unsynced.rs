@@ -4,6 +4,8 @@
 //! - A partition of a `Disk` topic never has more than [`TopicConfig::unsynced_window`] unsynced bytes.
 //!   Recovery relies on this. Bytes are counted while the tail is locked, before readers see them. Those that
 //!   a sync covers count until it has ended and `logstead-committed` is updated.
+//! - Unsynced files stay open. So a log has at most [`SEALED_MAX`] unsynced sealed segments, and those of a store use
+//!   at most a quarter of its descriptors.
 //! - A log with unsynced data is in the store's list, or the thread that wrote the data is about to add it.
 
 use std::collections::VecDeque;
@@ -30,14 +32,15 @@ pub(in crate::log) struct Unsynced {
     /// Sealed segments that are not known to be synced, oldest first, and their number.
     sealed: Mutex<Vec<Arc<Segment>>>,
     sealed_len: AtomicUsize,
-    /// The offsets of the segments that are being sealed, or whose sync after that has not ended.
-    unfinished: Mutex<Vec<Range<Offset>>>,
+    /// The offsets of the segments that are being sealed, or whose sync after that has not ended, each with a
+    /// clone of [`UnsyncedLogs::unfinished`].
+    unfinished: Mutex<Vec<(Range<Offset>, Arc<()>)>>,
     /// Whether the log is in the store's list.
     listed: AtomicBool,
 }
 
 /// How many sealed segments of a log may be unsynced. Each keeps a file descriptor open.
-const SEALED_MAX: usize = 16;
+const SEALED_MAX: usize = 32;
 
 /// A value of `since_ms`.
 const AT_ONCE: u64 = 1;
@@ -77,18 +80,18 @@ impl Unsynced {
     }
 
     /// Notes that the active segment, which has these offsets, is going to be sealed.
-    pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>) {
-        self.unfinished.lock().push(offsets);
+    pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) {
+        self.unfinished.lock().push((offsets, Arc::clone(&of_store.unfinished)));
     }
 
     /// Notes that this segment is finished, or was not sealed after all.
     pub(in crate::log) fn remove_unfinished(&self, segment: &Segment) {
-        self.unfinished.lock().retain(|offsets| offsets.start != segment.base());
+        self.unfinished.lock().retain(|(offsets, _)| offsets.start != segment.base());
     }
 
     /// Returns true if a segment ends at this offset, and its length or its indexes may not be durable.
     pub(in crate::log) fn is_unfinished(&self, end: Offset) -> bool {
-        self.unfinished.lock().iter().any(|offsets| offsets.end == end)
+        self.unfinished.lock().iter().any(|(offsets, _)| offsets.end == end)
     }
 
     /// Begins a sync. Returns the result of `look` and the sealed segments that the sync must cover. Only the
@@ -147,6 +150,15 @@ impl Log {
     fn has_unsynced(&self) -> bool {
         self.failure().is_none()
             && (self.recovery_point() < self.log_end() || self.flush.unsynced.sealed_len() > 0)
+    }
+
+    /// Returns true if another unsynced segment would keep too many files open.
+    pub(in crate::log) fn must_sync_before_roll(&self) -> bool {
+        let of_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
+        let are_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX
+            || of_store >= self.env.max_open_files() / 4 && self.has_unsynced();
+        // An append from inside a delivery hook must not wait for a sync. The next append does it.
+        are_too_many && !callback::is_inside()
     }
 
     /// Makes sure that a maintenance thread syncs the log in time: after `flush.ms` in a `Disk` topic, and at
@@ -212,11 +224,8 @@ impl Log {
     /// maintenance threads sync what [`Log::bound_unsynced`] would sync. This waits only if too many files would stay
     /// open otherwise.
     pub(crate) fn ask_to_bound_unsynced(self: &Arc<Self>) -> Result<()> {
-        let sealed = self.flush.unsynced.sealed_len();
-        if sealed > 2 * SEALED_MAX {
-            return self.bound_unsynced();
-        }
-        if sealed > SEALED_MAX || self.flush.unsynced.bytes() > self.settings.flush_bytes() {
+        let unsynced = &self.flush.unsynced;
+        if unsynced.sealed_len() > SEALED_MAX / 2 || unsynced.bytes() > self.settings.flush_bytes() {
             self.ask_for_sync();
         }
         self.env.bound_dirty();
@@ -227,13 +236,8 @@ impl Log {
     /// that does. The leader of a sync must not call this.
     pub(crate) fn bound_unsynced(self: &Arc<Self>) -> Result<()> {
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
-        if !callback::is_inside() {
-            if self.flush.unsynced.bytes() > self.settings.flush_bytes() {
-                self.wait_committed(self.log_end(), None)?;
-            }
-            if self.flush.unsynced.sealed_len() > SEALED_MAX {
-                self.sync_all()?;
-            }
+        if !callback::is_inside() && self.flush.unsynced.bytes() > self.settings.flush_bytes() {
+            self.wait_committed(self.log_end(), None)?;
         }
         self.env.bound_dirty();
         Ok(())
@@ -245,12 +249,14 @@ impl Log {
 pub(crate) struct UnsyncedLogs {
     logs: Mutex<VecDeque<Arc<Log>>>,
     len: AtomicUsize,
+    /// Its clones count the sealed segments of all logs whose sync has not ended.
+    unfinished: Arc<()>,
 }
 
 impl Default for UnsyncedLogs {
     fn default() -> Self {
         let logs = Mutex::ranked(Rank::UnsyncedLogs, VecDeque::new());
-        UnsyncedLogs { logs, len: AtomicUsize::new(0) }
+        UnsyncedLogs { logs, len: AtomicUsize::new(0), unfinished: Arc::default() }
     }
 }
 

@@ -186,6 +186,16 @@ impl<'l> Follower<'l> {
         looked
     }
 
+    /// Takes over the writer's changes if it has deleted or replaced a file that is open here. Otherwise nothing is
+    /// read.
+    pub(crate) fn release_deleted(&self) -> Result<()> {
+        let has_lost_name = |segment: &Arc<Segment>| segment.check_name().is_err();
+        match self.log.segments.all().iter().any(has_lost_name) {
+            true => self.refresh_within(Duration::ZERO),
+            false => Ok(()),
+        }
+    }
+
     /// Returns true if there are records after the known end but no committed end, although these settings
     /// require one. The settings may have changed.
     pub(crate) fn lacks_committed_end(&self) -> bool {

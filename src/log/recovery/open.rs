@@ -250,9 +250,8 @@ impl<'c> Opening<'c> {
             }
             if next_base == Some(next_offset) && walked.end < len && !self.env.is_read_only() {
                 // A crash came before the zeros ahead of the data were durably cut.
-                let file = segment.file(Open::Write)?;
-                file.set_len(walked.end)?;
-                file.sync_data()?;
+                segment.cut_keeping_time(|file| file.set_len(walked.end))?;
+                segment.file(Open::Write)?.sync_data()?;
             }
             let is_last = i == last || walked.cut;
             if walked.cut {
@@ -368,7 +367,7 @@ impl<'c> Opening<'c> {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
                 // Zeros that were written ahead of the data.
-                file.set_len(active.written())?;
+                active.cut_keeping_time(|file| file.set_len(active.written()))?;
             }
             if !self.hints.clean {
                 // What becomes available to readers must not be lost by a second crash.
@@ -389,7 +388,6 @@ impl<'c> Opening<'c> {
             base,
             SegmentConfig { contiguous, ..config },
             &self.pins,
-            self.env.clock.now_ms(),
         );
         let stand_in = self.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
@@ -421,8 +419,7 @@ impl<'c> Opening<'c> {
             return Ok((vec![segment], base));
         }
         let config = self.segment_config();
-        let now = self.env.clock.now_ms();
-        let segment = Segment::create(&self.env.storage, &self.dir, base, config, &self.pins, now)?;
+        let segment = Segment::create(&self.env.storage, &self.dir, base, config, &self.pins)?;
         segment.sync()?;
         Ok((vec![Arc::new(segment)], base))
     }

@@ -201,9 +201,8 @@ impl Opening<'_> {
             true => Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?),
             false => None,
         };
-        let file = segment.file(Open::Write)?;
-        file.set_len(position)?;
-        file.sync_data()?;
+        segment.cut_keeping_time(|file| file.set_len(position))?;
+        segment.file(Open::Write)?.sync_data()?;
         self.events.push(RecoveryEvent::TailCut {
             file: segment.path(),
             position,

@@ -16,20 +16,26 @@ use std::time::Duration;
 
 use crate::error::{ErrorKind, Result, each};
 use crate::log::Log;
+use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::recovery::start::{below, epochs_from, write_start};
-use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView, Stamp, stamp};
+use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView};
 use crate::log::sizes::WORTH_CLOSING;
-use crate::metrics::event;
+use crate::metrics::{event, span};
+use crate::segment::Segment;
 use crate::segment::name::{self, DELETED_SUFFIX};
-use crate::segment::{Fault, Segment};
 use crate::storage::replace;
 use crate::sync::{Arc, Ordering, callback};
+use crate::time::CheckedTime;
 use crate::types::{Durability, Offset};
 
 /// How long to wait before trying again to remove a file.
 const RETRY: Duration = Duration::from_secs(30);
+
+/// Records can be too old when they arrive. The store's own checks keep them for this long, or for `retention.ms` if
+/// that is shorter. So consumers see them, and a program that has imported them can still change the setting.
+const NEW_RECORDS_MS: u64 = 30_000;
 
 /// A planned move of the log's start. Segments completely below it will be removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +57,16 @@ pub(crate) struct RetentionInput {
     pub(crate) rules: RetentionRules,
     pub(crate) segments: Vec<Arc<Segment>>,
     pub(crate) views: Vec<SegmentView>,
+    now: CheckedTime,
+    /// Whether [`NEW_RECORDS_MS`] applies.
+    keeps_new: bool,
+}
+
+impl RetentionInput {
+    /// For a check that neither the program nor a lack of space has caused.
+    pub(crate) fn keeping_new(self) -> Self {
+        RetentionInput { keeps_new: true, ..self }
+    }
 }
 
 /// Deletes the oldest records of a log.
@@ -63,7 +79,7 @@ impl<'l> Retention<'l> {
         Retention { log }
     }
 
-    pub(crate) fn input(&self, now_ms: i64, held: Option<Held>) -> RetentionInput {
+    pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
         // Read in this order, so that the committed end is not beyond the log's end.
         let committed = (self.log.log_start(), self.log.high_watermark());
         let segments = self.log.segments.all();
@@ -77,34 +93,32 @@ impl<'l> Retention<'l> {
         RetentionInput {
             views,
             segments,
-            rules: RetentionRules::new(&self.log.config(), committed, now_ms, held),
+            rules: RetentionRules::new(&self.log.config(), committed, now.now_ms, held),
+            now,
+            keeps_new: false,
         }
     }
 
     /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
     pub(crate) fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
-        retention::decide(&input.rules, &input.views, all, |i| match input.segments.get(i) {
-            Some(segment) => self.stamp(segment, input.rules.now_ms),
-            None => Err(ErrorKind::Closed.into()),
+        let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
+        retention::decide(&input.rules, &input.views, all, |i| {
+            let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
+            let (stamp, now_ms) = (ages.youngest(segment)?, input.now.now_ms);
+            let is_too_old = |ms: &u64| input.keeps_new && stamp.ms.saturating_add_unsigned(*ms) < now_ms;
+            let Some(ms) = input.rules.retention_ms.filter(is_too_old) else { return Ok(stamp) };
+            let written_ms = Some(segment.modified_ms()?).filter(|ms| *ms <= now_ms.saturating_add(1_000));
+            let kept = written_ms.map(|at| at.saturating_sub_unsigned(ms.saturating_sub(NEW_RECORDS_MS)));
+            Ok(Stamp { ms: kept.map_or(stamp.ms, |kept| kept.max(stamp.ms)), ..stamp })
         })
     }
 
-    fn stamp(&self, segment: &Segment, now_ms: i64) -> Result<Stamp> {
-        let youngest = match segment.youngest() {
-            Ok(youngest) => Some(youngest).filter(|_| !segment.is_damaged()),
-            // The timestamps of an unreadable segment are not known.
-            Err(Fault::Bytes { .. }) => None,
-            Err(Fault::Disk(error)) => return Err(error),
-        };
-        stamp(youngest, || segment.modified_ms(), self.log.env.opened_ms, now_ms)
-    }
-
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
-    pub(crate) fn plan(&self, now_ms: i64, held: Option<Held>) -> Result<Option<LogStartMove>> {
+    pub(crate) fn plan(&self, input: &RetentionInput) -> Result<Option<LogStartMove>> {
         self.log.check_writable()?;
-        let input = self.input(now_ms, held);
+        span!("retain", topic = %self.log.topic, partition = self.log.partition);
         let segments_to_remove =
-            self.decide(&input, false)?.iter().take_while(|decisions| decisions.fate.goes()).count();
+            self.decide(input, false)?.iter().take_while(|decisions| decisions.fate.goes()).count();
         let to = match (input.views.get(segments_to_remove), input.views.last()) {
             _ if segments_to_remove == 0 => return Ok(None),
             (Some(stays), _) => stays.base,
@@ -265,22 +279,21 @@ impl<'l> Retention<'l> {
             return (RemovedSegments::default(), Ok(()));
         }
         self.log.segments.remove(&segments_to_remove);
-        // Opens the files, even if their names are removed at once: the space of a large file is freed when
-        // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
-        // readers get the error that the log starts later.
-        segments_to_remove.iter().for_each(|segment| drop(segment.hold_files()));
-        let delay = Duration::from_millis(self.log.config().retention.file_delete_delay_ms);
-        let removed = each(
-            segments_to_remove.iter().map(|gone| self.remove_segment(gone.base(), gone.written(), delay)),
-        );
-        let synced = self.log.env.storage.sync_dir(&self.log.dir);
         let gone = RemovedSegments {
             segments: segments_to_remove.len() as u64,
             bytes: segments_to_remove.iter().map(|segment| segment.written()).sum(),
         };
+        let delay = Duration::from_millis(self.log.config().retention.file_delete_delay_ms);
+        // Each segment is dropped before the next one is opened. This closes its files, unless readers have them.
+        let removed = each(segments_to_remove.into_iter().map(|segment| {
+            // Opens the files, even if their names are removed at once: the space of a large file is freed when
+            // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
+            // readers get the error that the log starts later.
+            drop(segment.hold_files());
+            self.remove_segment(segment.base(), segment.written(), delay)
+        }));
+        let synced = self.log.env.storage.sync_dir(&self.log.dir);
         self.log.counters.deleted.add(0, gone.bytes);
-        // This drops the maps of the segments, unless readers have them.
-        drop(segments_to_remove);
         self.log.env.storage.empty_trash();
         (gone, removed.and(synced))
     }

@@ -13,7 +13,7 @@ use std::fmt;
 
 use crate::config::{Hold, TopicConfig};
 use crate::error::Result;
-use crate::limits::FUTURE_MS;
+use crate::log::age::Stamp;
 use crate::types::Offset;
 
 /// Knows how far groups have read. A topic's holds ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for))
@@ -43,57 +43,6 @@ pub(crate) struct SegmentView {
     /// The base of the next segment, or the log's end.
     pub(crate) end: Offset,
     pub(crate) bytes: u64,
-}
-
-/// What determines the age of a segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum AgeBasis {
-    /// The largest timestamp of its records.
-    Records,
-    /// The time of the last write to its file, because no record has a timestamp.
-    File,
-    /// The time of the last write to its file, because a timestamp is more than an hour in the future.
-    FileSinceFuture {
-        /// That timestamp, in milliseconds since 1970.
-        claimed_ms: i64,
-    },
-    /// The time of the last write to its file, because it is damaged and not all timestamps are known.
-    FileSinceDamaged,
-    /// The time when the store was opened, because both the records and the file claim to be from the future.
-    Opened,
-}
-
-/// The time that determines a segment's age, in milliseconds since 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
-    pub(crate) ms: i64,
-    pub(crate) by: AgeBasis,
-}
-
-/// Returns the time that determines a segment's age. As in Kafka, this is the largest timestamp, or else the
-/// file's time, except if these are in the future.
-///
-/// `youngest` is the largest timestamp of all records, or -1 if no record has one. It is `None` if it is not
-/// known.
-pub(crate) fn stamp(
-    youngest: impl Into<Option<i64>>,
-    modified_ms: impl FnOnce() -> Result<i64>,
-    opened_ms: i64,
-    now_ms: i64,
-) -> Result<Stamp> {
-    let youngest = youngest.into();
-    let sane = |ms: i64| ms <= now_ms.saturating_add(FUTURE_MS);
-    if let Some(ms) = youngest.filter(|youngest| *youngest >= 0 && sane(*youngest)) {
-        return Ok(Stamp { ms, by: AgeBasis::Records });
-    }
-    let modified_ms = modified_ms()?;
-    Ok(match youngest {
-        _ if !sane(modified_ms) => Stamp { ms: opened_ms.min(now_ms), by: AgeBasis::Opened },
-        None => Stamp { ms: modified_ms, by: AgeBasis::FileSinceDamaged },
-        Some(claimed_ms @ 0..) => Stamp { ms: modified_ms, by: AgeBasis::FileSinceFuture { claimed_ms } },
-        Some(_) => Stamp { ms: modified_ms, by: AgeBasis::File },
-    })
 }
 
 /// The limits and the offsets on which the decisions about a log depend.
@@ -333,6 +282,7 @@ fn decide_one(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::log::AgeBasis;
 
     const NOW: i64 = 1_700_000_000_000;
     const DAY: i64 = 86_400_000;
@@ -515,24 +465,5 @@ mod tests {
         let slowest = by([Some(9), Some(0), None]).unwrap();
         assert_eq!((slowest.group.as_str(), slowest.position), ("c", -1));
         assert_eq!(Held::by(&Hold::default(), |_| None), None);
-    }
-
-    #[test]
-    fn a_future_timestamp_does_not_keep_a_segment_for_ever() {
-        let stamp = |youngest, modified: i64| stamp(youngest, || Ok(modified), NOW - 3 * DAY, NOW).unwrap();
-        let of = |youngest, modified| stamp(Some(youngest), modified);
-        assert_eq!(of(NOW - 5, NOW), Stamp { ms: NOW - 5, by: AgeBasis::Records });
-        // A timestamp counts if it is only as far ahead as clocks usually differ, as in Kafka.
-        assert_eq!(of(NOW + FUTURE_MS, 0), Stamp { ms: NOW + FUTURE_MS, by: AgeBasis::Records });
-        let claimed_ms = NOW + FUTURE_MS + 1;
-        assert_eq!(
-            of(claimed_ms, NOW - DAY),
-            Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceFuture { claimed_ms } }
-        );
-        assert_eq!(of(claimed_ms, NOW + 2 * DAY), Stamp { ms: NOW - 3 * DAY, by: AgeBasis::Opened });
-        assert_eq!(of(-1, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::File });
-        let largest = AgeBasis::FileSinceFuture { claimed_ms: i64::MAX };
-        assert_eq!(of(i64::MAX, NOW - DAY), Stamp { ms: NOW - DAY, by: largest });
-        assert_eq!(stamp(None, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceDamaged });
     }
 }

@@ -48,7 +48,7 @@ fn fields(entries: &[Entry<'_>], timestamp: i64, fields: BatchFields) -> Sealed 
 
 fn put(log: &Arc<Log>, batch: Sealed) -> Offset {
     let mut batches = [batch];
-    assert_eq!(log.append(&mut batches, None).unwrap(), 1);
+    assert_eq!(log.append_making_room(&mut batches, None).unwrap(), 1);
     let offset = batches[0].header().base_offset;
     log.producers.show(&[offset]);
     offset
@@ -298,6 +298,116 @@ fn an_abort_in_the_compacted_part_does_not_hide_later_commits_of_its_producer() 
         p.end(&log, ControlType::Commit);
         clean(&log);
         assert_eq!(keys(&log), [(1, "b".to_owned()), (replacing, "a".to_owned())]);
+    });
+}
+
+/// Returns a log with one batch in each segment, none of which can be merged: a transaction that commits and one that
+/// aborts, with their markers far from their records, and a key that is deleted.
+fn with_distant_markers(bench: &Bench, config: &TopicConfig) -> Arc<Log> {
+    let (log, _) = bench.open(config);
+    let (mut committing, mut aborting) = (Writer::transactional(1), Writer::transactional(2));
+    puts(&log, &["gone"]);
+    committing.put(&log, &["kept"]);
+    aborting.put(&log, &["aborted"]);
+    puts(&log, &["a", "b", "a"]);
+    committing.end(&log, ControlType::Commit);
+    aborting.end(&log, ControlType::Abort);
+    put(&log, plain(&[("gone", None)], 5));
+    committing.put(&log, &["b"]);
+    committing.end(&log, ControlType::Commit);
+    log.roll_active().unwrap();
+    log
+}
+
+#[test]
+fn runs_that_are_too_short_for_a_pass_complete_it_together() {
+    each(|bench| {
+        let config = compacted().segment_bytes(100).delete_retention_ms(0);
+        let mut log = with_distant_markers(bench, &config);
+        let (end, mut runs) = (log.log_end(), 0);
+        while log.compactor().cleanable().unwrap().unwrap().is_due(&config) {
+            // Each run ends after one exchange of segments.
+            let before = log.compaction.cleaned().exchanges;
+            let stop = || log.compaction.cleaned().exchanges > before;
+            log.compactor().compact(&options(&stop)).unwrap();
+            let hints = OpenHints { cleaned_to: log.compaction.cleaned_to(), ..HINTS };
+            log.close().unwrap();
+            log = bench.open_with(&config, hints).0;
+            runs += 1;
+            assert!(runs < 40, "the runs make no progress");
+        }
+        assert_eq!(
+            (only_keys(&log), log.compaction.cleaned_to()),
+            (["kept", "a", "b"].map(String::from).into(), Some(end))
+        );
+        assert_eq!(log.read_end(IsolationLevel::ReadCommitted).unwrap(), end);
+        let markers =
+            headers(bench, &log).into_iter().filter(|header| header.is_control() && header.count > 0);
+        assert_eq!(
+            markers.filter(|marker| marker.producer_id == 1).count(),
+            2,
+            "a commit has lost its marker"
+        );
+    });
+}
+
+#[test]
+fn a_run_that_is_too_short_to_read_all_keys_leaves_fewer_to_the_next() {
+    each(|bench| {
+        let (log, _) = bench.open(&compacted());
+        let value = "v".repeat(500_000);
+        (0..12).for_each(|_| _ = put(&log, plain(&[("k", Some(&value))], 5)));
+        log.roll_active().unwrap();
+        let batches = AtomicU64::new(0);
+        let stop = || batches.fetch_add(1, crate::sync::Ordering::Relaxed) >= 9;
+        assert_eq!(log.compactor().compact(&options(&stop)).unwrap(), None);
+        log.close().unwrap();
+        let (log, _) = bench.open(&compacted());
+        assert_eq!(try_compact(&log, 1 << 20).unwrap().unwrap().to, 5);
+        assert_eq!(offsets(&log), Vec::from_iter(4..12));
+    });
+}
+
+#[test]
+fn the_tombstones_that_a_broker_has_left_get_a_deadline_without_a_rewrite() {
+    each(|bench| {
+        let config = compacted().delete_retention_ms(4_000);
+        let (log, _) = bench.open(&config);
+        let horizon = NOW_MS.cast_signed() + 4_000;
+        put(
+            &log,
+            fields(
+                &[("a", None)],
+                5,
+                BatchFields { delete_horizon: Some(horizon), ..BatchFields::default() },
+            ),
+        );
+        log.roll_active().unwrap();
+        log.close().unwrap();
+        let (log, _) =
+            bench.open_with(&config, OpenHints { contiguous: false, cleaned_to: Some(1), ..HINTS });
+        assert_eq!(try_compact(&log, 1 << 20).unwrap(), None);
+        assert_eq!(log.compactor().cleanable().unwrap().unwrap().next_ms, Some(horizon + 1_000));
+        bench.clock.advance(Duration::from_secs(5));
+        assert_eq!(try_compact(&log, 1 << 20).unwrap().unwrap().records_after, 0);
+    });
+}
+
+#[test]
+fn a_log_that_an_earlier_version_has_compacted_gets_all_its_keys_read_again() {
+    each(|bench| {
+        let (log, _) = bench.open(&compacted());
+        puts(&log, &["a"]);
+        clean(&log);
+        // This is what such a version left if it overlooked the tombstone's key.
+        put(&log, plain(&[("a", None)], 5));
+        log.roll_active().unwrap();
+        log.close().unwrap();
+        log.env.storage.remove_file(&log.dir.join("logstead-progress")).unwrap();
+        let (log, _) = bench.open_with(&compacted(), OpenHints { cleaned_to: Some(2), ..HINTS });
+        assert!(log.compactor().cleanable().unwrap().unwrap().is_due(&compacted()));
+        try_compact(&log, 1 << 20).unwrap().unwrap();
+        assert_eq!(offsets(&log), [1]);
     });
 }
 

@@ -1,33 +1,29 @@
-//! Schedules compactions: chooses the next log, and limits memory and speed.
+//! Runs the compactions that the checks of partitions have queued, the most urgent first, and limits memory and speed.
 //!
 //! Invariants:
 //! - A store compacts one log at a time. The memory is released when the compaction ends.
 //! - If the compaction of a log fails, others continue. A damaged log is not compacted again until it is
 //!   reopened. After other errors it is tried again, with a pause that doubles each time.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{ErrorKind, Result};
 use crate::log::compact::{CompactOptions, CompactionReport};
-use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::hooks::Need;
 use crate::log::{Log, LogEnv};
 use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
-use crate::sync::{Arc, Mutex};
+use crate::sync::{Arc, Mutex, Weak, callback};
+use crate::time::CheckedTime;
 use crate::topic::Topics;
 
 /// Kafka's `log.cleaner.dedupe.buffer.size`.
 const DEDUPE_BUFFER_BYTES: usize = 128 * 1024 * 1024;
 
-/// The first and the longest pause after a compaction has failed. The first is Kafka's
-/// `log.cleaner.backoff.ms`.
-const BACKOFF: Duration = Duration::from_secs(15);
+/// The longest pause after a compaction has failed. The first is [`CHECK_PAUSE`].
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-
-/// How long to wait when there was nothing to compact: Kafka's `log.cleaner.backoff.ms`.
-const PAUSE: Duration = Duration::from_secs(15);
 
 /// While a store is nearly full, a log is compacted when its new records are more than this part of the older ones.
 const TIGHT_PARTS: u64 = 8;
@@ -38,10 +34,16 @@ pub(in crate::store) struct CompactionScheduler {
     topics: Arc<Topics>,
     offset_files: Arc<OffsetFiles>,
     options: CompactorOptions,
-    /// On the monotonic clock.
-    due: Mutex<Duration>,
+    /// By topic and partition.
+    queue: Mutex<BTreeMap<(String, i32), Queued>>,
     /// By topic and partition: when to try again, on the monotonic clock, and the length of that pause.
-    failed: Mutex<HashMap<(String, i32), (Duration, Duration)>>,
+    failed: Mutex<BTreeMap<(String, i32), (Duration, Duration)>>,
+}
+
+/// A log whose compaction is due.
+struct Queued {
+    urgency: f64,
+    log: Weak<Log>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,9 +63,8 @@ impl Store {
     /// is kept.
     ///
     /// This first closes the active segments, so that all committed records are included, except those
-    /// younger than `min.compaction.lag.ms`. Tombstones are kept for `delete.retention.ms`, and then until
-    /// the next compaction. This call removes them even if there are no new records, provided that the partition was
-    /// compacted before since it was opened. If a compaction is already running, this waits for it.
+    /// younger than `min.compaction.lag.ms`. Tombstones are kept for `delete.retention.ms`. After that, this call
+    /// removes them even if there are no new records. If a compaction is already running, this waits for it.
     ///
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
     /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`](crate::StoreOptions::cleaner_dedupe_buffer_bytes).
@@ -96,7 +97,7 @@ impl Store {
     ///   the others are unchanged.
     /// - [`ErrorKind::Corrupt`] if a partition is damaged. It is not compacted until it is reopened.
     pub fn compact_now(&self, topic: &str) -> Result<Vec<CompactionReport>> {
-        crate::sync::callback::check_outside("Store::compact_now")?;
+        callback::check_outside("Store::compact_now")?;
         let shared = self.shared();
         shared.check_writable()?;
         let topic = shared.topics.get(topic)?;
@@ -153,33 +154,66 @@ impl CompactionScheduler {
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             options,
-            due: Mutex::new(env.clock.monotonic()),
+            queue: Mutex::default(),
             failed: Mutex::default(),
         }
     }
 
-    /// Returns when to look for a log to compact, on the monotonic clock, or `None` if no topic uses
-    /// compaction.
-    pub(in crate::store) fn due(&self) -> Option<Duration> {
-        self.topics.sorted().iter().any(|topic| topic.config().cleanup.compact).then(|| {
-            if self.env.cleaner.is_requested(CleanerWork::Compact) {
-                Duration::ZERO
-            } else {
-                *self.due.lock()
-            }
-        })
+    /// Queues a log if its compaction is due. Returns how long the next call for it can wait, unless it closes a
+    /// segment.
+    pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
+        // A partition that cannot be read is tried again. Its users get the error.
+        let Ok(what) = log.compactor().cleanable() else { return Some(CHECK_PAUSE) };
+        let (what, now) = (what?, self.env.clock.monotonic());
+        if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
+            return Some(*until - now);
+        }
+        if what.is_due(&log.config()) {
+            // A deadline comes before every ratio.
+            let urgency = what.ratio() + f64::from(what.overdue);
+            self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
+            self.env.cleaner.wake_compaction.wake_always();
+        }
+        what.next_ms
+            .map(|at_ms| time.until(at_ms))
+            .into_iter()
+            .chain(what.is_blocked.then_some(CHECK_PAUSE))
+            .min()
     }
 
-    /// Compacts one log, if it is time. `stop` cancels the compaction without leaving it half done.
-    pub(in crate::store) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        let now = self.env.clock.monotonic();
-        if crate::sync::callback::is_inside() || self.due().is_none_or(|due| due > now) {
+    /// Returns when there is something to compact, on the monotonic clock.
+    pub(super) fn due(&self) -> Duration {
+        if self.queue.lock().is_empty() { Duration::MAX } else { Duration::ZERO }
+    }
+
+    /// Compacts the queued log that needs it most. `stop` cancels the compaction without leaving it half done.
+    pub(super) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        let Some(log) = (!callback::is_inside()).then(|| self.take_most_urgent()).flatten() else {
+            return Ok(());
+        };
+        // This comes first, so that the log is queued again whatever happens.
+        self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
+        // It may have been queued while it was being compacted.
+        if !log.compactor().cleanable()?.is_some_and(|what| what.is_due(&log.config())) {
             return Ok(());
         }
-        self.env.cleaner.take_request(CleanerWork::Compact);
-        let done = self.compact_one(stop);
-        *self.due.lock() = if matches!(done, Ok(Some(_))) { now } else { now + PAUSE };
-        done.map(drop)
+        let compacted = self.compact(&log, false, stop);
+        let now = self.env.clock.monotonic();
+        let mut failed = self.failed.lock();
+        let before = failed.remove(&log.key());
+        if compacted.is_err() {
+            let pause = before.map_or(CHECK_PAUSE, |(_, pause)| (pause * 2).min(BACKOFF_MAX));
+            failed.insert(log.key(), (now + pause, pause));
+        }
+        drop(failed);
+        compacted?.map_or(Ok(()), |_| self.offset_files.write())
+    }
+
+    fn take_most_urgent(&self) -> Option<Arc<Log>> {
+        let mut queue = self.queue.lock();
+        let (key, _) = queue.iter().min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
+        let key = key.clone();
+        queue.remove(&key)?.log.upgrade()
     }
 
     /// Compacts logs including their active segments, because the store is near its limit. Returns `true` if one of
@@ -204,29 +238,6 @@ impl CompactionScheduler {
         logs.fold(false, |any, log| shrink(log).unwrap_or(false) | any)
     }
 
-    /// Compacts the log that needs it most. Returns `None` if there is nothing to compact.
-    fn compact_one(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<Option<CompactionReport>> {
-        let Some(log) = self.dirtiest() else { return Ok(None) };
-        let key = (log.topic().to_owned(), log.partition());
-        let compacted = self.compact(&log, false, stop);
-        let now = self.env.clock.monotonic();
-        let mut failed = self.failed.lock();
-        match &compacted {
-            Ok(_) => {
-                failed.remove(&key);
-            }
-            Err(_) => {
-                let pause = failed.get(&key).map_or(BACKOFF, |(_, pause)| (*pause * 2).min(BACKOFF_MAX));
-                failed.insert(key, (now + pause, pause));
-            }
-        }
-        drop(failed);
-        if matches!(compacted, Ok(Some(_))) {
-            self.offset_files.write()?;
-        }
-        compacted
-    }
-
     fn compact(
         &self,
         log: &Arc<Log>,
@@ -242,37 +253,10 @@ impl CompactionScheduler {
         if log.key_index().exists() {
             self.env.cleaner.request(CleanerWork::Index);
         }
-        compacted
-    }
-
-    /// Among the logs that are due, returns the one with the largest share of records that were never
-    /// compacted.
-    fn dirtiest(&self) -> Option<Arc<Log>> {
-        let now = self.env.clock.monotonic();
-        let mut dirtiest: Option<(f64, Arc<Log>)> = None;
-        for topic in self.topics.sorted() {
-            let config = topic.config();
-            if !config.cleanup.compact {
-                continue;
-            }
-            for partition in 0..topic.partitions() {
-                // A partition that cannot be opened or read is skipped. Its users get the error.
-                let Ok(log) = topic.log(i32::try_from(partition).unwrap_or(i32::MAX)) else { continue };
-                let waits = {
-                    let failed = self.failed.lock();
-                    failed
-                        .get(&(log.topic().to_owned(), log.partition()))
-                        .is_some_and(|(until, _)| *until > now)
-                };
-                let Some(what) = log.compactor().cleanable().ok().flatten().filter(|_| !waits) else {
-                    continue;
-                };
-                let ratio = what.ratio();
-                if what.is_due(&config) && dirtiest.as_ref().is_none_or(|(most, _)| ratio > *most) {
-                    dirtiest = Some((ratio, log));
-                }
-            }
+        if matches!(compacted, Ok(Some(_))) {
+            // There may be more to compact, and the tombstones have new deadlines.
+            self.env.cleaner.request_check(log.key(), Duration::ZERO);
         }
-        dirtiest.map(|(_, log)| log)
+        compacted
     }
 }

@@ -66,8 +66,7 @@ pub struct SegmentRetention {
     /// The source of that timestamp.
     pub aged_by: Option<AgeBasis>,
     /// When the segment becomes old enough to be deleted, in milliseconds since 1970, if nothing else
-    /// changes. The first retention check after that deletes it. `None` if it is not deleted because of its
-    /// age.
+    /// changes. `None` if it is not deleted because of its age.
     pub until_ms: Option<i64>,
 }
 
@@ -110,7 +109,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
             }
             log => log?,
         };
-        let input = log.retention().input(trusted.now_ms, cleaner.held(topic, partition, &config));
+        let input = log.retention().input(trusted, cleaner.held(topic, partition, &config));
         let decisions = log.retention().decide(&input, true)?;
         let segments = input.views.iter().zip(decisions).map(|(view, decisions)| SegmentRetention {
             base: view.base,
@@ -180,6 +179,7 @@ impl SegmentRetention {
             Some(AgeBasis::File) => " (file)",
             Some(AgeBasis::FileSinceFuture { .. }) => " (file: its records are from the future)",
             Some(AgeBasis::FileSinceDamaged) => " (file: it is damaged)",
+            Some(AgeBasis::LaterFile) => " (later file: records and file are from the future)",
             Some(AgeBasis::Opened) => " (opened: records and file are from the future)",
             Some(AgeBasis::Records) | None => "",
         };

@@ -1,4 +1,4 @@
-//! Keeps the indexes by keys and headers close to the ends of their logs, on the thread that cleans.
+//! Keeps the indexes by keys and headers close to the ends of their logs, in a task of its own.
 //!
 //! While records are committed, this looks at the logs ten times a second. When nothing is committed any more, it
 //! waits like a reader until it is notified. So appends do nothing for the indexes, and an idle store does not wake up.
@@ -117,7 +117,7 @@ impl Drop for IndexWaiter {
     }
 }
 
-/// Wakes the thread that cleans when records are committed.
+/// Wakes the task that indexes when records are committed.
 struct RequestIndexing(Weak<LogEnv>);
 
 impl Wake for RequestIndexing {

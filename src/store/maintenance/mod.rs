@@ -1,15 +1,17 @@
-//! The maintenance work of a store: batches after `linger.ms`, syncs after `flush.ms`, offset files, and
-//! expired members of groups.
+//! The maintenance work of a store: batches after `linger.ms`, syncs after `flush.ms`, offset files,
+//! expired members of groups, retention, compaction and indexes.
 //!
 //! Background [`threads`] do the work that is due. In a program without threads, `Store::maintain` does it.
 
+mod checks;
 pub(super) mod compaction;
+mod deadlines;
 pub(super) mod explain;
 mod index;
 pub(super) mod retention;
 pub(super) mod threads;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::offset_files::OffsetFiles;
 use super::{Maintenance, StoreInner, StoreOptions};
@@ -17,14 +19,21 @@ use crate::error::{Result, each};
 use crate::group::{Groups, Positions};
 use crate::log::{Log, LogEnv};
 use crate::producer::ProducerShared;
-use crate::sync::{Arc, Mutex};
+use crate::sync::{Arc, Mutex, Timer};
 use crate::topic::Topics;
+use checks::Checker;
 use compaction::CompactionScheduler;
 use index::Indexer;
 use retention::Cleaner;
 
 /// How often partitions forget expired producers (Kafka's `producer.id.expiration.check.interval.ms`).
 const EXPIRATION_INTERVAL: Duration = Duration::from_secs(600);
+
+/// How long closing a store may go on with the retention and compaction that are due.
+pub(super) const CLOSING_TIME: Duration = Duration::from_secs(1);
+
+/// How often a read-only store looks for files that it keeps open although the writer has deleted them.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The result of [`Store::maintain`](crate::Store::maintain).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,11 +83,53 @@ impl Job {
     }
 }
 
+/// The work that can take long. Each kind is done in slices, and with threads none waits for another.
+#[derive(Clone, Copy)]
+enum SlowWork {
+    Checks,
+    Compaction,
+    Indexing,
+}
+
+impl SlowWork {
+    /// Deleting comes first, because it frees space.
+    const ALL: [SlowWork; 3] = [SlowWork::Checks, SlowWork::Compaction, SlowWork::Indexing];
+
+    fn timer(self, env: &LogEnv) -> &Timer {
+        match self {
+            SlowWork::Checks => &env.cleaner.wake_checks,
+            SlowWork::Compaction => &env.cleaner.wake_compaction,
+            SlowWork::Indexing => &env.cleaner.wake_indexing,
+        }
+    }
+
+    /// Returns when it is due, on the monotonic clock.
+    fn due(self, scheduler: &Scheduler) -> Duration {
+        match self {
+            SlowWork::Checks => scheduler.checker.due(),
+            SlowWork::Compaction => scheduler.compactor.due(),
+            SlowWork::Indexing => scheduler.indexer.due(),
+        }
+    }
+
+    /// Does one slice, if it is due. `stop` ends a compaction early.
+    fn run_slice(self, scheduler: &Scheduler, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        match self {
+            SlowWork::Checks => scheduler.checker.run_slice(&scheduler.cleaner, &scheduler.compactor),
+            SlowWork::Compaction => scheduler.compactor.run_slice(stop),
+            SlowWork::Indexing => scheduler.indexer.run_slice(),
+        }
+    }
+}
+
 /// Knows when each kind of maintenance is due.
 pub(super) struct Scheduler {
     pub(super) cleaner: Cleaner,
     pub(super) compactor: CompactionScheduler,
+    checker: Checker,
     indexer: Indexer,
+    /// When a read-only store last looked for deleted files, on the monotonic clock.
+    released_at: Mutex<Duration>,
     /// When producers last expired, on the monotonic clock.
     expired_at: Mutex<Duration>,
 }
@@ -94,7 +145,9 @@ impl Scheduler {
         let positions =
             options.group_positions.clone().unwrap_or_else(|| Arc::new(Positions(Arc::downgrade(groups))));
         Scheduler {
-            cleaner: Cleaner::new(env, topics, offset_files, positions, options.retention_check_interval),
+            cleaner: Cleaner::new(env, topics, offset_files, positions),
+            checker: Checker::new(options, env, topics),
+            released_at: Mutex::new(env.clock.monotonic()),
             compactor: CompactionScheduler::new(env, topics, offset_files, options.compactor),
             indexer: Indexer::new(env, topics, options.maintenance == Maintenance::Threads),
             expired_at: Mutex::new(env.clock.monotonic()),
@@ -138,27 +191,41 @@ impl Scheduler {
         let _ = store.coordinator.expire_ids();
     }
 
-    /// Returns when there is something to delete, to compact or to index, on the monotonic clock.
-    fn cleaning_due(&self) -> Duration {
-        let due = self.cleaner.due().min(self.indexer.due());
-        self.compactor.due().map_or(due, |compaction| compaction.min(due))
-    }
-
-    /// Does one slice of each of these, if it is due. Deleting comes first, because it frees space.
-    fn clean(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        self.cleaner.run_slice().and(self.compactor.run_slice(stop)).and(self.indexer.run_slice())
+    /// Does the retention and compaction that are due in a store that is being closed, until `end`. One slice of checks
+    /// is done in any case.
+    pub(super) fn clean_until(&self, env: &LogEnv, end: Instant) {
+        let is_over = || Instant::now() >= end;
+        let now = env.clock.monotonic();
+        self.checker.end_first_delay();
+        let mut work = Some(SlowWork::Checks);
+        while let Some(due) = work {
+            // The next run tries again. If a sync has failed, closing its partition returns the error.
+            let _ = due.run_slice(self, &is_over);
+            work = [SlowWork::Checks, SlowWork::Compaction]
+                .into_iter()
+                .find(|work| !is_over() && work.due(self) <= now);
+        }
     }
 
     /// Does all work that is due, on the caller's thread.
     pub(super) fn maintain(&self, store: &StoreInner) -> Result<MaintenanceReport> {
         if let Some(watcher) = store.env.watcher() {
             watcher.check_unwatched();
+            let now = store.env.clock.monotonic();
+            let before = *self.released_at.lock();
+            if now >= before + RELEASE_INTERVAL {
+                *self.released_at.lock() = now;
+                store.release_deleted_files();
+            }
             return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
         let (jobs, _) = self.due(store);
-        each(jobs.iter().map(|job| job.run(store))).and(self.clean(&|| false))?;
-        let clean = self.cleaning_due().saturating_sub(store.env.clock.monotonic());
+        let done = each(jobs.iter().map(|job| job.run(store)));
+        done.and(each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &|| false))))?;
+        let slow = SlowWork::ALL.iter().fold(EXPIRATION_INTERVAL, |first, work| {
+            first.min(work.due(self).saturating_sub(store.env.clock.monotonic()))
+        });
         let next = self.due(store).1;
-        Ok(MaintenanceReport { next_due: Some(next.map_or(clean, |next| next.min(clean))) })
+        Ok(MaintenanceReport { next_due: Some(next.map_or(slow, |next| next.min(slow))) })
     }
 }

@@ -1,8 +1,7 @@
 //! The work that frees disk space: retention, `delete_records`, and removing files after
 //! `file.delete.delay.ms`.
 //!
-//! It is done in slices: by a background thread when it is due, by `maintain` in a store without
-//! threads, and immediately by a thread that needs space.
+//! It is done by the [checks](super::checks) of partitions, and immediately by a thread that needs space.
 //!
 //! Invariants:
 //! - Only one thread does this at a time (`Turn`). This is a flag and not a lock, because the user's
@@ -11,7 +10,6 @@
 //!   removed last.
 //! - An error in one partition does not prevent the work in others.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::path::Path;
 use std::time::Duration;
@@ -19,10 +17,9 @@ use std::time::Duration;
 use super::compaction::CompactionScheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
-use crate::log::env::cleaner::CleanerWork;
 use crate::log::env::hooks::Need;
-use crate::log::retention::{Held, stamp};
-use crate::log::{GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
+use crate::log::retention::Held;
+use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
 use crate::metrics::span;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
@@ -32,17 +29,12 @@ use crate::store::dirs::holds_log;
 use crate::store::offset_files::OffsetFiles;
 use crate::store::stats::size;
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Rank, callback};
+use crate::time::CheckedTime;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 
 /// The number of partitions in a slice. Their new starts are saved with a single write of the store's file.
-const SLICE: usize = 64;
-
-/// The default of `log.retention.check.interval.ms`.
-const INTERVAL: Duration = Duration::from_secs(300);
-
-/// The maximum delay of the first check, as in Kafka, however long the interval is.
-const FIRST: Duration = Duration::from_secs(30);
+pub(super) const SLICE: usize = 64;
 
 /// After a failed attempt to free space, how long to wait before the next one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -101,9 +93,6 @@ pub(in crate::store) struct Cleaner {
     offset_files: Arc<OffsetFiles>,
     /// Knows how far groups have read.
     positions: Arc<dyn GroupPositions>,
-    interval: Duration,
-    /// Whether a limit in bytes is also checked when a segment is closed.
-    follows_growth: bool,
     state: Mutex<CleanerState>,
     ended: Condvar,
 }
@@ -111,14 +100,18 @@ pub(in crate::store) struct Cleaner {
 #[derive(Debug)]
 struct CleanerState {
     is_running: bool,
-    /// When the next check of all partitions is due, on the monotonic clock.
-    due: Duration,
-    /// The partitions that the current check has not processed yet.
-    left: VecDeque<(Arc<TopicInner>, i32)>,
     /// The last attempt to free space, if it failed.
     failed_attempt: Option<Attempt>,
-    /// The first error of the current check, or of the last one if none is running.
-    failure: Option<Error>,
+    /// The first error, and the partition whose next check removes it.
+    failure: Option<(String, i32, Error)>,
+}
+
+/// What [`Cleaner::look`] has found.
+pub(super) enum Looked {
+    Open(Arc<Log>),
+    /// The partition is not open, and has nothing to delete before this time.
+    KeptUntil(i64),
+    Nothing,
 }
 
 /// An attempt to free space.
@@ -140,7 +133,7 @@ impl Attempt {
 }
 
 /// The right to do this work. Only one thread has it at a time.
-struct Turn<'c>(&'c Cleaner);
+pub(super) struct Turn<'c>(&'c Cleaner);
 
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
@@ -155,30 +148,20 @@ impl Cleaner {
         topics: &Arc<Topics>,
         offset_files: &Arc<OffsetFiles>,
         positions: Arc<dyn GroupPositions>,
-        interval: Option<Duration>,
     ) -> Cleaner {
-        let (follows_growth, interval) = (interval.is_none(), interval.unwrap_or(INTERVAL));
-        let state = CleanerState {
-            is_running: false,
-            due: env.clock.monotonic() + interval.min(FIRST),
-            left: VecDeque::new(),
-            failed_attempt: None,
-            failure: None,
-        };
+        let state = CleanerState { is_running: false, failed_attempt: None, failure: None };
         Cleaner {
             env: Arc::clone(env),
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             positions,
-            interval,
-            follows_growth,
             state: Mutex::ranked(Rank::Cleaner, state),
             ended: Condvar::new(),
         }
     }
 
     /// Waits until no other thread does this work.
-    fn turn(&self) -> Turn<'_> {
+    pub(super) fn turn(&self) -> Turn<'_> {
         let mut state = self.state.lock();
         while state.is_running {
             self.ended.wait(&mut state);
@@ -187,73 +170,17 @@ impl Cleaner {
         Turn(self)
     }
 
-    /// Keeps the first error of a check.
-    fn record_failure(&self, error: &Error) {
-        self.state.lock().failure.get_or_insert_with(|| error.clone());
+    /// Keeps the first error until this partition is checked again.
+    pub(super) fn record_failure(&self, topic: &str, partition: i32, error: &Error) {
+        self.state.lock().failure.get_or_insert_with(|| (topic.to_owned(), partition, error.clone()));
+    }
+
+    pub(super) fn forget_failure(&self, topic: &str, partition: i32) {
+        self.state.lock().failure.take_if(|(of, number, _)| (of.as_str(), *number) == (topic, partition));
     }
 
     pub(in crate::store) fn failure(&self) -> Option<Error> {
-        self.state.lock().failure.clone()
-    }
-
-    /// Returns when the next work is due, on the monotonic clock.
-    pub(in crate::store) fn due(&self) -> Duration {
-        let has_grown = self.follows_growth && self.env.cleaner.has_grown();
-        let state = self.state.lock();
-        if !state.left.is_empty() || self.env.cleaner.is_requested(CleanerWork::FreeSpace) || has_grown {
-            return Duration::ZERO;
-        }
-        let unlink = self.env.cleaner.next_delete();
-        unlink.map_or(state.due, |unlink| unlink.min(state.due))
-    }
-
-    /// Does one slice of the work, if it is due.
-    pub(in crate::store) fn run_slice(&self) -> Result<()> {
-        if callback::is_inside() || self.due() > self.env.clock.monotonic() {
-            return Ok(());
-        }
-        let _frozen = self.env.freeze_clock();
-        let _turn = self.turn();
-        let asked = self.env.cleaner.take_request(CleanerWork::FreeSpace);
-        let (_, unlinked) = self.unlink_due(asked);
-        let now = self.env.clock.monotonic();
-        let begins = {
-            let state = self.state.lock();
-            state.left.is_empty() && (asked || state.due <= now)
-        };
-        let all = begins.then(|| partitions(&self.topics));
-        let grown = self.take_grown();
-        let slice: Vec<_> = {
-            let mut state = self.state.lock();
-            if let Some(all) = all {
-                state.left = all.into();
-                state.failure = None;
-                state.due = now + self.interval;
-            }
-            for (topic, partition) in grown {
-                if !state
-                    .left
-                    .iter()
-                    .any(|(other, number)| Arc::ptr_eq(other, &topic) && *number == partition)
-                {
-                    state.left.push_back((topic, partition));
-                }
-            }
-            let count = state.left.len().min(SLICE);
-            state.left.drain(..count).collect()
-        };
-        let (_, retained) = self.retain(&slice);
-
-        if let Err(error) = &retained {
-            self.record_failure(error);
-        }
-        unlinked.and(retained)
-    }
-
-    /// Returns the partitions that are to be checked because they have closed a segment.
-    fn take_grown(&self) -> Vec<(Arc<TopicInner>, i32)> {
-        let grown = self.env.cleaner.take_grown().into_iter().filter(|_| self.follows_growth);
-        grown.filter_map(|(topic, partition)| Some((self.topics.known(&topic).ok()?, partition))).collect()
+        self.state.lock().failure.as_ref().map(|(.., error)| error.clone())
     }
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
@@ -325,7 +252,7 @@ impl Cleaner {
 
     /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
     /// records in bytes.
-    fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
+    pub(super) fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
         let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
         let mut bytes = self.env.storage.empty_trash();
         let removed = each(due.into_iter().map(|files| match files.log.upgrade() {
@@ -343,11 +270,9 @@ impl Cleaner {
         let mut plans = Vec::new();
         let mut done = Ok(());
         for (topic, partition) in partitions {
-            let config = topic.config();
-            let worth = |dir: &Path| self.is_worth_opening(dir, &config, trusted.now_ms);
-            let Some(log) = topic.log_to_clean(*partition, worth) else { continue };
-            span!("retain", topic = %topic.name, partition);
-            match log.retention().plan(trusted.now_ms, self.held(topic, *partition, &config)) {
+            let Looked::Open(log) = self.look(topic, *partition, trusted) else { continue };
+            let input = log.retention().input(trusted, self.held(topic, *partition, &topic.config()));
+            match log.retention().plan(&input) {
                 Ok(Some(plan)) => plans.push((log, plan)),
                 Ok(None) => {}
                 // Users of the partition get this error.
@@ -373,20 +298,37 @@ impl Cleaner {
             // thread.
             callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
             found.unwrap_or_else(|error| {
-                self.record_failure(&error);
+                self.record_failure(topic.name.as_str(), partition, &error);
                 None
             })
         })
     }
 
-    /// Checks whether a partition that is not open has something to delete, by looking at its oldest segment.
+    /// Returns the log of a partition. If it is not open, it is only opened if there may be work in it.
+    pub(super) fn look(&self, topic: &TopicInner, partition: i32, time: CheckedTime) -> Looked {
+        let (config, mut due_ms) = (topic.config(), None);
+        let log = topic.log_to_clean(partition, |dir| {
+            due_ms = self.first_deletion_ms(dir, &config, time);
+            config.cleanup.compact || due_ms.is_some_and(|due_ms| due_ms <= time.now_ms)
+        });
+        let later = due_ms.filter(|due_ms| *due_ms > time.now_ms);
+        log.map(Looked::Open).or(later.map(Looked::KeptUntil)).unwrap_or(Looked::Nothing)
+    }
+
+    /// Returns when a partition that is not open has something to delete, by looking at its oldest segment.
     /// After a clean shutdown, the last entry of the segment's time index contains its newest timestamp.
-    fn is_worth_opening(&self, dir: &Path, config: &TopicConfig, now_ms: i64) -> bool {
+    fn first_deletion_ms(&self, dir: &Path, config: &TopicConfig, time: CheckedTime) -> Option<i64> {
         let limits = &config.retention;
-        if !config.cleanup.delete || (limits.ms, limits.bytes) == (None, None) {
-            return false;
+        if !config.cleanup.delete || (limits.ms, limits.bytes, limits.file_delete_delay_ms) == (None, None, 0)
+        {
+            return None;
         }
-        let entries = self.env.storage.list(dir).unwrap_or_default();
+        // If this fails, the next check tries again.
+        let entries = self.env.storage.list(dir).ok()?;
+        // Opening removes the files for which an earlier run could not wait.
+        if entries.iter().any(|entry| entry.name.ends_with(name::DELETED_SUFFIX)) {
+            return Some(time.now_ms);
+        }
         let logs = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name) {
             Some(SegmentFile::Log(base)) if entry.kind == EntryKind::File && entry.len > 0 => {
                 Some((base, entry))
@@ -395,15 +337,15 @@ impl Cleaner {
         });
         let logs: Vec<_> = logs.collect();
         let total: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
-        let Some((base, oldest)) = logs.iter().min_by_key(|(base, _)| *base) else { return false };
+        let (base, oldest) = logs.iter().min_by_key(|(base, _)| *base)?;
         let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= oldest.len);
         if limits.bytes.is_some_and(over) {
-            return true;
+            return Some(time.now_ms);
         }
-        let Some(ms) = limits.ms else { return false };
-        let youngest = self.last_time(dir, *base).unwrap_or(-1);
-        let aged = stamp(youngest, || Ok(oldest.modified_ms), now_ms, now_ms);
-        aged.is_ok_and(|aged| i128::from(now_ms) - i128::from(aged.ms) > i128::from(ms))
+        let ms = limits.ms?;
+        let aged = Ages::new(&self.env, dir, time)
+            .judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms));
+        Some(aged.ok()?.ms.saturating_add_unsigned(ms).saturating_add(1))
     }
 
     /// Returns the last timestamp in a segment's time index, or `None` if it cannot be read.
@@ -418,7 +360,7 @@ impl Cleaner {
     /// Durably moves the starts of logs, and removes the segments before them. If another thread is replacing
     /// or copying segments of a log, this waits for it if `wait` is set, and otherwise skips the log until
     /// the next check.
-    fn apply(&self, plans: &[(Arc<Log>, LogStartMove)], wait: bool) -> (RetentionRun, Result<()>) {
+    pub(super) fn apply(&self, plans: &[(Arc<Log>, LogStartMove)], wait: bool) -> (RetentionRun, Result<()>) {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
         let still = self.env.freeze_clock();
@@ -469,7 +411,7 @@ impl Cleaner {
 
     /// Returns the largest partitions, and why their data is kept.
     fn space_held(&self) -> Vec<HeldSpace> {
-        let now_ms = self.env.checked_now().now_ms;
+        let now = self.env.checked_now();
         let mut all: Vec<_> = (partitions(&self.topics).into_iter())
             .map(|(topic, partition)| {
                 let log = topic.opened_log(partition);
@@ -480,8 +422,7 @@ impl Cleaner {
         all.truncate(NAMED_MAX);
         let named = all.into_iter().map(|(bytes, topic, partition, log)| {
             let held = self.held(&topic, partition, &topic.config());
-            let decisions =
-                log.map(|log| log.retention().decide(&log.retention().input(now_ms, held), false));
+            let decisions = log.map(|log| log.retention().decide(&log.retention().input(now, held), false));
             let why = match decisions {
                 Some(Ok(decisions)) => decisions.last().map(|oldest| oldest.fate.to_string()),
                 Some(Err(error)) => Some(error.to_string()),
@@ -494,7 +435,7 @@ impl Cleaner {
 }
 
 impl Store {
-    /// Runs retention for all topics now, without waiting for the next check. [`Store::explain_retention`]
+    /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
     /// tells what is kept and why.
     ///
     /// # Errors

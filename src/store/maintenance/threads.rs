@@ -1,19 +1,20 @@
 //! The maintenance of a store, as tasks for the threads that all stores share.
 //!
 //! One task finds out which jobs are due, and never accesses files. Up to `flush_threads` others do these jobs, at most
-//! one for each partition or producer. A further task deletes, compacts and indexes on its own schedule, so that this
-//! slow work does not delay any syncs.
+//! one for each partition or producer. Each kind of [`SlowWork`] has a further task, so that it delays neither syncs
+//! nor the other kinds. A read-only store has only one task, which closes the files that its writer has deleted.
 
 use std::collections::{HashSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::time::Duration;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 
-use super::Job;
+use super::{Job, RELEASE_INTERVAL, SlowWork};
 use crate::error::Result;
 use crate::store::StoreInner;
-use crate::sync::{Arc, AtomicBool, Background, Mutex, Ordering, Task, TaskQueue};
+use crate::sync::{Arc, Background, Mutex, Task, TaskQueue};
 
 /// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
@@ -34,7 +35,8 @@ struct Tasks {
     queue: Arc<TaskQueue>,
     flush_threads: usize,
     jobs: Mutex<Jobs>,
-    stop: AtomicBool,
+    /// Set when the tasks must end. A running compaction may go on until this time.
+    stop: OnceLock<Instant>,
     /// This is the last field, so it is dropped after the store.
     _running: Sender<()>,
 }
@@ -57,20 +59,27 @@ impl Threads {
             queue: Arc::clone(&background.queue),
             flush_threads,
             jobs: Mutex::default(),
-            stop: AtomicBool::new(false),
+            stop: OnceLock::new(),
             _running,
         });
-        let (for_jobs, for_cleaning) = (Arc::clone(&tasks), Arc::clone(&tasks));
-        store.env.flush.timer.start(&tasks.queue, move || for_jobs.start_due_jobs());
-        store.env.cleaner.wake.start(&tasks.queue, move || for_cleaning.clean());
+        let for_jobs = Arc::clone(&tasks);
+        if store.env.is_read_only() {
+            store.env.flush.timer.start(&tasks.queue, move || for_jobs.release_deleted_files());
+        } else {
+            store.env.flush.timer.start(&tasks.queue, move || for_jobs.start_due_jobs());
+            for work in SlowWork::ALL {
+                let for_work = Arc::clone(&tasks);
+                work.timer(&store.env).start(&tasks.queue, move || for_work.do_slow_work(work));
+            }
+        }
         Ok(Threads { tasks, ended, background })
     }
 
-    /// Stops the tasks after they have finished their jobs.
-    pub(in crate::store) fn stop(self, store: &StoreInner) {
-        self.tasks.stop.store(true, Ordering::SeqCst);
+    /// Stops the tasks after they have finished their jobs. A compaction that has not ended by `end` is cancelled.
+    pub(in crate::store) fn stop(self, store: &StoreInner, end: Instant) {
+        self.tasks.stop.get_or_init(|| end);
         store.env.flush.timer.wake_always();
-        store.env.cleaner.wake.wake_always();
+        SlowWork::ALL.iter().for_each(|work| work.timer(&store.env).wake_always());
         drop(self.tasks);
         let _ = self.ended.recv();
         drop(self.background);
@@ -79,7 +88,7 @@ impl Threads {
 
 impl Tasks {
     fn is_stopping(&self) -> bool {
-        self.stop.load(Ordering::SeqCst)
+        self.stop.get().is_some()
     }
 
     /// Returns when to call this again.
@@ -118,19 +127,28 @@ impl Tasks {
     }
 
     /// Returns when to call this again.
-    fn clean(&self) -> Option<Duration> {
+    fn do_slow_work(&self, work: SlowWork) -> Option<Duration> {
         if self.is_stopping() {
             return None;
         }
         let StoreInner { env, scheduler, .. } = &*self.store;
-        env.cleaner.wake.prepare_sleep();
-        let (due, now) = (scheduler.cleaning_due(), env.clock.monotonic());
+        work.timer(env).prepare_sleep();
+        let (due, now) = (work.due(scheduler), env.clock.monotonic());
         if due > now {
-            return Some(env.cleaner.wake.sleep_time(now, (due - now).min(IDLE)));
+            return Some(work.timer(env).sleep_time(now, (due - now).min(IDLE)));
         }
         // Errors are reported by `explain_retention`, and the work is tried again.
-        let _ = scheduler.clean(&|| self.is_stopping());
+        let _ = work.run_slice(scheduler, &|| self.stop.get().is_some_and(|end| Instant::now() >= *end));
         Some(Duration::ZERO)
+    }
+
+    /// Returns when to call this again.
+    fn release_deleted_files(&self) -> Option<Duration> {
+        if self.is_stopping() {
+            return None;
+        }
+        self.store.release_deleted_files();
+        Some(RELEASE_INTERVAL)
     }
 }
 

@@ -1,0 +1,216 @@
+//! Judges the times of records. Closing, deleting and compacting segments all get their times here.
+//!
+//! Invariants:
+//! - A timestamp that is missing, or more than [`FUTURE_MS`] ahead, is replaced by the time of writing.
+//! - A replacement is never earlier than the write that it stands for, unless no file has a usable time.
+
+use std::cell::OnceCell;
+use std::path::Path;
+
+use super::LogEnv;
+use crate::error::Result;
+use crate::limits::FUTURE_MS;
+use crate::segment::name::SegmentFile;
+use crate::segment::{Fault, Segment};
+use crate::time::CheckedTime;
+use crate::types::Offset;
+
+/// What determines the age of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AgeBasis {
+    /// The largest timestamp of its records.
+    Records,
+    /// The time of the last write to its file, because no record has a timestamp.
+    File,
+    /// The time of the last write to its file, because a timestamp is more than an hour in the future.
+    FileSinceFuture {
+        /// That timestamp, in milliseconds since 1970.
+        claimed_ms: i64,
+    },
+    /// The time of the last write to its file, because it is damaged and not all timestamps are known.
+    FileSinceDamaged,
+    /// The time when the store was opened, because the records, the file and all later files claim to be from the
+    /// future.
+    Opened,
+    /// The time of the last write to a later segment, because both the records and the file claim to be from the
+    /// future.
+    LaterFile,
+}
+
+/// The time that determines a segment's age, in milliseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stamp {
+    pub(crate) ms: i64,
+    pub(crate) by: AgeBasis,
+}
+
+/// Returns the time that determines a segment's age. As in Kafka, this is the largest timestamp, or else the
+/// file's time, except if these are in the future.
+///
+/// `youngest` is the largest timestamp of all records, or -1 if no record has one. It is `None` if it is not
+/// known.
+fn stamp(
+    youngest: Option<i64>,
+    modified_ms: impl FnOnce() -> Result<i64>,
+    opened_ms: i64,
+    now_ms: i64,
+) -> Result<Stamp> {
+    if let Some(ms) = youngest.filter(|youngest| is_believed(*youngest, now_ms)) {
+        return Ok(Stamp { ms, by: AgeBasis::Records });
+    }
+    let modified_ms = modified_ms()?;
+    Ok(match youngest {
+        _ if is_future(modified_ms, now_ms) => Stamp { ms: opened_ms.min(now_ms), by: AgeBasis::Opened },
+        None => Stamp { ms: modified_ms, by: AgeBasis::FileSinceDamaged },
+        Some(claimed_ms @ 0..) => Stamp { ms: modified_ms, by: AgeBasis::FileSinceFuture { claimed_ms } },
+        Some(_) => Stamp { ms: modified_ms, by: AgeBasis::File },
+    })
+}
+
+/// Returns true if a record's timestamp may decide anything.
+pub(super) fn is_believed(timestamp: i64, now_ms: i64) -> bool {
+    timestamp >= 0 && !is_future(timestamp, now_ms)
+}
+
+pub(super) fn is_future(ms: i64, now_ms: i64) -> bool {
+    ms > now_ms.saturating_add(FUTURE_MS)
+}
+
+/// The times of the segments in one directory, as they appear at one moment.
+#[derive(Debug)]
+pub(crate) struct Ages<'a> {
+    env: &'a LogEnv,
+    dir: &'a Path,
+    now: CheckedTime,
+    /// The bases and times of the `.log` files whose time is not in the future, sorted.
+    files: OnceCell<Vec<(Offset, i64)>>,
+}
+
+impl<'a> Ages<'a> {
+    pub(crate) fn new(env: &'a LogEnv, dir: &'a Path, now: CheckedTime) -> Self {
+        Ages { env, dir, now, files: OnceCell::new() }
+    }
+
+    /// Returns the time of the segment with this base, whose records claim the time `claimed`: see [`stamp`].
+    pub(crate) fn judge(
+        &self,
+        base: Offset,
+        claimed: Option<i64>,
+        modified_ms: impl FnOnce() -> Result<i64>,
+    ) -> Result<Stamp> {
+        let (claimed, modified_ms) =
+            (claimed.map(|ms| self.corrected(ms)), || Ok(self.corrected(modified_ms()?)));
+        let own = stamp(claimed, modified_ms, self.env.opened_ms, self.now.now_ms)?;
+        if own.by != AgeBasis::Opened {
+            return Ok(own);
+        }
+        let files = self.files()?;
+        let later = files.get(files.partition_point(|(other, _)| *other <= base));
+        Ok(later.map_or(own, |(_, ms)| Stamp { ms: *ms, by: AgeBasis::LaterFile }))
+    }
+
+    /// Returns the time of a segment's newest record.
+    pub(super) fn youngest(&self, segment: &Segment) -> Result<Stamp> {
+        let claimed = readable(segment.youngest())?.filter(|_| !segment.is_damaged());
+        self.judge(segment.base(), claimed, || segment.modified_ms())
+    }
+
+    /// Returns the time of a segment's first record: when it was written, or its timestamp if that is earlier.
+    pub(super) fn oldest(&self, segment: &Segment, span_ms: u64) -> Result<i64> {
+        let began_ms = self.began(segment, span_ms)?;
+        match self.first_timestamp(segment)? {
+            Some(first) => Ok(first.min(began_ms)),
+            None if is_future(began_ms, self.now.now_ms) => {
+                self.youngest(segment).map(|youngest| youngest.ms)
+            }
+            None => Ok(began_ms),
+        }
+    }
+
+    /// Returns when the first record of a segment was written. For a segment of an earlier run this is estimated, from
+    /// the rule that a segment is written for at most `span_ms`.
+    pub(super) fn began(&self, segment: &Segment, span_ms: u64) -> Result<i64> {
+        if let Some(began_ms) = segment.began_ms() {
+            return Ok(self.corrected(began_ms));
+        }
+        let written = self.judge(segment.base(), Some(-1), || segment.modified_ms())?;
+        let claimed = readable(segment.first_timestamp())?.flatten();
+        if let Some(claimed) =
+            claimed.filter(|ms| written.by != AgeBasis::File && is_future(*ms, self.now.now_ms))
+        {
+            // The clock was set back.
+            return Ok(claimed);
+        }
+        let span = i64::try_from(span_ms).unwrap_or(i64::MAX).max(1);
+        let fits = |first: &i64| written.by != AgeBasis::File || written.ms.saturating_sub(*first) <= span;
+        // Rounding down gives the same result in each run, however often the segment is written.
+        Ok(self.first_timestamp(segment)?.filter(fits).unwrap_or(written.ms - written.ms.rem_euclid(span)))
+    }
+
+    fn first_timestamp(&self, segment: &Segment) -> Result<Option<i64>> {
+        let first = readable(segment.first_timestamp())?.flatten().map(|ms| self.corrected(ms));
+        Ok(first.filter(|ms| is_believed(*ms, self.now.now_ms)))
+    }
+
+    /// While a jump of the wall clock is ignored, new records and files have times that are ahead by this jump.
+    fn corrected(&self, ms: i64) -> i64 {
+        let before_jump = ms.saturating_sub_unsigned(self.now.ahead_ms);
+        let is_since_jump = is_future(ms, self.now.now_ms)
+            && before_jump >= self.env.opened_ms
+            && !is_future(before_jump, self.now.now_ms);
+        if is_since_jump { before_jump } else { ms }
+    }
+
+    fn files(&self) -> Result<&[(Offset, i64)]> {
+        if let Some(files) = self.files.get() {
+            return Ok(files);
+        }
+        let mut files = Vec::new();
+        for entry in self.env.storage.list(self.dir)? {
+            let ms = self.corrected(entry.modified_ms);
+            match SegmentFile::parse(&entry.name) {
+                Some(SegmentFile::Log(base)) if !is_future(ms, self.now.now_ms) => files.push((base, ms)),
+                _ => {}
+            }
+        }
+        files.sort_unstable();
+        Ok(self.files.get_or_init(|| files))
+    }
+}
+
+/// The timestamps of damaged bytes are not known.
+fn readable<T>(found: Result<T, Fault>) -> Result<Option<T>> {
+    match found {
+        Ok(found) => Ok(Some(found)),
+        Err(Fault::Bytes { .. }) => Ok(None),
+        Err(Fault::Disk(error)) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_700_000_000_000;
+    const DAY: i64 = 86_400_000;
+
+    #[test]
+    fn a_future_timestamp_does_not_keep_a_segment_for_ever() {
+        let stamp = |youngest, modified: i64| stamp(youngest, || Ok(modified), NOW - 3 * DAY, NOW).unwrap();
+        let of = |youngest, modified| stamp(Some(youngest), modified);
+        assert_eq!(of(NOW - 5, NOW), Stamp { ms: NOW - 5, by: AgeBasis::Records });
+        // A timestamp counts if it is only as far ahead as clocks usually differ, as in Kafka.
+        assert_eq!(of(NOW + FUTURE_MS, 0), Stamp { ms: NOW + FUTURE_MS, by: AgeBasis::Records });
+        let claimed_ms = NOW + FUTURE_MS + 1;
+        assert_eq!(
+            of(claimed_ms, NOW - DAY),
+            Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceFuture { claimed_ms } }
+        );
+        assert_eq!(of(claimed_ms, NOW + 2 * DAY), Stamp { ms: NOW - 3 * DAY, by: AgeBasis::Opened });
+        assert_eq!(of(-1, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::File });
+        let largest = AgeBasis::FileSinceFuture { claimed_ms: i64::MAX };
+        assert_eq!(of(i64::MAX, NOW - DAY), Stamp { ms: NOW - DAY, by: largest });
+        assert_eq!(stamp(None, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceDamaged });
+    }
+}

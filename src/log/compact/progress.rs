@@ -1,0 +1,104 @@
+//! What a log must know about its compactions to continue them after a restart: when tombstones are due, and where a
+//! pass was interrupted.
+//!
+//! The file is a hint, so it is neither synced nor copied. It only counts for the segments that it was written for.
+//! Without it the next pass reads all keys again, from the start of the log.
+
+use std::path::Path;
+
+use crate::storage::{Open, Storage, check_sum, read_small, with_sum};
+use crate::types::Offset;
+
+const FILE_NAME: &str = "logstead-progress";
+
+const VERSION_LINE: &str = "logstead-progress 1";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Progress {
+    /// Records from this offset on must be compacted, even if the store's offset file names a later one.
+    pub(super) cleaned_to: Offset,
+    /// The time from which the first tombstone can be removed, or `i64::MAX` if there is none.
+    pub(super) first_horizon: i64,
+    pub(super) paused: Option<Paused>,
+}
+
+/// A pass that began at [`Progress::cleaned_to`] and has not ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Paused {
+    /// The pass uses the keys below this offset.
+    pub(super) end: Offset,
+    /// It is done with the segments below this offset.
+    pub(super) rewritten_to: Offset,
+    /// Like [`Progress::first_horizon`], for these segments.
+    pub(super) first_horizon: i64,
+}
+
+impl Progress {
+    /// Returns what is safe to assume without the file, after this many exchanges of segments. `is_compacted` is also
+    /// true if only a broker has compacted the log.
+    pub(super) fn assumed(exchanges: u64, is_compacted: bool) -> Progress {
+        Progress {
+            cleaned_to: if exchanges > 0 { 0 } else { Offset::MAX },
+            first_horizon: if exchanges > 0 || is_compacted { i64::MIN } else { i64::MAX },
+            paused: None,
+        }
+    }
+
+    /// Returns `None` if the file cannot be read, or if segments were exchanged since it was written.
+    pub(super) fn read(storage: &dyn Storage, dir: &Path, exchanges: u64) -> Option<Progress> {
+        Progress::parse(&read_small(storage, &dir.join(FILE_NAME)).ok()??, exchanges)
+    }
+
+    fn parse(bytes: &[u8], exchanges: u64) -> Option<Progress> {
+        let mut lines = check_sum(bytes).ok()?.lines();
+        if lines.next()? != VERSION_LINE || lines.next()? != format!("exchanges {exchanges}") {
+            return None;
+        }
+        let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
+        let (cleaned_to, first_horizon) = (field("cleaned-to")?, field("horizon")?);
+        let paused = match field("paused-end") {
+            Some(end) => Some(Paused {
+                end,
+                rewritten_to: field("paused-at")?,
+                first_horizon: field("paused-horizon")?,
+            }),
+            None => None,
+        };
+        Some(Progress { cleaned_to, first_horizon, paused })
+    }
+
+    fn text(&self, exchanges: u64) -> String {
+        let Progress { cleaned_to, first_horizon, .. } = self;
+        let mut text = format!(
+            "{VERSION_LINE}\nexchanges {exchanges}\ncleaned-to {cleaned_to}\nhorizon {first_horizon}\n"
+        );
+        if let Some(Paused { end, rewritten_to, first_horizon }) = self.paused {
+            text.push_str(&format!(
+                "paused-end {end}\npaused-at {rewritten_to}\npaused-horizon {first_horizon}\n"
+            ));
+        }
+        with_sum(text)
+    }
+
+    /// If this fails, the next run only has more work.
+    pub(super) fn write(&self, storage: &dyn Storage, dir: &Path, exchanges: u64) {
+        let file = storage.open(&dir.join(FILE_NAME), Open::Truncate);
+        let _ = file.and_then(|file| file.write_hint(self.text(exchanges).as_bytes(), 0));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_file_counts_only_if_it_is_whole_and_no_segment_was_exchanged_since() {
+        let paused = Paused { end: 90, rewritten_to: 40, first_horizon: i64::MAX };
+        for paused in [None, Some(paused)] {
+            let progress = Progress { cleaned_to: 70, first_horizon: i64::MIN, paused };
+            let bytes = progress.text(3).into_bytes();
+            assert_eq!((Progress::parse(&bytes, 3), Progress::parse(&bytes, 4)), (Some(progress), None));
+            assert!((0..bytes.len() - 1).all(|len| Progress::parse(&bytes[..len], 3).is_none()));
+        }
+    }
+}

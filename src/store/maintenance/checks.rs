@@ -1,0 +1,184 @@
+//! Checks partitions at their deadlines. A check closes the active segment if its time is over, deletes what retention
+//! allows, and queues a compaction that is due. Then it sets the next deadline from what it has found.
+//!
+//! Invariants:
+//! - Deadlines follow from the files, so they need neither appends nor a long run of the program.
+//! - A check waits for no compaction.
+
+use std::time::Duration;
+
+use super::compaction::CompactionScheduler;
+use super::deadlines::{Check, Deadlines};
+use super::retention::{Cleaner, Looked, SLICE};
+use crate::error::{Result, each};
+use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
+use crate::log::{LogEnv, RetentionDecision};
+use crate::store::{Maintenance, StoreOptions};
+use crate::sync::{Arc, Mutex, Rank, callback};
+use crate::time::CheckedTime;
+use crate::topic::Topics;
+
+/// How long background threads wait after a store was opened or a topic changed. So a program can give its topics
+/// longer limits before the old ones are applied.
+const FIRST_DELAY: Duration = Duration::from_secs(1);
+
+/// When to try again if a deletion had to wait for a commit, or for another thread.
+const BLOCKED_PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct Checker {
+    env: Arc<LogEnv>,
+    topics: Arc<Topics>,
+    /// When the store had opened, on the monotonic clock.
+    opened_at: Duration,
+    first_delay: Duration,
+    deadlines: Mutex<Deadlines>,
+}
+
+impl Checker {
+    pub(super) fn new(options: &StoreOptions, env: &Arc<LogEnv>, topics: &Arc<Topics>) -> Self {
+        let opened_at = env.clock.monotonic();
+        Checker {
+            env: Arc::clone(env),
+            topics: Arc::clone(topics),
+            opened_at,
+            first_delay: if options.maintenance == Maintenance::Threads {
+                FIRST_DELAY
+            } else {
+                Duration::ZERO
+            },
+            deadlines: Mutex::ranked(
+                Rank::Deadlines,
+                Deadlines::new(options.retention_check_interval, opened_at),
+            ),
+        }
+    }
+
+    /// Calls `change` with the deadlines, after the requests of logs and topics were added to them.
+    fn with_deadlines<T>(&self, change: impl FnOnce(&mut Deadlines) -> T) -> T {
+        let mut deadlines = self.deadlines.lock();
+        let requests = self.env.cleaner.take_checks();
+        for (name, changed_at) in requests.topics {
+            let Ok(topic) = self.topics.known(&name) else { continue };
+            deadlines.check_topic_by(
+                name,
+                topic.partitions(),
+                changed_at.max(self.opened_at) + self.first_delay,
+            );
+        }
+        for ((topic, partition), pause) in requests.partitions {
+            deadlines.check_after(&topic, partition, pause);
+        }
+        change(&mut deadlines)
+    }
+
+    /// Returns when the next work is due, on the monotonic clock.
+    pub(super) fn due(&self) -> Duration {
+        if self.env.cleaner.is_requested(CleanerWork::FreeSpace) {
+            return Duration::ZERO;
+        }
+        let check = self.with_deadlines(|deadlines| deadlines.due());
+        self.env.cleaner.next_delete().map_or(check, |unlink| unlink.min(check))
+    }
+
+    /// Makes the first check of each partition due, if it has not happened yet.
+    pub(super) fn end_first_delay(&self) {
+        self.with_deadlines(|deadlines| deadlines.check_now(false));
+    }
+
+    /// Does one slice of the checks that are due.
+    pub(super) fn run_slice(&self, cleaner: &Cleaner, compactor: &CompactionScheduler) -> Result<()> {
+        if callback::is_inside() || self.due() > self.env.clock.monotonic() {
+            return Ok(());
+        }
+        let _frozen = self.env.freeze_clock();
+        let _turn = cleaner.turn();
+        let (now, time) = (self.env.clock.monotonic(), self.env.checked_now());
+        let needs_space = self.env.cleaner.take_request(CleanerWork::FreeSpace);
+        let (_, unlinked) = cleaner.unlink_due(needs_space);
+        let checks = self.with_deadlines(|deadlines| {
+            if needs_space {
+                deadlines.check_now(true);
+            }
+            let start = crc32c::crc32c(&time.now_ms.to_le_bytes());
+            deadlines.take(now, SLICE, start.into())
+        });
+        let checked = self.check(&checks, time, cleaner, compactor);
+        if let Some((check, error)) = checks.first().zip(checked.as_ref().err()) {
+            cleaner.record_failure(&check.topic, check.partition, error);
+        }
+        unlinked.and(checked)
+    }
+
+    fn check(
+        &self,
+        checks: &[Check],
+        time: CheckedTime,
+        cleaner: &Cleaner,
+        compactor: &CompactionScheduler,
+    ) -> Result<()> {
+        let (mut plans, mut found, mut results) = (Vec::new(), Vec::new(), Vec::new());
+        for check in checks {
+            cleaner.forget_failure(&check.topic, check.partition);
+            let Ok(topic) = self.topics.known(&check.topic) else {
+                self.deadlines.lock().remove_topic(&check.topic);
+                // A topic with this name may just have been created.
+                self.topics.known(&check.topic).into_iter().for_each(|topic| topic.request_check());
+                continue;
+            };
+            let log = match cleaner.look(&topic, check.partition, time) {
+                Looked::Open(log) if log.is_in_use() => log,
+                Looked::KeptUntil(until_ms) => {
+                    self.check_at(check, until_ms, time);
+                    continue;
+                }
+                // The users of a partition that has failed get its error.
+                Looked::Open(_) | Looked::Nothing => continue,
+            };
+            let closed = log.roll_if_due().map(|left| self.check_after(check, left));
+            let held = check.may_delete.then(|| cleaner.held(&topic, check.partition, &topic.config()));
+            let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
+            let plan = input.map_or(Ok(None), |input| log.retention().plan(&input));
+            let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
+            if let Err(error) = closed.and(planned) {
+                self.check_after(check, Some(CHECK_PAUSE));
+                // Deleting does not depend on a new segment, for which a full disk has no space.
+                results.extend((log.is_in_use() && !error.is_full()).then_some(Err(error)));
+            }
+            found.push((check, log, held));
+        }
+        let (_, deleted) = cleaner.apply(&plans, false);
+        for (check, log, held) in found {
+            self.check_after(check, compactor.consider(&log, time));
+            let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
+                continue;
+            };
+            // An error was returned by the plan.
+            let Some(oldest) =
+                log.retention().decide(&input, false).ok().and_then(|all| all.into_iter().next())
+            else {
+                continue;
+            };
+            match oldest.until_ms {
+                Some(until_ms) => self.check_at(check, until_ms, time),
+                None if oldest.fate.goes() && deleted.is_err() => self.check_after(check, Some(CHECK_PAUSE)),
+                None if oldest.fate.goes() => self.check_after(check, Some(BLOCKED_PAUSE)),
+                None if oldest.fate == RetentionDecision::NotCommitted
+                    && !log.config().has_no_retention() =>
+                {
+                    self.check_after(check, Some(BLOCKED_PAUSE));
+                }
+                None => {}
+            }
+        }
+        each(results.into_iter().chain([deleted]))
+    }
+
+    fn check_at(&self, check: &Check, at_ms: i64, time: CheckedTime) {
+        self.check_after(check, Some(time.until(at_ms)));
+    }
+
+    fn check_after(&self, check: &Check, pause: Option<Duration>) {
+        let Some(pause) = pause.map(|pause| pause.max(Duration::from_millis(1))) else { return };
+        self.deadlines.lock().check_after(&check.topic, check.partition, pause);
+    }
+}

@@ -1,0 +1,189 @@
+//! When each partition is checked next. All times are on the monotonic clock, and nothing here reads it.
+//!
+//! Invariant: from its first check on, a partition is checked at least once in each interval. Callers can only make a
+//! check earlier, so an error or a panic does not take a partition off the schedule.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+/// The default of `log.retention.check.interval.ms`.
+const INTERVAL: Duration = Duration::from_secs(300);
+
+/// The longest time before the first deletion, as in Kafka, however long the interval of the program is.
+const FIRST: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Copy, Debug)]
+struct Deadline {
+    due: Duration,
+    /// When the last check began.
+    last: Option<Duration>,
+    /// Checks before this time delete nothing.
+    deletes_from: Duration,
+}
+
+/// A check that is due.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Check {
+    pub(super) topic: String,
+    pub(super) partition: i32,
+    pub(super) may_delete: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Deadlines {
+    /// `log.retention.check.interval.ms`, if the program has set it. Then nothing is deleted in between.
+    interval: Option<Duration>,
+    /// When the first checks may delete.
+    first_deletion: Duration,
+    /// By topic and partition.
+    topics: BTreeMap<String, Vec<Deadline>>,
+    /// No deadline is earlier.
+    first: Duration,
+    /// The partitions whose deadline has passed.
+    waiting: VecDeque<(String, usize)>,
+}
+
+impl Deadlines {
+    pub(super) fn new(interval: Option<Duration>, now: Duration) -> Self {
+        let first_deletion = interval.map_or(Duration::ZERO, |interval| now + interval.min(FIRST));
+        Deadlines {
+            interval,
+            first_deletion,
+            topics: BTreeMap::new(),
+            first: Duration::MAX,
+            waiting: VecDeque::new(),
+        }
+    }
+
+    pub(super) fn due(&self) -> Duration {
+        if self.waiting.is_empty() { self.first } else { Duration::ZERO }
+    }
+
+    /// Has all partitions of a topic checked by this time.
+    pub(super) fn check_topic_by(&mut self, topic: String, partitions: u32, due: Duration) {
+        let deadlines = self.topics.entry(topic).or_default();
+        deadlines
+            .resize(partitions as usize, Deadline { due, last: None, deletes_from: self.first_deletion });
+        deadlines.iter_mut().for_each(|deadline| deadline.due = deadline.due.min(due));
+        self.first = self.first.min(due);
+    }
+
+    pub(super) fn remove_topic(&mut self, topic: &str) {
+        self.topics.remove(topic);
+    }
+
+    /// Has a partition checked when `pause` has passed since its last check. With a pause, its first check stays as it
+    /// is.
+    pub(super) fn check_after(&mut self, topic: &str, partition: i32, pause: Duration) {
+        let deadline = usize::try_from(partition).ok().and_then(|at| self.topics.get_mut(topic)?.get_mut(at));
+        let Some(deadline) = deadline else { return };
+        let due = match deadline.last {
+            _ if pause.is_zero() => Duration::ZERO,
+            Some(last) => whole_seconds(last.saturating_add(pause)),
+            None => return,
+        };
+        deadline.due = deadline.due.min(due);
+        self.first = self.first.min(due);
+    }
+
+    /// Makes checks due that may delete: those of all partitions, or only the first ones.
+    pub(super) fn check_now(&mut self, all: bool) {
+        let is_first = |deadline: &Deadline| {
+            deadline.last.is_none() || self.interval.is_some() && deadline.deletes_from == self.first_deletion
+        };
+        for deadline in self.topics.values_mut().flatten().filter(|deadline| all || is_first(deadline)) {
+            (deadline.due, deadline.deletes_from) = (Duration::ZERO, Duration::ZERO);
+            self.first = Duration::ZERO;
+        }
+    }
+
+    /// Returns up to `count` checks that are due. `start` decides which partition comes first, so that programs which
+    /// end early do not always leave out the same ones.
+    pub(super) fn take(&mut self, now: Duration, count: usize, start: u64) -> Vec<Check> {
+        if self.waiting.is_empty() && self.first <= now {
+            self.first = Duration::MAX;
+            for (topic, deadlines) in &self.topics {
+                for (partition, deadline) in deadlines.iter().enumerate() {
+                    match deadline.due <= now {
+                        true => self.waiting.push_back((topic.clone(), partition)),
+                        false => self.first = self.first.min(deadline.due),
+                    }
+                }
+            }
+            if self.waiting.len() > count {
+                self.waiting.rotate_left((start % self.waiting.len() as u64) as usize);
+            }
+        }
+        let mut checks = Vec::new();
+        for (topic, partition) in self.waiting.drain(..count.min(self.waiting.len())) {
+            let Some(deadline) = self.topics.get_mut(&topic).and_then(|all| all.get_mut(partition)) else {
+                continue;
+            };
+            let may_delete = deadline.deletes_from <= now;
+            if let Some(interval) = self.interval.filter(|_| may_delete) {
+                deadline.deletes_from = now.saturating_add(interval);
+            }
+            deadline.due =
+                if self.interval.is_some() { deadline.deletes_from } else { now.saturating_add(INTERVAL) };
+            deadline.last = Some(now);
+            self.first = self.first.min(deadline.due);
+            checks.push(Check { topic, partition: i32::try_from(partition).unwrap_or(i32::MAX), may_delete });
+        }
+        checks
+    }
+}
+
+/// Rounds up, so that the checks of many partitions come together.
+fn whole_seconds(time: Duration) -> Duration {
+    Duration::from_secs(time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn take(deadlines: &mut Deadlines, seconds: u32) -> Vec<(i32, bool)> {
+        deadlines
+            .take(SECOND * seconds, 2, 0)
+            .iter()
+            .map(|check| (check.partition, check.may_delete))
+            .collect()
+    }
+
+    #[test]
+    fn a_partition_is_checked_at_its_deadline_and_after_each_interval() {
+        let mut deadlines = Deadlines::new(None, Duration::ZERO);
+        deadlines.check_topic_by("t".to_owned(), 3, SECOND);
+        assert_eq!((take(&mut deadlines, 0), deadlines.due()), (vec![], SECOND));
+        assert_eq!((take(&mut deadlines, 1), deadlines.due()), (vec![(0, true), (1, true)], Duration::ZERO));
+        assert_eq!((take(&mut deadlines, 1), deadlines.due()), (vec![(2, true)], SECOND + INTERVAL));
+        deadlines.check_after("t", 1, Duration::from_millis(6_500));
+        assert_eq!((take(&mut deadlines, 7), deadlines.due()), (vec![], 8 * SECOND));
+        assert_eq!(take(&mut deadlines, 8), [(1, true)]);
+        assert_eq!(take(&mut deadlines, 301), [(0, true), (2, true)]);
+    }
+
+    #[test]
+    fn with_an_interval_of_the_program_earlier_checks_delete_nothing() {
+        let mut deadlines = Deadlines::new(Some(60 * SECOND), Duration::ZERO);
+        deadlines.check_topic_by("t".to_owned(), 1, Duration::ZERO);
+        assert_eq!((take(&mut deadlines, 0), deadlines.due()), (vec![(0, false)], FIRST));
+        deadlines.check_now(false);
+        assert_eq!(take(&mut deadlines, 0), [(0, true)]);
+        deadlines.check_after("t", 0, Duration::ZERO);
+        assert_eq!((take(&mut deadlines, 5), deadlines.due()), (vec![(0, false)], 60 * SECOND));
+        assert_eq!(take(&mut deadlines, 60), [(0, true)]);
+    }
+
+    #[test]
+    fn runs_that_end_early_reach_different_partitions() {
+        let first = |start| {
+            let mut deadlines = Deadlines::new(None, Duration::ZERO);
+            deadlines.check_topic_by("t".to_owned(), 3, Duration::ZERO);
+            deadlines.take(SECOND, 1, start)[0].partition
+        };
+        assert_eq!([0, 1, 2, 3].map(first), [0, 1, 2, 0]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Retention and compaction under difficult conditions: slow work beside them, a full disk, and wrong clocks.
+
+use std::time::{Duration, Instant};
+
+use logstead::{
+    Acks, CleanupPolicy, Clock, Durability, FaultKind, FaultOp, ManualClock, Partition, Record, SimDisk,
+    Store, TopicConfig,
+};
+
+use crate::common::manual;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn append(store: &Store, topic: &str, count: usize) -> Partition {
+    let partition = store.topic(topic).unwrap().partition(0).unwrap();
+    for _ in 0..count {
+        partition.append([Record::to(topic).key("k").value(&[7; 1_000])], None, Acks::All).unwrap();
+    }
+    partition
+}
+
+fn wait_until(what: &str, is_so: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !is_so() {
+        assert!(began.elapsed() < Duration::from_secs(60), "{what}");
+        std::thread::yield_now();
+    }
+}
+
+/// A disk and a clock that show the same time.
+struct Machine {
+    disk: SimDisk,
+    clock: ManualClock,
+}
+
+impl Machine {
+    fn new() -> Machine {
+        let machine = Machine { disk: SimDisk::new(1), clock: ManualClock::new(1_790_000_000_000) };
+        machine.pass(Duration::ZERO);
+        machine
+    }
+
+    fn open(&self) -> Store {
+        manual(&self.clock).disk(&self.disk).open("/s").unwrap()
+    }
+
+    fn pass(&self, time: Duration) {
+        self.clock.advance(time);
+        self.disk.set_time_ms(self.clock.now_ms());
+    }
+
+    fn jump(&self, days: i64) {
+        self.clock.jump(days * 86_400_000);
+        self.pass(Duration::ZERO);
+    }
+}
+
+#[test]
+fn retention_does_not_wait_for_a_throttled_compaction() {
+    let store = Store::options().disk(&SimDisk::in_memory()).cleaner_bytes_per_second(1).open("/s").unwrap();
+    let config = TopicConfig::default().durability(Durability::PageCache);
+    store.create_topic("state", config.clone().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    store.create_topic("clicks", config.retention_bytes(20_000)).unwrap();
+    let state = append(&store, "state", 1_100);
+    for _ in 0..5 {
+        let clicks = append(&store, "clicks", 100);
+        wait_until("nothing is deleted", || clicks.size_bytes() < 60_000);
+    }
+    assert!(state.size_bytes() > 1_000_000);
+    store.close().unwrap();
+}
+
+#[test]
+fn a_store_that_was_closed_after_a_full_disk_is_sound() {
+    let mut closed = 0;
+    for (durability, nth) in
+        [Durability::Disk, Durability::PageCache].into_iter().flat_map(|it| (1..30).map(move |nth| (it, nth)))
+    {
+        let machine = Machine::new();
+        let store = machine.open();
+        let topic = store
+            .create_topic("t", TopicConfig::keep_all().durability(durability).segment_bytes(4_096))
+            .unwrap();
+        let producer = store.producer().unwrap();
+        let send =
+            |_| drop(producer.send(Record::to(&topic).value(&[7; 1_000])).and_then(|sent| sent.wait()));
+        machine.disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        (0..8).for_each(send);
+        drop(store.maintain());
+        if nth % 3 > 0 {
+            machine.disk.clear_faults();
+        }
+        (0..8).for_each(send);
+        if store.close().is_ok() {
+            assert!(nth % 3 == 0 || machine.open().recovery_report().clean);
+            closed += 1;
+            let report = Store::options().disk(&machine.disk).verify("/s").unwrap();
+            assert!(report.is_sound(), "{durability}, full from write {nth} on: {report}");
+        }
+    }
+    assert!(closed > 30);
+}
+
+#[test]
+fn records_that_are_too_old_when_they_arrive_stay_for_half_a_minute() {
+    let machine = Machine::new();
+    let store = machine.open();
+    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    partition.append([Record::to("t").value("v").timestamp_ms(5)], None, Acks::All).unwrap();
+    assert_eq!(store.maintain().unwrap().next_due, Some(Duration::from_secs(1)));
+    for (seconds, start) in [(29, 0), (2, 1)] {
+        machine.pass(Duration::from_secs(seconds));
+        store.maintain().unwrap();
+        assert_eq!(partition.try_log_start_offset().unwrap(), start);
+    }
+}
+
+#[test]
+fn records_age_from_their_write_while_a_jump_of_the_clock_is_ignored() {
+    let machine = Machine::new();
+    let store = machine.open();
+    store.create_topic("t", TopicConfig::default().retention(4 * HOUR)).unwrap();
+    machine.jump(3_650);
+    machine.pass(9 * HOUR);
+    let partition = append(&store, "t", 1);
+    for (hours, start) in [(3, 0), (2, 1)] {
+        machine.pass(hours * HOUR);
+        store.maintain().unwrap();
+        assert_eq!(partition.try_log_start_offset().unwrap(), start);
+    }
+}
+
+#[test]
+fn short_runs_delete_what_was_written_while_the_clock_was_years_ahead() {
+    let machine = Machine::new();
+    let run = |records| {
+        let store = machine.open();
+        store.open_topic("t", TopicConfig::default().retention(4 * HOUR)).unwrap();
+        let partition = append(&store, "t", records);
+        store.maintain().unwrap();
+        machine.pass(3 * HOUR);
+        partition.try_log_start_offset().unwrap()
+    };
+    machine.jump(3_650);
+    assert_eq!(run(2), 0);
+    machine.jump(-3_650);
+    assert_eq!([run(0), run(0), run(0)], [0, 0, 2]);
+}
+
+#[test]
+fn a_short_run_removes_the_files_whose_delay_an_earlier_run_has_not_seen_end() {
+    let machine = Machine::new();
+    let has_deleted =
+        || machine.disk.files().iter().any(|file| file.extension().is_some_and(|it| it == "deleted"));
+    let store = machine.open();
+    store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_500).file_delete_delay(HOUR)).unwrap();
+    append(&store, "t", 3);
+    store.delete_records("t", 0, 2).unwrap();
+    store.close().unwrap();
+    assert!(has_deleted());
+    machine.pass(2 * HOUR);
+    Store::options().clock(machine.clock.clone()).disk(&machine.disk).open("/s").unwrap().close().unwrap();
+    assert!(!has_deleted());
+}
