@@ -1,5 +1,7 @@
 //! Small types that all modules use.
 
+mod partition;
+
 use std::fmt;
 use std::str::FromStr;
 
@@ -7,36 +9,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::TOPIC_NAME_CHARS_MAX;
 use crate::sync::Arc;
 
+pub use partition::TopicPartition;
+
 /// The position of a record in its partition. As in Kafka, offsets start at 0.
 pub type Offset = i64;
-
-/// The name of a partition: its topic and its number.
-///
-/// ```
-/// use logstead::TopicPartition;
-///
-/// assert_eq!(TopicPartition::new("orders", 3).to_string(), "orders-3");
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicPartition {
-    /// The topic.
-    pub topic: Arc<str>,
-    /// The number of the partition.
-    pub partition: i32,
-}
-
-impl TopicPartition {
-    /// Creates a name. The partition need not exist.
-    pub fn new(topic: &str, partition: i32) -> Self {
-        TopicPartition { topic: topic.into(), partition }
-    }
-}
-
-impl fmt::Display for TopicPartition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.topic, self.partition)
-    }
-}
 
 /// When the records of a topic count as committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

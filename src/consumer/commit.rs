@@ -3,9 +3,9 @@
 use super::Consumer;
 use super::position::Assigned;
 use crate::error::{ErrorKind, Result};
-use crate::group::{Committer, Group, GroupMetadata, OffsetAndMetadata, TxnOffsets};
+use crate::group::{Group, GroupMetadata, NewOffset, OffsetAndMetadata, TxnOffsets};
 use crate::sync::Arc;
-use crate::types::Offset;
+use crate::topic::TopicInner;
 
 impl Consumer {
     /// Commits the positions of all assigned partitions. This marks all records that `poll` has returned as
@@ -37,50 +37,35 @@ impl Consumer {
     /// - [`ErrorKind::Full`], [`ErrorKind::Poisoned`] and other errors of the disk. The offsets may or may
     ///   not be committed.
     pub fn commit(&mut self) -> Result<()> {
-        self.commit_positions(true)
+        self.commit_all(&self.positions(), true)
     }
 
-    /// Commits like [`Consumer::commit`], but does not wait for the disk. When this returns, the commit is
-    /// written to the page cache. It survives a crash of the process at once, and a power failure after
+    /// Commits like [`Consumer::commit`], but does not wait for the disk; it is no future. When this returns, the
+    /// commit is written to the page cache. It survives a crash of the process at once, and a power failure after
     /// `flush.ms` (1000) or after the next commit that waits.
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`]. If a later sync fails, the next commit that waits returns
     /// the error.
     pub fn commit_async(&mut self) -> Result<()> {
-        self.commit_positions(false)
+        self.commit_all(&self.positions(), false)
     }
 
-    fn commit_positions(&mut self, sync: bool) -> Result<()> {
-        self.topics.env.check_process()?;
-        let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        if member.is_subscribed() && member.handle.is_none() {
-            // The consumer has no partitions, so there is nothing to commit.
-            return Ok(());
+    /// Returns the known positions, except those in deleted topics.
+    fn positions(&self) -> Vec<NewOffset> {
+        // In a forked process no lock may be taken, and the commit returns the error.
+        if self.topics.env.check_process().is_err() {
+            return Vec::new();
         }
-        // Only this member commits offsets of its partitions, so it can remember what it has committed.
-        let is_member = member.handle.is_some();
-        // Positions in deleted topics are not committed.
-        let is_there = |name: &str, index| self.topics.known(name).is_ok_and(|topic| topic.index == index);
-        let position = |(at, assigned): (usize, &Assigned)| {
-            let position = assigned.uncommitted()?;
-            is_there(assigned.topic.name.as_str(), assigned.topic.index).then_some((at, position))
-        };
-        let positions: Vec<(usize, Offset)> = self.assigned.iter().enumerate().filter_map(position).collect();
-        let offset = |(at, position): &(usize, Offset)| {
-            let assigned = self.assigned.get(*at)?;
-            Some((assigned.topic.name.as_str(), assigned.partition, (*position).into()))
-        };
-        let offsets: Vec<(&str, i32, OffsetAndMetadata)> = positions.iter().filter_map(offset).collect();
-        self.commit_all(&offsets, sync)?;
-        if sync && is_member {
-            for (at, position) in positions {
-                if let Some(assigned) = self.assigned.get_mut(at) {
-                    assigned.committed = Some(position);
-                }
+        let mut positions = Vec::with_capacity(self.assigned.len());
+        for of_topic in self.assigned.chunk_by(|a, b| Arc::ptr_eq(&a.topic, &b.topic)) {
+            if of_topic.first().is_some_and(|first| first.is_in(&self.topics)) {
+                let position =
+                    |a: &Assigned| Some(NewOffset::position(&a.topic, a.partition, a.valid_position()?));
+                positions.extend(of_topic.iter().filter_map(position));
             }
         }
-        Ok(())
+        positions
     }
 
     /// Returns the membership of this consumer in its group, with which another thread can commit offsets in
@@ -97,18 +82,21 @@ impl Consumer {
             return Err(ErrorKind::InvalidConfig { name: "enable.auto.commit", value, why }.into());
         }
         let (groups, cell) = (Arc::clone(&member.groups), Arc::clone(&member.cell));
-        Ok(GroupMetadata { groups, cell, handle: member.handle.clone() })
+        Ok(GroupMetadata { groups, cell, by: member.committer(), read: self.assigned_by_hand().into() })
     }
 
-    /// Returns the positions that are not committed yet, for a transaction. `None`: there are none.
-    pub(crate) fn done(&self) -> Result<Option<TxnOffsets>> {
-        let metadata = self.group_metadata()?;
-        let offset = |assigned: &Assigned| {
-            Some((assigned.topic.name.shared(), assigned.partition, assigned.uncommitted()?.into()))
-        };
-        let offsets: Vec<_> = self.assigned.iter().filter_map(offset).collect();
-        let has_left = metadata.handle.is_none() && self.member.as_ref().is_some_and(|m| m.is_subscribed());
-        Ok((!offsets.is_empty() && !has_left).then(|| TxnOffsets::new(metadata, offsets)))
+    /// Returns the topics of the partitions that the program has assigned.
+    fn assigned_by_hand(&self) -> Vec<Arc<TopicInner>> {
+        if self.member.as_ref().is_some_and(|member| member.is_subscribed()) {
+            return Vec::new();
+        }
+        let topics = self.assigned.chunk_by(|a, b| Arc::ptr_eq(&a.topic, &b.topic));
+        topics.filter_map(|of_topic| Some(Arc::clone(&of_topic.first()?.topic))).collect()
+    }
+
+    /// Returns the positions, for a transaction.
+    pub(crate) fn done(&self) -> Result<TxnOffsets> {
+        Ok(TxnOffsets::new(self.group_metadata()?, self.positions()))
     }
 
     /// Commits the given offsets instead of the positions. Use it if the program finishes records in another
@@ -133,7 +121,8 @@ impl Consumer {
     /// # Errors
     /// Returns the errors of [`Consumer::commit`]. If an offset is invalid, the other offsets are committed
     /// nevertheless, and this returns [`ErrorKind::OffsetOutOfRange`] (the offset is beyond the end of its
-    /// partition), [`ErrorKind::OffsetMetadataTooLarge`] or [`ErrorKind::UnknownTopic`].
+    /// partition), [`ErrorKind::OffsetMetadataTooLarge`], [`ErrorKind::UnknownTopic`] or
+    /// [`ErrorKind::TopicDeleted`] (the topic that the consumer has read was deleted and created again).
     pub fn commit_offsets<'t, O: Into<OffsetAndMetadata>>(
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
@@ -158,15 +147,9 @@ impl Consumer {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
         sync: bool,
     ) -> Result<()> {
-        let offsets: Vec<_> =
-            offsets.into_iter().map(|(topic, p, offset)| (topic, p, offset.into())).collect();
-        for (topic, partition, _) in &offsets {
-            // The next `commit` must write the position even if it was committed before.
-            if let Ok(assigned) = self.find(topic, *partition) {
-                assigned.committed = None;
-            }
-        }
-        self.commit_all(&offsets, sync)
+        self.topics.env.check_process()?;
+        let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        self.commit_all(&member.groups.named(offsets, &self.assigned_by_hand()), sync)
     }
 
     /// Returns an error unless this consumer has subscribed as a member of `group` and does not commit
@@ -196,18 +179,10 @@ impl Consumer {
         self.member.as_ref().is_some_and(|member| member.wants(topic))
     }
 
-    pub(super) fn commit_all(&self, offsets: &[(&str, i32, OffsetAndMetadata)], sync: bool) -> Result<()> {
+    pub(super) fn commit_all(&self, offsets: &[NewOffset], sync: bool) -> Result<()> {
+        self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        let by = match &member.handle {
-            Some(handle) => Committer::Member(handle),
-            None if !member.is_subscribed() => Committer::Outside,
-            None => {
-                let Some((topic, partition, _)) = offsets.first() else { return Ok(()) };
-                let (group, topic) = (member.cell.id.to_string(), (*topic).to_owned());
-                return Err(ErrorKind::NotOwner { group, topic, partition: *partition }.into());
-            }
-        };
-        member.groups.commit(&member.cell, by, offsets, sync)
+        member.groups.commit(&member.cell, &member.committer(), offsets, sync)
     }
 
     /// Returns the committed offset of each of these partitions, or `None` if there is none. They need not be

@@ -14,11 +14,11 @@ use super::{Consumer, RebalanceListener};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{
-    AssignedPartition, AssignmentChange, Assignor, Group, GroupCell, Groups, JoinSettings, MemberHandle,
-    NamedAssignor, Signal,
+    AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
+    MemberHandle, NamedAssignor, Signal,
 };
 use crate::sync::{Arc, Notify, Ordering};
-use crate::topic::Topics;
+use crate::topic::{TopicInner, Topics};
 use crate::types::{TopicName, TopicPartition};
 
 /// A rule of the user's that selects topics by name.
@@ -44,7 +44,7 @@ pub(super) struct Membership {
     /// Set when another consumer joined with the same `group.instance.id`. This consumer cannot join again.
     fenced: Option<Error>,
     assignors: Arc<[NamedAssignor]>,
-    signal: Arc<Signal>,
+    pub(super) signal: Arc<Signal>,
     listener: Option<Box<dyn RebalanceListener>>,
     listening: bool,
     /// The version of the topic registry at the last check.
@@ -98,6 +98,41 @@ impl Membership {
 
     pub(super) fn is_subscribed(&self) -> bool {
         !matches!(self.wanted, Subscription::Nothing)
+    }
+
+    /// Returns the right with which the consumer commits now.
+    pub(super) fn committer(&self) -> Committer {
+        match &self.handle {
+            Some(handle) => Committer::Member(handle.clone()),
+            None if self.is_subscribed() => Committer::NotJoined,
+            None => Committer::Outside,
+        }
+    }
+
+    /// Returns `false` if the next poll may change the consumer's partitions. This may call the user's code.
+    pub(super) fn is_settled(&mut self, topics: &Topics) -> bool {
+        if !self.is_subscribed() {
+            return true;
+        }
+        self.look_at_topics(topics);
+        !self.list_changed && self.handle.as_ref().is_some_and(|handle| self.groups.is_settled(handle))
+    }
+
+    /// Notes which partitions exist at the time of a new subscription. For topics that the consumer wanted before, the
+    /// earlier subscription counts.
+    fn note_existing(&self, topics: &Topics, wanted: &Subscription, list: &[Arc<str>]) {
+        let by_pattern = matches!(wanted, Subscription::Matching(_));
+        let found = match by_pattern {
+            true => topics.sorted(),
+            false => list.iter().filter_map(|name| topics.known(name).ok()).collect(),
+        };
+        let mut existing = self.signal.existing.lock();
+        let count = |topic: &Arc<TopicInner>| match self.list.binary_search(&topic.name.shared()) {
+            Ok(_) => existing.partitions.get(&topic.index).copied().unwrap_or(0),
+            Err(_) => topic.partitions(),
+        };
+        let partitions = found.iter().map(|topic| (topic.index, count(topic))).collect();
+        (existing.partitions, existing.by_pattern) = (partitions, by_pattern);
     }
 
     /// Returns an error if one of the topics that the consumer has subscribed to by name does not exist.
@@ -247,7 +282,9 @@ impl Consumer {
     fn want(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
         let by_hand = !member.is_subscribed();
+        member.note_existing(&self.topics, &wanted, &list);
         (member.wanted, member.list, member.list_changed) = (wanted, list, true);
+        self.forget_whole_topics();
         self.topics.changes().remove(&self.notify);
         self.topics.changes().add(&self.notify);
         if by_hand {
@@ -339,7 +376,7 @@ impl Consumer {
         member.groups.epoch_of(member.handle.as_ref()?)
     }
 
-    /// Does what the group requires of this member, before records are read.
+    /// Brings the partitions up to date before records are read, and does what the group requires of this member.
     pub(super) fn reconcile(&mut self) -> Result<()> {
         while let Some(member) = &mut self.member
             && member.is_subscribed()
@@ -357,7 +394,8 @@ impl Consumer {
                 Err(error) => return Err(self.lose(error)),
             }
         }
-        self.start_from_committed()
+        self.follow_topics_if_due()?;
+        self.start()
     }
 
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
@@ -384,8 +422,8 @@ impl Consumer {
                 continue;
             }
             topic.waiters(one.partition)?.add(&self.notify);
-            self.assigned.push(Assigned::of_group(topic, one.partition));
-            self.awaits_commits = true;
+            self.assigned.push(Assigned::new(topic, one.partition, true));
+            self.has_unstarted = true;
         }
         self.call_listener(&names(assigned), |listener, consumer, all| listener.assigned(consumer, all))
     }
@@ -435,34 +473,6 @@ impl Consumer {
         told.unwrap_or_else(|panic| resume_unwind(panic))
     }
 
-    /// Sets the positions of new partitions to the group's committed offsets.
-    pub(super) fn start_from_committed(&mut self) -> Result<()> {
-        let Some(member) = self.member.as_ref().filter(|_| self.awaits_commits) else { return Ok(()) };
-        let awaited = || self.assigned.iter().filter(|assigned| assigned.awaits_commit);
-        if awaited().next().is_none() {
-            self.awaits_commits = false;
-            return Ok(());
-        }
-        let partitions: Vec<_> = awaited().map(|a| (a.topic.name.as_str(), a.partition)).collect();
-        let committed = member.groups.committed(&member.cell, &partitions)?;
-        let mut outcome = Ok(());
-        let awaiting = self.assigned.iter_mut().filter(|assigned| assigned.awaits_commit);
-        for (assigned, committed) in awaiting.zip(committed) {
-            match committed {
-                Ok(committed) => {
-                    let is_member = member.handle.is_some();
-                    if is_member && committed.is_none() {
-                        let at = (assigned.topic.index, assigned.partition);
-                        member.signal.positions.lock().insert(at, assigned.show());
-                    }
-                    assigned.start_at(committed.map(|committed| committed.offset), is_member);
-                }
-                Err(error) => outcome = outcome.and(Err(error)),
-            }
-        }
-        outcome
-    }
-
     /// Begins a poll: refuses a call from within the listener, and commits automatically if that is due.
     pub(super) fn begin_poll(&mut self) -> Result<()> {
         let Some(member) = &mut self.member else { return Ok(()) };
@@ -509,10 +519,7 @@ impl Consumer {
     /// Removes the partitions of deleted topics. Returns `true` if there were any.
     pub(super) fn drop_deleted(&mut self) -> bool {
         let topics = Arc::clone(&self.topics);
-        let is_gone = |a: &Assigned| {
-            !topics.known(a.topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, &a.topic))
-        };
-        self.unassign(is_gone)
+        self.unassign(|assigned| !assigned.is_in(&topics))
     }
 }
 

@@ -10,8 +10,11 @@ mod listener;
 mod membership;
 mod position;
 mod positions;
+mod start;
+mod whole_topics;
 
 use std::any::Any;
+use std::collections::HashMap;
 use std::fmt;
 use std::task;
 use std::time::{Duration, Instant};
@@ -30,6 +33,7 @@ use gaps::Gaps;
 pub use listener::RebalanceListener;
 use membership::Membership;
 use position::Assigned;
+use whole_topics::WholeTopics;
 
 /// Reads records from the partitions that are assigned to it. A consumer has one owner at a time. Other
 /// threads can use its [`Consumer::waker`].
@@ -59,17 +63,19 @@ pub struct Consumer {
     config: ConsumerConfig,
     topics: Arc<Topics>,
     assigned: Vec<Assigned>,
+    whole: WholeTopics,
     /// The index of the next partition to read.
     turn: usize,
+    /// That partition has begun its turn with a fetch.
+    is_in_turn: bool,
     notify: Arc<Notify>,
     /// The partitions know that this consumer sleeps and have to wake it.
     armed: bool,
     woken: Arc<AtomicBool>,
     /// `Some` if the consumer belongs to a group.
     member: Option<Box<Membership>>,
-    /// Some of the assigned partitions may have to start at the committed offset, which has not been read
-    /// yet.
-    awaits_commits: bool,
+    /// Some of the assigned partitions may not have their first position yet.
+    has_unstarted: bool,
     gaps: Gaps,
     /// The library drives this consumer, and has to learn at once when a position moves without records.
     is_driven: bool,
@@ -107,12 +113,14 @@ impl Consumer {
             config,
             topics: Arc::clone(topics),
             assigned: Vec::new(),
+            whole: WholeTopics::default(),
             turn: 0,
+            is_in_turn: false,
             notify,
             armed: false,
             woken: Arc::default(),
             member,
-            awaits_commits: false,
+            has_unstarted: false,
             gaps: Gaps::default(),
             is_driven: false,
             _store: store,
@@ -135,36 +143,28 @@ impl Consumer {
                 wanted.push((topic, partition));
             }
         }
-        self.unsubscribe()?;
-        self.disarm();
-        self.unregister_waiter();
-        let in_group = self.member.is_some();
-        let mut before = std::mem::take(&mut self.assigned);
-        for (topic, partition) in wanted {
-            topic.waiters(partition)?.add(&self.notify);
-            let same = before.iter().position(|a| a.partition == partition && Arc::ptr_eq(&a.topic, &topic));
-            self.assigned.push(match same {
-                Some(same) => before.swap_remove(same),
-                None if in_group => Assigned::of_group(topic, partition),
-                None => Assigned::new(topic, partition),
-            });
-        }
-        self.awaits_commits = in_group;
-        self.turn = 0;
-        Ok(())
+        self.assign_these(wanted)
     }
 
-    /// Reads from all partitions of these topics from now on.
-    ///
-    /// # Errors
-    /// Returns an error if a topic does not exist, and changes nothing in that case.
-    pub fn assign_all<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
-        let mut partitions = Vec::new();
-        for name in topics {
-            let count = self.topics.get(name)?.partitions();
-            partitions.extend((0..count as i32).map(|partition| (name, partition)));
+    fn assign_these(&mut self, wanted: Vec<(Arc<TopicInner>, i32)>) -> Result<()> {
+        self.unsubscribe()?;
+        self.forget_whole_topics();
+        self.unregister_waiter();
+        let in_group = self.member.is_some();
+        let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
+        let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
+        let mut before: HashMap<_, _> =
+            self.assigned.drain(..).map(|assigned| (key(&assigned), assigned)).collect();
+        for (topic, partition) in wanted {
+            topic.waiters(partition)?.add(&self.notify);
+            let same = before.remove(&(topic.index, partition));
+            self.assigned.push(same.unwrap_or_else(|| Assigned::new(topic, partition, in_group)));
         }
-        self.assign(partitions)
+        self.has_unstarted = true;
+        // The turns continue, also if the program assigns the same partitions before each poll.
+        let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == next);
+        (self.turn, self.is_in_turn) = (turn.unwrap_or(0), self.is_in_turn && turn.is_some());
+        Ok(())
     }
 
     /// Returns the assigned partitions.
@@ -219,26 +219,25 @@ impl Consumer {
     /// # Errors
     /// Returns an error if a partition cannot be opened.
     pub fn seek_to_beginning(&mut self) -> Result<()> {
-        self.seek_each(|log| Ok(log.log_start()))
+        self.seek_each(|_, logs| Ok(logs.iter().map(|log| log.log_start()).collect()))
     }
 
-    /// Sets the position to the end, after the last committed record, in every assigned partition.
+    /// Sets the position to the end in every assigned partition: see [`Consumer::end_offsets`].
     ///
     /// # Errors
     /// Returns an error if a partition cannot be opened.
     pub fn seek_to_end(&mut self) -> Result<()> {
-        self.seek_each(|log| Ok(log.high_watermark()))
+        self.seek_each(Consumer::ends_of)
     }
 
     /// Sets the position to the first record whose timestamp is at least `timestamp_ms`, in every assigned
-    /// partition. If there is no such record, the position is set to the end.
+    /// partition: see [`Consumer::offsets_for_times`]. If there is no such record, the position is set to the end.
     ///
     /// # Errors
     /// Returns an error if a partition cannot be opened or searched.
     pub fn seek_to_time(&mut self, timestamp_ms: i64) -> Result<()> {
-        self.seek_each(|log| {
-            Ok(log.offset_for_time(timestamp_ms)?.map_or_else(|| log.high_watermark(), |found| found.0))
-        })
+        let level = self.config.isolation_level;
+        self.seek_each(|_, logs| logs.iter().map(|log| log.position_for_time(timestamp_ms, level)).collect())
     }
 
     /// Sets the position to the committed offset of the group, in every assigned partition. The next `poll` returns
@@ -263,7 +262,7 @@ impl Consumer {
     /// # Errors
     /// Returns the errors of [`Consumer::committed`]. No position is changed then.
     pub fn seek_to_committed(&mut self) -> Result<()> {
-        self.start_from_committed()?;
+        self.start()?;
         let partitions = self.assignment().collect::<Vec<_>>();
         let committed = self.committed(partitions)?;
         for (assigned, committed) in self.assigned.iter_mut().zip(committed) {
@@ -277,16 +276,16 @@ impl Consumer {
     /// # Errors
     /// Returns an error if the partition is not assigned or cannot be opened.
     pub fn position(&mut self, topic: &str, partition: i32) -> Result<Offset> {
-        self.start_from_committed()?;
-        let reset = self.config.auto_offset_reset;
-        let assigned = self.find(topic, partition)?;
-        let log = assigned.log()?;
-        assigned.position(&log, reset)
+        self.start()?;
+        let at = self.index_of(topic, partition)?;
+        let log = self.assigned[at].log()?;
+        self.assigned[at].position(&log, &self.config)
     }
 
     /// Returns whether `poll` has returned every record that is committed now in the assigned partitions,
-    /// including paused ones. This is `false` while no partition is assigned. A member of a group gets its first
-    /// partitions from `poll`.
+    /// including paused ones and those that were added to a topic of [`Consumer::assign_all`]. This is `false` while no
+    /// partition is assigned. A member of a group gets its partitions from `poll`, so it is also `false` while they are
+    /// about to change.
     ///
     /// ```
     /// use std::time::Duration;
@@ -312,10 +311,23 @@ impl Consumer {
     /// - [`ErrorKind::NoPosition`] if a partition has no position and `auto.offset.reset` is `none`
     /// - another error if a partition cannot be opened
     pub fn is_caught_up(&mut self) -> Result<bool> {
-        if let Some(member) = &self.member {
+        if let Some(member) = &mut self.member {
             member.check_topics(&self.topics)?;
+            if !member.is_settled(&self.topics) {
+                return Ok(false);
+            }
         }
-        self.start_from_committed()?;
+        if !self.has_read_assigned()? {
+            return Ok(false);
+        }
+        // Only now, because this reads a file in a read-only store.
+        let before = self.assigned.len();
+        self.follow_topics()?;
+        Ok(self.assigned.len() == before || self.has_read_assigned()?)
+    }
+
+    fn has_read_assigned(&mut self) -> Result<bool> {
+        self.start()?;
         for assigned in &mut self.assigned {
             if !assigned.is_caught_up(&self.config)? {
                 return Ok(false);
@@ -332,11 +344,11 @@ impl Consumer {
         &self,
         partitions: impl IntoIterator<Item = (&'t str, i32)>,
     ) -> Result<Vec<Offset>> {
-        self.ask(partitions, |log| Ok(log.log_start()))
+        Ok(self.logs_of(partitions)?.iter().map(|log| log.log_start()).collect())
     }
 
-    /// Returns the end of each of these partitions: one past the last record that this consumer may read.
-    /// They need not be assigned.
+    /// Returns the end of each of these partitions: one past the last record that this consumer may read. With
+    /// [`IsolationLevel::ReadCommitted`] that is before the first open transaction. They need not be assigned.
     ///
     /// # Errors
     /// Returns an error if a topic or partition does not exist.
@@ -344,12 +356,12 @@ impl Consumer {
         &self,
         partitions: impl IntoIterator<Item = (&'t str, i32)>,
     ) -> Result<Vec<Offset>> {
-        self.ask(partitions, |log| log.read_end(self.config.isolation_level))
+        self.ends_of(self.logs_of(partitions)?)
     }
 
     /// Returns the offset and the timestamp of the first record whose timestamp is at least the given time,
-    /// for each of these partitions. Returns `None` for a partition without such a record. The partitions
-    /// need not be assigned.
+    /// for each of these partitions. Returns `None` for a partition without such a record. Only records
+    /// count that `poll` would return at this isolation level. The partitions need not be assigned.
     ///
     /// # Errors
     /// Returns an error if a topic or partition does not exist, or if damaged records prevent the search.
@@ -357,19 +369,13 @@ impl Consumer {
         &self,
         times: impl IntoIterator<Item = (&'t str, i32, i64)>,
     ) -> Result<Vec<Option<(Offset, i64)>>> {
-        let search = |(name, partition, time)| self.topics.get(name)?.log(partition)?.offset_for_time(time);
+        let level = self.config.isolation_level;
+        let search = |(name, partition, time)| self.topics.get(name)?.log(partition)?.find_time(time, level);
         times.into_iter().map(search).collect()
     }
 
-    fn ask<'t>(
-        &self,
-        partitions: impl IntoIterator<Item = (&'t str, i32)>,
-        what: impl Fn(&Arc<Log>) -> Result<Offset>,
-    ) -> Result<Vec<Offset>> {
-        partitions
-            .into_iter()
-            .map(|(name, partition)| what(&self.topics.get(name)?.log(partition)?))
-            .collect()
+    fn logs_of<'t>(&self, partitions: impl IntoIterator<Item = (&'t str, i32)>) -> Result<Vec<Arc<Log>>> {
+        partitions.into_iter().map(|(name, partition)| self.topics.get(name)?.log(partition)).collect()
     }
 
     /// Returns `true` once after a [`Waker`] was used, for callers that have records left from an earlier poll.
@@ -405,8 +411,8 @@ impl Consumer {
     /// - [`ErrorKind::FencedInstance`], [`ErrorKind::InconsistentStrategies`],
     ///   [`ErrorKind::InvalidAssignment`] or [`ErrorKind::OffsetsDamaged`] if the consumer cannot take part
     ///   in its group
-    /// - [`ErrorKind::Corrupt`] if the next records are damaged. The position does not change. Seek to the
-    ///   error's `resume_at` to continue after the damage.
+    /// - [`ErrorKind::Corrupt`] if the next records are damaged. The position does not change. Seek to
+    ///   [`Error::resume_at`] to continue after the damage.
     /// - [`ErrorKind::OffsetOutOfRange`] if the position no longer exists, and [`ErrorKind::NoPosition`] if
     ///   there is none. Both occur only if `auto.offset.reset` is `none`.
     /// - [`ErrorKind::Woken`] if a [`Waker`] was used
@@ -436,19 +442,20 @@ impl Consumer {
                 self.reconcile()?;
             }
             let before = self.is_driven.then(|| self.sum_of_positions());
-            let is_at_end = self.gather(&mut records)?;
+            let found = self.gather(&mut records)?;
             let until = if records.is_empty() { deadline } else { full_by };
             let has_skipped = records.is_empty() && before.is_some_and(|sum| sum != self.sum_of_positions());
-            if self.is_enough(&records) || has_skipped {
+            if self.is_enough(&records) || has_skipped || found == Found::Error {
                 return Ok(records);
             }
             // Commit once even if the time is up. Only once, because others may write faster than this
             // commits.
-            let in_time = !is_at_end && (!std::mem::replace(&mut driven, true) || Instant::now() < until);
+            let in_time =
+                found != Found::Nothing && (!std::mem::replace(&mut driven, true) || Instant::now() < until);
             let waited = match if in_time { self.commit_pending(until) } else { Ok(false) } {
                 Ok(true) => continue,
                 Ok(false) if Instant::now() >= until => return Ok(records),
-                Ok(false) => self.sleep(until),
+                Ok(false) => self.sleep(until, records.is_empty()),
                 Err(error) => Err(error),
             };
             match waited {
@@ -493,7 +500,7 @@ impl Consumer {
             if let Err(error) = self.arm() {
                 return task::Poll::Ready(Err(error));
             }
-            if !self.has_news() {
+            if !self.has_news() && !self.whole.have_grown() {
                 return task::Poll::Pending;
             }
             self.disarm();
@@ -513,10 +520,8 @@ impl Consumer {
     }
 
     /// Reads from each partition once, starting with the one whose turn it is. A partition keeps its turn
-    /// until everything that was fetched from it is returned, so at most one fetch is buffered. Returns
-    /// `true` if everything that was written to the partitions had been returned before. In that case no
-    /// records wait for a commit either.
-    fn gather(&mut self, records: &mut Records) -> Result<bool> {
+    /// until everything that was fetched from it is returned or discarded, so at most one fetch is buffered.
+    fn gather(&mut self, records: &mut Records) -> Result<Found> {
         let partitions = self.assigned.len();
         let is_at_one_moment = self.config.isolation_level == IsolationLevel::ReadCommitted && partitions > 1;
         if is_at_one_moment {
@@ -524,44 +529,52 @@ impl Consumer {
         } else if let [alone] = self.assigned.as_mut_slice() {
             alone.up_to = None;
         }
-        let mut at_end = 0;
-        let mut visited = 0;
-        while visited < partitions {
+        if self.is_in_turn && self.assigned.get(self.turn).is_none_or(Assigned::is_drained) {
+            // A seek has discarded the rest of the fetch.
+            (self.turn, self.is_in_turn) = (self.turn + 1, false);
+        }
+        let mut found = Found::Nothing;
+        let mut may_repeat = !records.is_empty();
+        let mut visits_left = partitions;
+        while visits_left > 0 {
             let records_max = self.config.max_poll_records.saturating_sub(records.len());
             let bytes_max = self.config.fetch_max_bytes.saturating_sub(records.stored_bytes());
             if records_max == 0 || bytes_max == 0 {
-                break;
+                return Ok(Found::Something);
             }
-            let turn = self.turn % partitions;
-            let Some(assigned) = self.assigned.get_mut(turn) else { break };
-            if assigned.is_at_end() {
-                self.turn = turn + 1;
-                visited += 1;
-                at_end += 1;
+            self.turn %= partitions;
+            let Some(assigned) = self.assigned.get_mut(self.turn) else { break };
+            visits_left -= 1;
+            let is_at_end = assigned.is_at_end();
+            if !is_at_end {
+                found = Found::Something;
+            }
+            if is_at_end || assigned.paused {
+                (self.turn, self.is_in_turn) = (self.turn + 1, false);
                 continue;
             }
-            // The records of an earlier fetch can end before the noted end. Then the partition has another turn.
-            let is_behind = is_at_one_moment && !assigned.is_drained();
-            let taken = if assigned.paused {
-                Ok(Records::default())
-            } else {
-                assigned.take(records_max, bytes_max, &self.config, &mut self.gaps)
-            };
-            if assigned.paused || taken.is_err() || assigned.is_drained() && !is_behind {
-                self.turn = turn + 1;
-                visited += 1;
+            let has_earlier_fetch = !assigned.is_drained();
+            let taken = assigned.take(records_max, bytes_max, &self.config, &mut self.gaps);
+            self.is_in_turn = !assigned.is_drained();
+            // The records of other partitions must not be lost. This partition keeps its turn, so the next poll begins
+            // with its error.
+            if taken.is_err() && !records.is_empty() {
+                return Ok(Found::Error);
             }
+            self.turn += usize::from(!self.is_in_turn);
             match taken {
+                Ok(more) if may_repeat => records.extend_partition(more),
                 Ok(more) => records.extend(more),
-                // The records of other partitions must not be lost. This partition returns the same error at
-                // its next turn.
-                Err(_) if !records.is_empty() => break,
                 // The group takes these partitions away, so the caller has nothing to do.
                 Err(error) if self.is_subscribed_to_deleted(&error) => break,
                 Err(error) => return Err(error),
             }
+            // An earlier fetch can end before the noted end. Then the partition has another turn, after all others.
+            if is_at_one_moment && has_earlier_fetch {
+                (visits_left, may_repeat) = (partitions, true);
+            }
         }
-        Ok(at_end == partitions)
+        Ok(found)
     }
 
     /// Notes where each partition ends for readers of committed records, all at one moment. So this poll returns
@@ -627,14 +640,16 @@ impl Consumer {
         Ok(false)
     }
 
-    fn sleep(&mut self, deadline: Instant) -> Result<()> {
+    /// With `may_assign`, new partitions end the sleep. A poll that has records does not assign them.
+    fn sleep(&mut self, deadline: Instant, may_assign: bool) -> Result<()> {
         self.arm()?;
-        if !self.has_news() && !self.has_pending() {
+        if !(self.has_news() || may_assign && self.whole.have_grown() || self.has_pending()) {
             let by_hand = self.assigned.iter().any(|assigned| assigned.topic.needs_regular_checks());
             let look_in = self.member.as_ref().and_then(|member| member.next_look());
             let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
             let look_by = look_in.map(|left| Instant::now() + left.max(Duration::from_millis(1)));
-            self.notify.wait_until(look_by.map_or(deadline, |look_by| deadline.min(look_by)));
+            let looks = look_by.into_iter().chain(self.whole.look_at.filter(|_| may_assign));
+            self.notify.wait_until(looks.fold(deadline, Instant::min));
         }
         self.disarm();
         if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(()) }
@@ -644,7 +659,7 @@ impl Consumer {
     /// its new high watermark, and the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
-        if self.member.is_some() {
+        if self.member.is_some() || !self.whole.is_empty() {
             self.topics.changes().begin_wait();
         }
         self.assigned.iter().try_for_each(|a| a.topic.sleep(a.partition))
@@ -652,7 +667,7 @@ impl Consumer {
 
     fn disarm(&mut self) {
         if std::mem::take(&mut self.armed) {
-            if self.member.is_some() {
+            if self.member.is_some() || !self.whole.is_empty() {
                 self.topics.changes().end_wait();
             }
             for assigned in &self.assigned {
@@ -678,14 +693,22 @@ impl Consumer {
     }
 
     fn find(&mut self, topic: &str, partition: i32) -> Result<&mut Assigned> {
-        self.assigned
-            .iter_mut()
-            .find(|assigned| assigned.is(topic, partition))
-            .ok_or_else(|| ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into())
+        let at = self.index_of(topic, partition)?;
+        Ok(&mut self.assigned[at])
     }
 
-    fn seek_each(&mut self, position: impl Fn(&Arc<Log>) -> Result<Offset>) -> Result<()> {
-        let positions = self.assigned.iter().map(|a| position(&a.log()?)).collect::<Result<Vec<_>>>()?;
+    fn index_of(&self, topic: &str, partition: i32) -> Result<usize> {
+        let at = self.assigned.iter().position(|assigned| assigned.is(topic, partition));
+        at.ok_or_else(|| ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into())
+    }
+
+    /// Seeks in all partitions. `positions` gets their logs.
+    fn seek_each(
+        &mut self,
+        positions: impl FnOnce(&Self, Vec<Arc<Log>>) -> Result<Vec<Offset>>,
+    ) -> Result<()> {
+        self.follow_topics()?;
+        let positions = positions(self, self.assigned.iter().map(Assigned::log).collect::<Result<_>>()?)?;
         for (assigned, position) in self.assigned.iter_mut().zip(positions) {
             assigned.seek(position);
         }
@@ -695,12 +718,17 @@ impl Consumer {
     /// Removes partitions. Returns `true` if there were any.
     fn unassign(&mut self, which: impl Fn(&Assigned) -> bool) -> bool {
         self.disarm();
-        let before = self.assigned.len();
+        let (before, turn) = (self.assigned.len(), self.turn);
+        let mut at = 0;
         self.assigned.retain(|assigned| {
             let goes = which(assigned);
             if let (true, Ok(waiters)) = (goes, assigned.topic.waiters(assigned.partition)) {
                 waiters.remove(&self.notify);
             }
+            // The turn stays with its partition, or goes to the next one.
+            self.turn -= usize::from(goes && at < turn);
+            self.is_in_turn &= !(goes && at == turn);
+            at += 1;
             !goes
         });
         self.assigned.len() != before
@@ -718,7 +746,7 @@ impl Consumer {
 impl Drop for Consumer {
     fn drop(&mut self) {
         if self.topics.env.check_process().is_ok() {
-            self.disarm();
+            self.forget_whole_topics();
             self.unregister_waiter();
             self.abandon_group();
         }
@@ -729,6 +757,16 @@ impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer").field("assigned", &self.assigned).finish_non_exhaustive()
     }
+}
+
+/// What a pass over the partitions has found.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Found {
+    /// Everything that was written had been returned before. So no records wait for a commit either.
+    Nothing,
+    Something,
+    /// Records, and then a partition that cannot be read.
+    Error,
 }
 
 /// Replaces a timeout that is too long for the clock's range.

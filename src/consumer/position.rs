@@ -7,18 +7,27 @@ use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
 use crate::log::{Log, ReadCursor, ReadOptions, Records};
 use crate::sync::{Arc, AtomicI64, Ordering};
-use crate::topic::TopicInner;
+use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
+
+/// What is left to do before a partition is read: see `start.rs`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Start {
+    /// The position is the group's committed offset, which has not been read yet.
+    AtCommitted,
+    /// No committed offset applies. The position has to be chosen, or the group has to be told the one of a seek.
+    ToChoose,
+    Done,
+}
 
 #[derive(Debug)]
 pub(super) struct Assigned {
     pub(super) topic: Arc<TopicInner>,
     pub(super) partition: i32,
     pub(super) paused: bool,
-    /// The position is the group's committed offset, which has not been read yet.
-    pub(super) awaits_commit: bool,
-    /// The last offset that is known to be durably committed.
-    pub(super) committed: Option<Offset>,
+    pub(super) start: Start,
+    /// The partition was added to a topic that the consumer was reading as a whole.
+    pub(super) was_added: bool,
     /// The offset of the next record. `None` if `auto.offset.reset` decides.
     position: Option<Offset>,
     /// Records that were fetched and not returned yet. They begin at `position`.
@@ -27,22 +36,23 @@ pub(super) struct Assigned {
     place: Option<ReadCursor>,
     /// Passes the position on to the group, for partitions in which the group has not committed an offset.
     shown: Option<Arc<AtomicI64>>,
-    /// The log of the last read. `None` in a read-only store, where every read may find new records.
+    /// The log to which the position refers. `None` in a read-only store, where every read may find new records.
     read_from: Option<Arc<Log>>,
     /// Where reading began, or was told to continue. `None`: at the committed offset.
-    began_at: Option<Offset>,
+    pub(super) began_at: Option<Offset>,
     /// Where the current poll stops, so that it reads all partitions up to one moment.
     pub(super) up_to: Option<Offset>,
 }
 
 impl Assigned {
-    pub(super) fn new(topic: Arc<TopicInner>, partition: i32) -> Self {
+    /// With `in_group`, the partition starts at the committed offset of the group.
+    pub(super) fn new(topic: Arc<TopicInner>, partition: i32, in_group: bool) -> Self {
         Assigned {
             topic,
             partition,
             paused: false,
-            awaits_commit: false,
-            committed: None,
+            start: if in_group { Start::AtCommitted } else { Start::ToChoose },
+            was_added: false,
             position: None,
             fetched: Records::default(),
             place: None,
@@ -53,17 +63,10 @@ impl Assigned {
         }
     }
 
-    /// Creates a partition that starts at the group's committed offset.
-    pub(super) fn of_group(topic: Arc<TopicInner>, partition: i32) -> Self {
-        Assigned { awaits_commit: true, ..Assigned::new(topic, partition) }
-    }
-
-    /// Sets the position to the committed offset, if there is one. `alone` means that only this consumer
-    /// commits offsets of the partition.
-    pub(super) fn start_at(&mut self, committed: Option<Offset>, alone: bool) {
-        self.awaits_commit = false;
-        self.committed = committed.filter(|_| alone);
-        self.position = committed.or(self.position);
+    /// Sets the position to the committed offset.
+    pub(super) fn start_at(&mut self, committed: Offset) {
+        self.move_to(committed);
+        self.start = Start::Done;
     }
 
     /// Returns a value that has the position after each poll, for the lag of the group.
@@ -83,16 +86,22 @@ impl Assigned {
     /// Returns whether there is no readable record from the position on.
     pub(super) fn is_caught_up(&mut self, config: &ConsumerConfig) -> Result<bool> {
         let log = self.log()?;
-        Ok(log.read_end(config.isolation_level)? <= self.position(&log, config.auto_offset_reset)?)
+        Ok(log.read_end(config.isolation_level)? <= self.position(&log, config)?)
     }
 
     pub(super) fn known_position(&self) -> Option<Offset> {
         self.position
     }
 
-    /// Returns the position if it is known and not committed yet.
-    pub(super) fn uncommitted(&self) -> Option<Offset> {
-        self.position.filter(|position| Some(*position) != self.committed)
+    /// Returns the position if it is known, also if the log was reopened since the last read.
+    pub(super) fn valid_position(&self) -> Option<Offset> {
+        let newer = self.read_from.as_ref().filter(|log| !log.is_in_use()).and_then(|_| self.log().ok());
+        newer.and_then(|log| self.moved_back_in(&log)).or(self.position)
+    }
+
+    /// Returns `true` if the topic has not been deleted.
+    pub(super) fn is_in(&self, topics: &Topics) -> bool {
+        topics.known(self.topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, &self.topic))
     }
 
     pub(super) fn log(&self) -> Result<Arc<Log>> {
@@ -110,10 +119,17 @@ impl Assigned {
 
     /// Sets the position and discards what was fetched.
     pub(super) fn seek(&mut self, offset: Offset) {
-        self.position = Some(offset);
+        self.move_to(offset);
         self.began_at = Some(offset);
-        self.awaits_commit = false;
+        if self.start == Start::AtCommitted {
+            self.start = Start::ToChoose;
+        }
+    }
+
+    fn move_to(&mut self, offset: Offset) {
+        self.position = Some(offset);
         self.fetched = Records::default();
+        self.read_from = self.topic.opened_log(self.partition).filter(|_| self.is_written_here());
     }
 
     /// Sets the position to the committed offset. Without one, the position is where reading began.
@@ -141,19 +157,24 @@ impl Assigned {
         self.up_to = self.position;
     }
 
-    /// Handles a log that was reopened since the last read. If the position is beyond the end that the log
-    /// had then, it is moved back to that end, because the records there are new.
+    /// Returns where a log ended when it was reopened, if the position is older and beyond that end. The records there
+    /// are new.
+    fn moved_back_in(&self, log: &Arc<Log>) -> Option<Offset> {
+        self.read_from.as_ref().filter(|before| !Arc::ptr_eq(before, log))?;
+        let end = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)?;
+        (self.position? > end).then_some(end)
+    }
+
+    /// Makes the position refer to this log, which may have been reopened since the last read.
     fn follow(&mut self, log: &Arc<Log>) {
-        let is_another = self.read_from.as_ref().is_some_and(|before| !Arc::ptr_eq(before, log));
-        if is_another
-            && let Some(end) = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)
-            && self.position.is_some_and(|position| position > end)
-        {
-            (self.position, self.committed) = (Some(end), None);
+        if self.read_from.as_ref().is_some_and(|before| Arc::ptr_eq(before, log)) {
+            return;
         }
-        if is_another || self.read_from.is_none() {
-            self.read_from = self.is_written_here().then(|| Arc::clone(log));
+        if let Some(end) = self.moved_back_in(log) {
+            self.move_to(end);
+            self.began_at = self.began_at.map(|began_at| began_at.min(end));
         }
+        self.read_from = self.is_written_here().then(|| Arc::clone(log));
     }
 
     /// Returns `true` if readable records follow the position.
@@ -190,8 +211,7 @@ impl Assigned {
 
     fn fetch(&mut self, bytes_max: usize, config: &ConsumerConfig, gaps: &mut Gaps) -> Result<()> {
         let log = self.log()?;
-        self.follow(&log);
-        let mut position = self.position(&log, config.auto_offset_reset)?;
+        let mut position = self.position(&log, config)?;
         if log.high_watermark() < position && position <= log.log_end() {
             // The record at this offset is written but not committed yet, so there is nothing to read for
             // now.
@@ -209,21 +229,18 @@ impl Assigned {
         loop {
             let records = match log.read_on(&mut self.place, position, options) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
-                    self.position = None;
                     let is_deleted = position < log.log_start();
                     let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
-                    match self.position(&log, reset) {
+                    match self.reset_offset(&log, reset.unwrap_or_default(), config) {
                         Ok(again) if again != position => {
                             if is_deleted {
                                 self.record_gap(&log, position..again, gaps);
                             }
-                            position = again;
+                            (position, self.position) = (again, Some(again));
+                            self.began_at.get_or_insert(again);
                             continue;
                         }
-                        _ => {
-                            self.position = Some(position);
-                            return Err(error);
-                        }
+                        _ => return Err(error),
                     }
                 }
                 other => other?,
@@ -247,25 +264,36 @@ impl Assigned {
         gaps.push(gap);
     }
 
-    pub(super) fn position(&mut self, log: &Log, reset: Option<AutoOffsetReset>) -> Result<Offset> {
+    /// Returns the position in `log`. If none could be chosen before, this tries again and returns the error.
+    pub(super) fn position(&mut self, log: &Arc<Log>, config: &ConsumerConfig) -> Result<Offset> {
+        self.follow(log);
         if let Some(position) = self.position {
             return Ok(position);
         }
-        let position = match reset.unwrap_or_default() {
-            AutoOffsetReset::Earliest => log.log_start(),
-            AutoOffsetReset::Latest => log.high_watermark(),
+        let position = self.reset_offset(log, config.auto_offset_reset.unwrap_or_default(), config)?;
+        (self.position, self.began_at) = (Some(position), Some(position));
+        Ok(position)
+    }
+
+    /// Returns the offset that a value of `auto.offset.reset` stands for now.
+    pub(super) fn reset_offset(
+        &self,
+        log: &Log,
+        reset: AutoOffsetReset,
+        config: &ConsumerConfig,
+    ) -> Result<Offset> {
+        match reset {
+            AutoOffsetReset::Earliest => Ok(log.log_start()),
+            AutoOffsetReset::Latest => log.read_end(config.isolation_level),
             AutoOffsetReset::ByDuration(age) => {
                 let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
                 let since = self.topic.env.clock.now_ms().saturating_sub(age);
-                log.offset_for_time(since)?.map_or_else(|| log.high_watermark(), |(offset, _)| offset)
+                log.position_for_time(since, config.isolation_level)
             }
             AutoOffsetReset::None => {
                 let topic = self.topic.name.to_string();
-                return Err(ErrorKind::NoPosition { topic, partition: self.partition }.into());
+                Err(ErrorKind::NoPosition { topic, partition: self.partition }.into())
             }
-        };
-        self.position = Some(position);
-        self.began_at.get_or_insert(position);
-        Ok(position)
+        }
     }
 }

@@ -68,11 +68,12 @@ impl Consumer {
         if !before.is_empty() && !before.starts_with(NAME.as_bytes()) {
             return Err(bad(path, "it contains no positions, and is not overwritten: choose another name"));
         }
-        self.start_from_committed()?;
+        self.follow_topics()?;
+        self.start()?;
         let mut text = format!("{VERSION_LINE}\n");
         for assigned in &mut self.assigned {
             let log = assigned.log()?;
-            let position = assigned.position(&log, self.config.auto_offset_reset)?;
+            let position = assigned.position(&log, &self.config)?;
             // Writing to a String cannot fail.
             let _ = writeln!(
                 text,
@@ -109,6 +110,7 @@ impl Consumer {
             )
         })?;
         let saved = parse(text).ok_or_else(|| bad(path, "it contains no positions of a known version"))?;
+        self.follow_topics()?;
         let position = |topic: &Arc<TopicInner>, partition| {
             let Some((id, offsets)) = saved.get(topic.name.as_str()) else { return Ok(None) };
             let offset = offsets.get(&partition).filter(|_| *id == id_of(topic));

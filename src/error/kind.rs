@@ -364,7 +364,7 @@ pub enum ErrorKind {
         position: u64,
         /// The offsets that cannot be read.
         offsets: Range<i64>,
-        /// The next offset that can be read.
+        /// The next offset that can be read. [`Error::resume_at`](crate::Error::resume_at) also has the partition.
         resume_at: i64,
         /// A description of the damage.
         why: String,

@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::sys::code;
+use crate::types::TopicPartition;
 
 pub use kind::{ErrorKind, HeldSpace};
 
@@ -18,12 +19,56 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// It is a single pointer and cheap to clone, so that a failed sync can be reported to every caller that
 /// waits for it.
 #[derive(Clone)]
-pub struct Error(Arc<ErrorKind>);
+pub struct Error(Arc<Details>);
+
+struct Details {
+    kind: ErrorKind,
+    /// The partition of [`ErrorKind::Corrupt`]. A new field in that variant would break the patterns of programs.
+    partition: Option<TopicPartition>,
+}
 
 impl Error {
     /// Returns what happened.
     pub fn kind(&self) -> &ErrorKind {
-        &self.0
+        &self.0.kind
+    }
+
+    /// Returns the partition and the offset at which reading can continue, if a read has failed because records are
+    /// damaged ([`ErrorKind::Corrupt`]) or were changed after their encryption ([`ErrorKind::Forged`]). Continuing
+    /// there skips these records. For all other errors this returns `None`.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::{Consumer, Records, Result};
+    ///
+    /// fn poll_past_damage(consumer: &mut Consumer) -> Result<Records> {
+    ///     loop {
+    ///         let error = match consumer.poll(Duration::from_secs(1)) {
+    ///             Ok(records) => return Ok(records),
+    ///             Err(error) => error,
+    ///         };
+    ///         let Some((at, offset)) = error.resume_at() else { return Err(error) };
+    ///         eprintln!("{error}");
+    ///         consumer.seek(&at.topic, at.partition, offset)?;
+    ///     }
+    /// }
+    /// ```
+    pub fn resume_at(&self) -> Option<(TopicPartition, i64)> {
+        match self.kind() {
+            ErrorKind::Corrupt { resume_at, .. } => Some((self.0.partition.clone()?, *resume_at)),
+            ErrorKind::Forged { topic, partition, offset } => {
+                Some((TopicPartition::new(topic, *partition), offset.saturating_add(1)))
+            }
+            _ => None,
+        }
+    }
+
+    /// Notes the partition in which records are damaged. Other errors stay as they are.
+    pub(crate) fn in_partition(self, partition: TopicPartition) -> Self {
+        let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
+        let (file, offsets, why) = (file.clone(), offsets.clone(), why.clone());
+        let kind = ErrorKind::Corrupt { file, position: *position, offsets, resume_at: *resume_at, why };
+        Error(Arc::new(Details { kind, partition: Some(partition) }))
     }
 
     /// Returns true if the same call can succeed later without a repair. If an append or a send failed with
@@ -125,7 +170,7 @@ pub(crate) fn each(results: impl Iterator<Item = Result<()>>) -> Result<()> {
 impl From<ErrorKind> for Error {
     #[cold]
     fn from(kind: ErrorKind) -> Self {
-        Error(Arc::new(kind))
+        Error(Arc::new(Details { kind, partition: None }))
     }
 }
 
@@ -133,13 +178,13 @@ impl From<ErrorKind> for Error {
 /// `{:#?}` prints the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.alternate() { fmt::Debug::fmt(&self.0, f) } else { fmt::Display::fmt(&self.0, f) }
+        if f.alternate() { fmt::Debug::fmt(self.kind(), f) } else { fmt::Display::fmt(self.kind(), f) }
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
+        fmt::Display::fmt(self.kind(), f)
     }
 }
 

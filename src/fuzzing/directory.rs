@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Bytes;
 use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::record::{BatchBuilder, Compression};
 use crate::storage::SimDisk;
 use crate::store::{Maintenance, Store};
@@ -244,9 +244,9 @@ fn read_all(partition: &Partition) {
                     None => break,
                 }
             }
-            Err(error) => match error.kind() {
-                ErrorKind::Corrupt { resume_at, .. } => *resume_at,
-                _ => break,
+            Err(error) => match error.resume_at() {
+                Some((_, offset)) => offset,
+                None => break,
             },
         };
         assert!(next > at, "reading at {at} goes on at {next}");

@@ -33,6 +33,16 @@ pub(crate) struct Signal {
     /// The member's positions in partitions in which the group had not committed an offset when the member
     /// started to read them, by topic index and partition. -1 if the position is not known yet.
     pub(crate) positions: Mutex<HashMap<(usize, i32), Arc<AtomicI64>>>,
+    pub(crate) existing: Mutex<Existing>,
+}
+
+/// The partitions that existed when a consumer subscribed.
+#[derive(Debug, Default)]
+pub(crate) struct Existing {
+    /// The number of partitions, by the index of the topic.
+    pub(crate) partitions: HashMap<usize, u32>,
+    /// The consumer subscribes by a pattern, so it may want a topic that is not in its list yet.
+    pub(crate) by_pattern: bool,
 }
 
 /// Members to wake and values to drop once the group's lock is released.
@@ -147,7 +157,7 @@ impl Member {
         }
     }
 
-    fn is_settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         self.owned == self.target
     }
 
@@ -472,8 +482,23 @@ impl Coordinator {
 
     fn look_at_topics(&mut self, look: TopicLookup<'_>) {
         let wanted = self.wanted().into_iter().map(Arc::clone).collect::<Vec<_>>();
+        let known = self.slots.len();
         if self.slots.look_at(wanted.into_iter(), look) {
+            self.note_new_partitions(known);
             self.change();
+        }
+    }
+
+    /// Notes which partitions are new to the group, in the topics from this index of [`Coordinator::slots`] on.
+    fn note_new_partitions(&mut self, first: usize) {
+        for slot in self.slots.topics_from(first) {
+            for member in self.members.values() {
+                let existing = member.joining.signal.existing.lock();
+                if existing.by_pattern || member.joining.wanted.binary_search(&slot.name).is_ok() {
+                    let known = existing.partitions.get(&slot.instance).copied().unwrap_or(0);
+                    slot.first_new = slot.first_new.min(known);
+                }
+            }
         }
     }
 

@@ -238,7 +238,7 @@ impl Groups {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(|partition| (topic.name.shared(), partition))
         });
-        for (at, committed) in self.all_committed(cell, owners.keys().cloned().chain(asked))? {
+        for (at, stored) in self.all_stored(cell, owners.keys().cloned().chain(asked))? {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
             }
@@ -251,10 +251,11 @@ impl Groups {
             let bounds: Result<(Offset, Offset)> = bounds();
             let unavailable = bounds.as_ref().err().map(|error| error.to_string());
             let (start, end) = bounds.unwrap_or((-1, -1));
-            let committed = committed.map(|committed| committed.offset);
+            let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
             let is_read_whole = topics.is_none() || owner.is_some() || from_beginning;
-            let first = if is_read_whole { start } else { end };
+            let stored = stored.filter(|_| !from_beginning);
+            let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
             let behind = u64::try_from(end.saturating_sub(next)).unwrap_or(0);
             lag.total += behind;

@@ -174,8 +174,11 @@ impl Group {
     /// Returns [`ErrorKind::OffsetsDamaged`] if offsets of the group may be lost. To continue, commit them
     /// again with [`Group::commit_offsets`] or [`Group::plan_reset`].
     pub fn committed(&self) -> Result<Vec<(TopicPartition, OffsetAndMetadata)>> {
-        let all = self.groups.all_committed(&*self.cell()?, [])?;
-        Ok(all.into_iter().filter_map(|(at, told)| Some((at, told?))).collect())
+        let all = self.groups.all_stored(&*self.cell()?, [])?;
+        Ok(all
+            .into_iter()
+            .filter_map(|(at, told)| Some((at, told.filter(|told| !told.is_start())?)))
+            .collect())
     }
 
     /// Commits offsets for a group without members. They are durable when this returns.
@@ -192,9 +195,8 @@ impl Group {
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
-        let offsets: Vec<_> =
-            offsets.into_iter().map(|(topic, p, offset)| (topic, p, offset.into())).collect();
-        self.groups.commit(&*self.cell()?, Committer::Outside, &offsets, true)
+        let offsets = self.groups.named(offsets, &[]);
+        self.groups.commit(&*self.cell()?, &Committer::Outside, &offsets, true)
     }
 
     /// Deletes the group and all its committed offsets.

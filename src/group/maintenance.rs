@@ -3,6 +3,7 @@
 //! Invariants:
 //! - A new topic never finds committed offsets of an older topic with the same name.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::codec::OffsetValue;
@@ -212,15 +213,21 @@ impl Groups {
         }
         // Offsets that cannot be read are not returned to anybody either.
         let groups = self.written_groups().unwrap_or_default();
-        let with = groups.iter().filter(|(_, group)| group.partitions(topic).next().is_some());
-        each(with.map(|(id, _)| {
-            let name: Arc<str> = topic.into();
-            let all = |group: &GroupOffsets| {
-                Ok(tombstones(
-                    group.partitions(topic).map(|partition| (Arc::clone(&name), partition)).collect(),
-                ))
-            };
-            self.rewrite(&*self.cell(id)?, all).map(drop)
+        let with = groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
+        // The log does not show commits that are not synced yet, or whose transaction has not ended.
+        let mut cells = self.known_cells();
+        cells.retain(|cell| cell.commits.lock().partitions(topic).next().is_some());
+        let ids: BTreeSet<_> =
+            with.map(|(id, _)| id).chain(cells.iter().map(|cell| Arc::clone(&cell.id))).collect();
+        let name: Arc<str> = topic.into();
+        let all = |group: &GroupOffsets, written: &Written| {
+            let partitions: BTreeSet<i32> =
+                group.partitions(topic).chain(written.partitions(topic)).collect();
+            Ok(tombstones(partitions.into_iter().map(|partition| (Arc::clone(&name), partition)).collect()))
+        };
+        each(ids.iter().map(|id| {
+            self.write_moved(Some(id))?;
+            self.rewrite_as_written(&*self.cell(id)?, all).map(drop)
         }))
     }
 }

@@ -15,6 +15,7 @@
 
 mod assignor;
 mod codec;
+mod commit;
 mod coordinator;
 mod describe;
 mod ends;
@@ -25,6 +26,7 @@ mod offsets;
 mod replay;
 mod reset;
 mod slots;
+mod starts;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -47,15 +49,17 @@ use target::Installed;
 pub use assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 #[cfg(feature = "testing")]
 pub(crate) use codec::{GroupValue, Key, OffsetValue};
+pub use commit::GroupMetadata;
+pub(crate) use commit::{Committer, InTransaction, NewOffset};
 pub(crate) use coordinator::{JoinSettings, NamedAssignor, Signal};
 pub use describe::{GroupDescription, GroupLag, GroupState, MemberDescription, PartitionLag};
 pub(crate) use expiry::OffsetsRetention;
 pub use handle::Group;
 pub use offsets::OffsetAndMetadata;
-pub(crate) use offsets::{Committer, Positions};
+pub(crate) use offsets::Positions;
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
-pub use transaction::GroupMetadata;
-pub(crate) use transaction::{InTransaction, TxnOffsets};
+pub(crate) use starts::GroupStart;
+pub(crate) use transaction::TxnOffsets;
 
 pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
 

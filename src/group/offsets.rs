@@ -1,26 +1,18 @@
-//! Committing offsets to `__consumer_offsets` and reading them back.
+//! Writing the records about groups to `__consumer_offsets`, and reading committed offsets back.
 //!
 //! Invariants:
-//! - A committer is checked and its commit is appended while the group's `commits` lock is held. So a member
-//!   that reads its start offset, and the next committer, see every commit that was accepted before.
 //! - Only committed records are read. A read first waits until everything is committed that the group wrote
 //!   before.
 //! - No thread waits for a sync or calls user code while it holds `commits`. The log is notified of an append
 //!   after the lock is released.
-//! - While `commits` is held, the commit also checks that the topic's name still belongs to the topic that
-//!   was looked up.
-//! - No offset is committed that is above the high watermark of its partition. Kafka accepts such an offset,
-//!   and the group then skips records that are written below it later.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use super::codec::{GroupValue, Key, OffsetValue};
-use super::coordinator::Wakeups;
 use super::replay::{GroupOffsets, Replay};
-use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC};
+use super::{GroupCell, Groups, OFFSETS_TOPIC};
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::{OFFSET_METADATA_BYTES_MAX, OFFSETS_BATCH_BYTES};
+use crate::limits::OFFSETS_BATCH_BYTES;
 use crate::log::{GroupPositions, Identity, Log};
 use crate::record::fields::partition_of;
 use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
@@ -41,7 +33,7 @@ use crate::types::{Offset, TopicPartition};
 pub struct OffsetAndMetadata {
     /// The offset of the next record to read.
     pub offset: Offset,
-    /// Any text of up to 4096 bytes.
+    /// Any text of up to 4096 bytes, except `logstead:start`, which marks where a group began.
     pub metadata: String,
     /// The Kafka leader epoch of the last record read, if known.
     pub leader_epoch: Option<i32>,
@@ -67,38 +59,30 @@ impl From<Offset> for OffsetAndMetadata {
     }
 }
 
-/// Who commits offsets.
-#[derive(Clone, Copy)]
-pub(crate) enum Committer<'s> {
-    /// A member, for partitions that it owns.
-    Member(&'s MemberHandle),
-    /// Code outside the group, while the group has no members.
-    Outside,
-}
-
-/// A partition with a committed offset, and its log when the offset was checked.
-pub(super) type CommittedPartition = (Arc<TopicInner>, i32, Arc<Log>);
-
-/// Offsets that were checked for a commit.
-pub(super) struct CheckedOffsets<'o> {
-    pub(super) accepted: Vec<(&'o str, i32)>,
-    pub(super) changes: Vec<Change>,
-    pub(super) places: Vec<CommittedPartition>,
-    /// The first error of the others.
-    pub(super) refused: Result<()>,
-}
-
 /// A record about a group. `None` deletes what was written before.
 pub(super) enum Change {
     Offset { topic: Arc<str>, partition: i32, value: Option<OffsetValue> },
     Members(Option<GroupValue>),
 }
 
-/// The end of the last append for a group, and its log.
+/// An offset without metadata that is the last record about its partition.
+#[derive(Debug)]
+struct LastOffset {
+    /// Distinguishes the topic from others with the same name.
+    instance: usize,
+    offset: Offset,
+    /// The record is below this offset of the log.
+    end: Offset,
+}
+
+/// What was appended for a group since it was loaded: the log, the end of the last append, and the offsets.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     log: Weak<Log>,
     end: Offset,
+    /// The partitions whose offsets were written to `log`, or read from it by their owners. `None` if a commit of the
+    /// same offset would change something, or if that is not known.
+    offsets: HashMap<TopicPartition, Option<LastOffset>>,
     /// How many transactions with offsets of the group are being committed.
     pub(super) undecided: usize,
     /// The error if it is not known whether such a transaction is committed.
@@ -113,13 +97,84 @@ impl Written {
 
     /// Notes the end of an append.
     pub(super) fn note(&mut self, log: &Arc<Log>, end: Offset) {
-        (self.log, self.end) = (Arc::downgrade(log), end);
+        if !self.is_of(log) {
+            self.log = Arc::downgrade(log);
+            self.offsets.clear();
+        }
+        self.end = end;
+    }
+
+    fn is_of(&self, log: &Arc<Log>) -> bool {
+        std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(log))
+    }
+
+    /// Appends the batches into which `changes` were encoded. Returns the end of the last one.
+    pub(super) fn append(
+        &mut self,
+        log: &Arc<Log>,
+        changes: &[Change],
+        batches: &mut [Sealed],
+    ) -> Result<Offset> {
+        let before = self.end_in(log);
+        let mut end = before;
+        let appended = log.append_all_without_notifying(batches, &mut end);
+        if end != before {
+            self.note(log, end);
+            for change in changes {
+                let Change::Offset { topic, partition, value } = change else { continue };
+                let at = TopicPartition { topic: Arc::clone(topic), partition: *partition };
+                match value {
+                    None if appended.is_ok() => self.offsets.remove(&at),
+                    _ => self.offsets.insert(at, None),
+                };
+            }
+        }
+        appended.map(|()| end)
+    }
+
+    /// Notes an offset that was just appended outside of a transaction, up to `end`.
+    pub(super) fn remember(
+        &mut self,
+        at: &TopicPartition,
+        instance: usize,
+        new: &OffsetAndMetadata,
+        end: Offset,
+    ) {
+        let last = new.metadata.is_empty().then_some(LastOffset { instance, offset: new.offset, end });
+        self.offsets.insert(at.clone(), last);
+    }
+
+    /// Notes a durable offset that was read from `log`, unless one was written before or meanwhile.
+    pub(super) fn remember_read(
+        &mut self,
+        log: &Arc<Log>,
+        at: &TopicPartition,
+        instance: usize,
+        read: &OffsetAndMetadata,
+    ) {
+        if self.end == 0 {
+            self.note(log, 0);
+        }
+        if self.is_of(log) && !self.offsets.contains_key(at) {
+            self.remember(at, instance, read, 0);
+        }
+    }
+
+    /// Returns the offset of a partition if it is known to be durable in `log`, and has no metadata.
+    pub(super) fn durable(&self, log: &Arc<Log>, at: &TopicPartition, instance: usize) -> Option<Offset> {
+        let last = self.offsets.get(at)?.as_ref().filter(|last| last.instance == instance)?;
+        (self.is_of(log) && last.end <= log.high_watermark()).then_some(last.offset)
+    }
+
+    /// Returns the partitions of a topic for which offsets were written. The log may not show them yet.
+    pub(super) fn partitions(&self, topic: &str) -> impl Iterator<Item = i32> {
+        self.offsets.keys().filter(move |at| *at.topic == *topic).map(|at| at.partition)
     }
 
     /// The end in `log`, or 0 if the append went to another log. A log that was reopened may have lost
     /// records, so nobody may wait for their offsets.
     pub(super) fn end_in(&self, log: &Arc<Log>) -> Offset {
-        if std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(log)) { self.end } else { 0 }
+        if self.is_of(log) { self.end } else { 0 }
     }
 }
 
@@ -149,181 +204,6 @@ impl Groups {
         self.write_members(cell)?;
         let unknown = || ErrorKind::UnknownTopic { topic: OFFSETS_TOPIC.to_owned() }.into();
         self.log_of(&cell.id)?.ok_or_else(unknown)
-    }
-
-    /// Commits offsets. With `sync`, it returns when they are durable. An invalid offset does not prevent the
-    /// commit of the others. If a partition belongs to another member, nothing is committed.
-    pub(crate) fn commit(
-        &self,
-        cell: &GroupCell,
-        by: Committer<'_>,
-        offsets: &[(&str, i32, OffsetAndMetadata)],
-        sync: bool,
-    ) -> Result<()> {
-        let mut asked = false;
-        loop {
-            match self.try_commit(cell, by, offsets, sync) {
-                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
-                committed => return committed,
-            }
-        }
-    }
-
-    fn try_commit(
-        &self,
-        cell: &GroupCell,
-        by: Committer<'_>,
-        offsets: &[(&str, i32, OffsetAndMetadata)],
-        sync: bool,
-    ) -> Result<()> {
-        if sync {
-            callback::check_outside("committing offsets")?;
-        }
-        self.check_writable()?;
-        let commit_ms = self.env.clock.now_ms();
-        let CheckedOffsets { accepted, changes, places: checked, refused } =
-            self.check_offsets(cell, offsets, commit_ms);
-        let mut wakeups = Wakeups::default();
-        if changes.is_empty() {
-            // The caller must also learn here that it is no longer a member.
-            let checked = self.check_committer(cell, by, &[], self.time(), &mut wakeups);
-            wakeups.notify();
-            return checked.and(refused);
-        }
-        let log = self.log_to_write(cell)?;
-        let mut batches = encode(&cell.id, &changes, commit_ms, None)?;
-        let time = self.time();
-        let end = writing(cell, &log, |written| {
-            // If the topics and logs are still the same, two other operations come after this append and see
-            // it: deleting the offsets of a removed topic, and comparing offsets with the end of a reopened
-            // partition.
-            if let Some(gone) = checked.iter().position(|checked| !self.is_there(checked)) {
-                return Ok(Err(gone));
-            }
-            self.check_committer(cell, by, &accepted, time, &mut wakeups)?;
-            append(&log, &mut batches, written).map(Ok)
-        });
-        wakeups.notify();
-        let end = match end? {
-            Ok(end) => end,
-            Err(gone)
-                if self
-                    .topics
-                    .known(checked[gone].0.name.as_str())
-                    .is_ok_and(|t| Arc::ptr_eq(&t, &checked[gone].0)) =>
-            {
-                // The partition was reopened and may have a lower end now.
-                return self.commit(cell, by, offsets, sync);
-            }
-            Err(gone) => {
-                // Commits the others, after checking them again.
-                let gone = &checked[gone].0.name;
-                let others: Vec<_> =
-                    offsets.iter().filter(|(topic, _, _)| *topic != gone.as_str()).cloned().collect();
-                let deleted = ErrorKind::TopicDeleted { topic: gone.to_string() };
-                return self.commit(cell, by, &others, sync).and(Err(deleted.into()));
-            }
-        };
-        if sync {
-            log.wait_committed(end, None)?;
-        }
-        log.bound_unsynced()?;
-        refused
-    }
-
-    /// Checks offsets that are to be committed, and prepares their records.
-    pub(super) fn check_offsets<'o>(
-        &self,
-        cell: &GroupCell,
-        offsets: &[(&'o str, i32, OffsetAndMetadata)],
-        commit_ms: i64,
-    ) -> CheckedOffsets<'o> {
-        let count = offsets.len();
-        let mut all = CheckedOffsets {
-            accepted: Vec::with_capacity(count),
-            changes: Vec::with_capacity(count),
-            places: Vec::with_capacity(count),
-            refused: Ok(()),
-        };
-        for (topic, partition, wanted) in offsets {
-            match self.check_offset(&cell.id, topic, *partition, wanted) {
-                Err(error) => all.refused = all.refused.and(Err(error)),
-                Ok((inner, log)) => {
-                    all.accepted.push((*topic, *partition));
-                    let value = OffsetValue {
-                        offset: wanted.offset,
-                        leader_epoch: wanted.leader_epoch.unwrap_or(-1),
-                        metadata: wanted.metadata.clone(),
-                        commit_ms,
-                        expire_ms: None,
-                    };
-                    let value = Some(if cell.keeps_offsets() { value.kept() } else { value });
-                    all.changes.push(Change::Offset {
-                        topic: inner.name.shared(),
-                        partition: *partition,
-                        value,
-                    });
-                    all.places.push((inner, *partition, log));
-                }
-            }
-        }
-        all
-    }
-
-    /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
-    /// block.
-    pub(super) fn is_there(&self, (topic, partition, log): &CommittedPartition) -> bool {
-        // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
-        let is_same =
-            || log.is_in_use() || topic.opened_log(*partition).is_some_and(|now| Arc::ptr_eq(&now, log));
-        self.topics.known(topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, topic)) && is_same()
-    }
-
-    /// Checks that an offset is valid for its partition, and waits until the records below it are committed.
-    fn check_offset(
-        &self,
-        group: &str,
-        topic: &str,
-        partition: i32,
-        wanted: &OffsetAndMetadata,
-    ) -> Result<(Arc<TopicInner>, Arc<Log>)> {
-        let inner = self.topics.get(topic)?;
-        if wanted.metadata.len() > OFFSET_METADATA_BYTES_MAX {
-            let (group, topic, bytes) = (group.to_owned(), topic.to_owned(), wanted.metadata.len());
-            return Err(ErrorKind::OffsetMetadataTooLarge { group, topic, partition, bytes }.into());
-        }
-        let log = inner.log(partition)?;
-        if !(0..=log.log_end()).contains(&wanted.offset) {
-            return Err(log.out_of_range(wanted.offset, log.log_start()..log.log_end()));
-        }
-        // A crash must not remove records that a group has read.
-        log.wait_committed(wanted.offset, None)?;
-        Ok((inner, log))
-    }
-
-    /// Checks whether `by` may commit these partitions now. The caller handles `wakeups` when no lock is held.
-    pub(super) fn check_committer(
-        &self,
-        cell: &GroupCell,
-        by: Committer<'_>,
-        partitions: &[(&str, i32)],
-        (now, now_ms): (Duration, i64),
-        wakeups: &mut Wakeups,
-    ) -> Result<()> {
-        let version = self.topics.version();
-        let mut state = cell.state.lock();
-        state.expire(now, now_ms, wakeups);
-        // If a topic was deleted and created again, members lose the partitions of the old one.
-        state.refresh(version, &|name| self.look(name));
-        let Committer::Member(handle) = by else { return cell.check_empty(&state) };
-        match state.check_owner(handle.no, handle.instance.as_deref(), partitions.iter().copied()) {
-            Err(gone) => Err(handle.error(gone)),
-            Ok(Some((topic, partition))) => {
-                let (group, topic) = (cell.id.to_string(), topic.to_owned());
-                Err(ErrorKind::NotOwner { group, topic, partition }.into())
-            }
-            Ok(None) => Ok(()),
-        }
     }
 
     /// Appends the changes that `decide` returns. `decide` sees every earlier record of the group, and no
@@ -359,7 +239,7 @@ impl Groups {
                 let changes = decide(replay.groups.get(&cell.id).unwrap_or(&nothing), written)?;
                 drop(replay);
                 let mut batches = encode(&cell.id, &changes, now_ms, None)?;
-                Ok(Some((append(&log, &mut batches, written)?, changes.len())))
+                Ok(Some((written.append(&log, &changes, &mut batches)?, changes.len())))
             });
             if let Some((end, count)) = outcome? {
                 log.wait_committed(end, None)?;
@@ -381,8 +261,9 @@ impl Groups {
                 }
                 state.value(now_ms)
             };
-            let mut batches = encode(&cell.id, &[Change::Members(Some(value))], now_ms, None)?;
-            append(&log, &mut batches, written).map(drop)
+            let changes = [Change::Members(Some(value))];
+            let mut batches = encode(&cell.id, &changes, now_ms, None)?;
+            written.append(&log, &changes, &mut batches).map(drop)
         });
         if written.is_err() {
             cell.state.lock().unwritten = true;
@@ -459,6 +340,16 @@ impl Groups {
         cell: &GroupCell,
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
+        let stored = self.stored(cell, partitions)?.into_iter();
+        Ok(stored.map(|stored| Ok(stored?.filter(|stored| !stored.is_start()))).collect())
+    }
+
+    /// Returns the group's committed offset of each partition, or else its start if that was written.
+    pub(crate) fn stored(
+        &self,
+        cell: &GroupCell,
+        partitions: &[(&str, i32)],
+    ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
         self.compare_with(partitions);
         let Some(log) = self.log_of(&cell.id)? else {
             return Ok(partitions.iter().map(|_| Ok(None)).collect());
@@ -480,8 +371,8 @@ impl Groups {
         Ok(partitions.iter().zip(told).map(at_most_end).collect())
     }
 
-    /// Returns all committed offsets of a group, and those of `others`, by topic and partition.
-    pub(super) fn all_committed(
+    /// Returns all stored offsets of a group, and those of `others`, by topic and partition.
+    pub(super) fn all_stored(
         &self,
         cell: &GroupCell,
         others: impl IntoIterator<Item = (Arc<str>, i32)>,
@@ -497,7 +388,7 @@ impl Groups {
         let mut all = known.transpose()?.unwrap_or_default();
         all.extend(others);
         let names: Vec<(&str, i32)> = all.iter().map(|(topic, partition)| (&**topic, *partition)).collect();
-        let told = self.committed(cell, &names)?;
+        let told = self.stored(cell, &names)?;
         let with_name =
             |((topic, partition), told): (_, Result<_>)| Ok((TopicPartition { topic, partition }, told?));
         all.into_iter().zip(told).map(with_name).collect()
@@ -599,15 +490,4 @@ pub(super) fn writing<T>(
     drop(hold);
     log.notify_appended(appended);
     result
-}
-
-/// Appends all batches. Returns the end of the last one.
-pub(super) fn append(log: &Arc<Log>, batches: &mut [Sealed], written: &mut Written) -> Result<Offset> {
-    let before = written.end_in(log);
-    let mut end = before;
-    let appended = log.append_all_without_notifying(batches, &mut end);
-    if end != before {
-        written.note(log, end);
-    }
-    appended.map(|()| end)
 }

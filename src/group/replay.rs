@@ -137,12 +137,15 @@ impl Replay {
                     self.next = next;
                 }
                 Err(error) => {
-                    let ErrorKind::Corrupt { file, position, offsets, resume_at, .. } = error.kind() else {
-                        return Err(error);
-                    };
-                    let (file, offsets) = (file.clone(), offsets.clone());
-                    self.damage.push(Damage::new(file, *position, offsets));
-                    self.next = (*resume_at).max(self.next + 1);
+                    let Some((_, resume_at)) = error.resume_at() else { return Err(error) };
+                    let next = resume_at.max(self.next + 1);
+                    self.damage.push(match error.kind() {
+                        ErrorKind::Corrupt { file, position, offsets, .. } => {
+                            Damage::new(file.clone(), *position, offsets.clone())
+                        }
+                        _ => Damage::in_directory(log, self.next..next),
+                    });
+                    self.next = next;
                 }
             }
         }
@@ -153,8 +156,7 @@ impl Replay {
     fn lacks(&mut self, log: &Log, end: Offset) {
         let offsets = std::mem::replace(&mut self.next, end)..end;
         if log.is_lost(offsets.start) {
-            let dir = PathBuf::from(format!("{}-{}", log.topic(), log.partition()));
-            self.damage.push(Damage::new(dir, 0, offsets));
+            self.damage.push(Damage::in_directory(log, offsets));
         }
     }
 
@@ -362,6 +364,11 @@ impl Replay {
 }
 
 impl Damage {
+    /// Records that are lost at no known place of a file.
+    fn in_directory(log: &Log, offsets: Range<Offset>) -> Self {
+        Damage::new(PathBuf::from(format!("{}-{}", log.topic(), log.partition())), 0, offsets)
+    }
+
     fn new(file: PathBuf, position: u64, offsets: Range<Offset>) -> Self {
         Damage { file, position, offsets, before_ms: None, over: false }
     }

@@ -85,7 +85,7 @@ fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<Res
             ResetTo::Earliest => start,
             ResetTo::Latest => end,
             ResetTo::Offset(offset) => offset,
-            ResetTo::Time(time) => log.offset_for_time(time)?.map_or(end, |(offset, _)| offset),
+            ResetTo::Time(time) => log.position_for_time(time, IsolationLevel::ReadUncommitted)?,
             ResetTo::Shift(by) => match from {
                 Some(from) => from.saturating_add(by),
                 None => continue,

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use crate::sync::Arc;
+use crate::types::Offset;
 
 /// Identifies a member from join to leave. Numbers are never reused.
 pub(crate) type MemberNo = u64;
@@ -27,9 +28,13 @@ pub(crate) type TopicLookup<'l> = &'l dyn Fn(&str) -> Option<(usize, u32)>;
 pub(super) struct TopicSlot {
     pub(super) name: Arc<str>,
     /// Distinguishes the topic from earlier ones with the same name.
-    instance: usize,
+    pub(super) instance: usize,
     /// 0 if the topic was deleted.
     pub(super) partitions: u32,
+    /// The partitions from this number on were created after a member had subscribed.
+    pub(super) first_new: u32,
+    /// Where the first owner of each partition began, if the group had no committed offset.
+    starts: Vec<Option<Offset>>,
     owners: Vec<Option<MemberNo>>,
     heirs: Vec<Option<MemberNo>>,
 }
@@ -37,6 +42,7 @@ pub(super) struct TopicSlot {
 impl TopicSlot {
     fn grow(&mut self, partitions: u32) {
         self.partitions = partitions;
+        self.starts.resize(self.starts.len().max(partitions as usize), None);
         self.owners.resize(self.owners.len().max(partitions as usize), None);
         self.heirs.resize(self.heirs.len().max(partitions as usize), None);
     }
@@ -70,8 +76,15 @@ impl Slots {
             }
             self.by_name.remove(&name);
             if let Some((instance, partitions)) = now {
-                let (owners, heirs) = (Vec::new(), Vec::new());
-                let mut slot = TopicSlot { name: Arc::clone(&name), instance, partitions, owners, heirs };
+                let mut slot = TopicSlot {
+                    name: Arc::clone(&name),
+                    instance,
+                    partitions,
+                    first_new: partitions,
+                    starts: Vec::new(),
+                    owners: Vec::new(),
+                    heirs: Vec::new(),
+                };
                 slot.grow(partitions);
                 self.by_name.insert(name, self.topics.len());
                 self.topics.push(slot);
@@ -107,6 +120,21 @@ impl Slots {
     /// The member that may read the partition. The place must come from this value.
     pub(super) fn owner(&mut self, place: PartitionRef) -> &mut Option<MemberNo> {
         &mut self.topics[place.topic].owners[place.partition as usize]
+    }
+
+    /// The topics from this index on.
+    pub(super) fn topics_from(&mut self, first: usize) -> impl Iterator<Item = &mut TopicSlot> {
+        self.topics.iter_mut().skip(first)
+    }
+
+    /// Where the first owner of the partition began.
+    pub(super) fn start(&mut self, place: PartitionRef) -> &mut Option<Offset> {
+        &mut self.topics[place.topic].starts[place.partition as usize]
+    }
+
+    /// Returns `true` if the partition was created after a member had subscribed to its topic.
+    pub(super) fn is_new(&self, place: PartitionRef) -> bool {
+        place.partition as u32 >= self.topics[place.topic].first_new
     }
 
     /// The member whose target contains the partition.

@@ -6,65 +6,23 @@
 //! - From then until the transaction has ended, reading offsets of the group waits. Otherwise a rebalance
 //!   would hand out the old offset, and records would be handled twice.
 
-use std::fmt;
+use std::collections::HashSet;
 
-use super::offsets::{Committer, append, encode, writing};
-use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
+use super::commit::{GroupMetadata, InTransaction, NewOffset};
+use super::{GroupCell, Groups};
 use crate::error::{ErrorKind, Result};
-use crate::log::{Identity, Log};
+use crate::log::Log;
 use crate::sync::{Arc, callback};
 use crate::types::Offset;
-
-/// The membership of a consumer in its group, for
-/// [`Transaction::commit_offsets_of`](crate::Transaction::commit_offsets_of). It can be sent to other
-/// threads, and is cheap to clone. [`Consumer::group_metadata`](crate::Consumer::group_metadata) returns it.
-///
-/// It is valid until the consumer leaves the group or is removed from it.
-#[derive(Clone)]
-pub struct GroupMetadata {
-    pub(crate) groups: Arc<Groups>,
-    pub(crate) cell: Arc<GroupCell>,
-    /// `None` if the partitions were assigned by the program.
-    pub(crate) handle: Option<MemberHandle>,
-}
-
-impl GroupMetadata {
-    /// Returns the name of the group.
-    pub fn group_id(&self) -> &str {
-        &self.cell.id
-    }
-
-    /// Commits offsets outside of a transaction. They survive the end of the process, and are not synced yet.
-    pub(crate) fn commit_async(&self, offsets: &[(&str, i32, OffsetAndMetadata)]) -> Result<()> {
-        self.groups.commit(&self.cell, self.by(), offsets, false)
-    }
-
-    fn by(&self) -> Committer<'_> {
-        self.handle.as_ref().map_or(Committer::Outside, Committer::Member)
-    }
-}
-
-impl fmt::Debug for GroupMetadata {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("GroupMetadata").field("group", &self.cell.id).field("handle", &self.handle).finish()
-    }
-}
 
 /// Offsets that are to be committed with a transaction.
 pub(crate) struct TxnOffsets {
     member: GroupMetadata,
-    offsets: Vec<(Arc<str>, i32, OffsetAndMetadata)>,
-}
-
-/// The transaction of which offsets become a part.
-pub(crate) struct InTransaction<'t> {
-    pub(crate) identity: &'t Identity,
-    /// Adds a log to the transaction.
-    pub(crate) enlist: &'t dyn Fn(&Arc<Log>) -> Result<()>,
+    offsets: Vec<NewOffset>,
 }
 
 impl TxnOffsets {
-    pub(crate) fn new(member: GroupMetadata, offsets: Vec<(Arc<str>, i32, OffsetAndMetadata)>) -> Self {
+    pub(crate) fn new(member: GroupMetadata, offsets: Vec<NewOffset>) -> Self {
         TxnOffsets { member, offsets }
     }
 
@@ -72,17 +30,18 @@ impl TxnOffsets {
         &self.member.cell
     }
 
-    /// Takes over later offsets of the same group. Returns them if they belong to another group.
+    /// Adds later offsets, which replace those of the same partitions. Returns them if they belong to another group or
+    /// membership, because each membership has to be checked with its own offsets.
     pub(crate) fn merge(&mut self, later: TxnOffsets) -> Option<TxnOffsets> {
         if !Arc::ptr_eq(&self.member.cell, &later.member.cell) {
             return Some(later);
         }
-        let is_later = |(topic, partition, _): &(Arc<str>, i32, OffsetAndMetadata)| {
-            later.offsets.iter().any(|(other, number, _)| (other, number) == (topic, partition))
-        };
-        self.offsets.retain(|offset| !is_later(offset));
+        let replaced: HashSet<_> = later.offsets.iter().map(|new| &new.at).collect();
+        self.offsets.retain(|old| !replaced.contains(&old.at));
+        if !self.member.by.is_same(&later.member.by) {
+            return Some(later);
+        }
         self.offsets.extend(later.offsets);
-        self.member = later.member;
         None
     }
 
@@ -97,55 +56,14 @@ impl TxnOffsets {
 
     /// Returns an error if the consumer may not commit these offsets now.
     pub(crate) fn check(&self) -> Result<()> {
-        let partitions: Vec<_> =
-            self.offsets.iter().map(|(topic, partition, _)| (&**topic, *partition)).collect();
-        self.member.groups.check_now(&self.member.cell, self.member.by(), &partitions)
+        self.member.groups.check_now(&self.member.cell, &self.member.by, &self.offsets)
     }
 
-    /// Writes the offsets. They count when the transaction is committed. [`GroupCell::end_transaction`] must
-    /// be called when it has ended.
-    pub(crate) fn write(&self, txn: &InTransaction<'_>) -> Result<()> {
-        let (groups, cell) = (&self.member.groups, self.cell());
-        groups.check_writable()?;
-        let offsets: Vec<(&str, i32, OffsetAndMetadata)> = self
-            .offsets
-            .iter()
-            .map(|(topic, partition, offset)| (&**topic, *partition, offset.clone()))
-            .collect();
-        loop {
-            let now_ms = groups.env.clock.now_ms();
-            let checked = groups.check_offsets(cell, &offsets, now_ms);
-            checked.refused?;
-            let log = groups.log_to_write(cell)?;
-            (txn.enlist)(&log)?;
-            let next = log.producers.next_sequence(txn.identity.id, txn.identity.epoch)?;
-            let mut batches = encode(&cell.id, &checked.changes, now_ms, Some((txn.identity, next)))?;
-            let (time, mut wakeups) = (groups.time(), super::Wakeups::default());
-            let written = writing(cell, &log, |written| {
-                if !checked.places.iter().all(|place| groups.is_there(place)) {
-                    // A partition was opened again, or its topic was deleted.
-                    return Ok(false);
-                }
-                groups.check_committer(cell, self.member.by(), &checked.accepted, time, &mut wakeups)?;
-                append(&log, &mut batches, written)?;
-                written.undecided += 1;
-                Ok(true)
-            });
-            wakeups.notify();
-            if written? {
-                return Ok(());
-            }
-        }
-    }
-}
-
-impl Groups {
-    fn check_now(&self, cell: &GroupCell, by: Committer<'_>, partitions: &[(&str, i32)]) -> Result<()> {
-        self.check_writable()?;
-        let mut wakeups = super::Wakeups::default();
-        let checked = self.check_committer(cell, by, partitions, self.time(), &mut wakeups);
-        wakeups.notify();
-        checked
+    /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written; then
+    /// [`GroupCell::end_transaction`] must be called when it has ended.
+    pub(crate) fn write(&self, txn: &InTransaction<'_>) -> Result<bool> {
+        let GroupMetadata { groups, cell, by, .. } = &self.member;
+        Ok(groups.append_commit(cell, by, &self.offsets, Some(txn))?.end.is_some())
     }
 }
 

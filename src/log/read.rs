@@ -17,7 +17,7 @@ use crate::record::{
 use crate::segment::{CheckedBatch, END_IS_MISSING, Fault, FoundBatch, RecordStart, Segment};
 use crate::storage::{Open, Region, prefetch};
 use crate::sync::{Arc, Weak};
-use crate::types::Offset;
+use crate::types::{Offset, TopicPartition};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadOptions {
@@ -220,13 +220,21 @@ impl Log {
         records.next_offset().map(|_| records)
     }
 
-    /// Returns offset and timestamp of the first committed record that is not older than `timestamp`.
-    pub(crate) fn offset_for_time(&self, timestamp: i64) -> Result<Option<(Offset, i64)>> {
-        self.retried(|| self.offset_for_time_once(timestamp))
+    /// Returns offset and timestamp of the first record that is not older than `timestamp`, among those that a read at
+    /// this isolation level returns. A marker of a transaction is no record, and has the time of its commit.
+    pub(crate) fn find_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Option<(Offset, i64)>> {
+        self.retried(|| self.find_time_once(timestamp, level))
     }
 
-    fn offset_for_time_once(&self, timestamp: i64) -> Result<Option<(Offset, i64)>> {
-        let end = self.high_watermark();
+    /// Returns where a reader begins that wants the records from this time on: at the first one, or at the end.
+    pub(crate) fn position_for_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Offset> {
+        // Taken first, so that records that are appended during the search are not skipped.
+        let end = self.read_end(level)?;
+        Ok(self.find_time(timestamp, level)?.map_or(end, |(offset, _)| offset))
+    }
+
+    fn find_time_once(&self, timestamp: i64, level: IsolationLevel) -> Result<Option<(Offset, i64)>> {
+        let end = self.read_end(level)?;
         let mut at = self.log_start();
         loop {
             at = self.segments.skip_older(at, timestamp);
@@ -238,9 +246,11 @@ impl Log {
             if self.contiguous && at < chosen.segment.base() {
                 return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
             }
-            match self.search_time(&chosen, at, end, timestamp) {
+            match self.search_time(&chosen, at, end, timestamp, level) {
                 Ok(Some(found)) => return Ok(Some(found)),
                 Ok(None) => at = chosen.next_base,
+                // Records were deleted during the search.
+                Err(_) if at < self.log_start() => at = self.log_start(),
                 Err(fault) => return Err(self.explain(&chosen, at, end, fault)),
             }
         }
@@ -253,6 +263,7 @@ impl Log {
         start: Offset,
         end: Offset,
         timestamp: i64,
+        isolation_level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>, Fault> {
         let segment = &chosen.segment;
         let had_index = segment.has_index_in_memory();
@@ -276,17 +287,13 @@ impl Log {
             else {
                 break;
             };
-            let mut walk =
-                self.walk(chosen, landing, start, end, ReadOptions::without_values(SEARCH_BYTES))?;
+            let options = ReadOptions { isolation_level, ..ReadOptions::without_values(SEARCH_BYTES) };
+            let mut walk = self.walk(chosen, landing, start, end, options)?;
             walk.not_older_than = timestamp;
             while let Some(part) = walk.next(&mut Records::default())? {
                 let mut records = Records::default();
                 records.push(part);
-                let young = records
-                    .batches()
-                    .flat_map(|batch| batch.records())
-                    .find(|r| r.timestamp_ms() >= timestamp);
-                if let Some(record) = young {
+                if let Some(record) = records.iter().find(|record| record.timestamp_ms() >= timestamp) {
                     return Ok(Some((record.offset(), record.timestamp_ms())));
                 }
             }
@@ -517,12 +524,19 @@ impl Log {
             Fault::Bytes { position, why } => (position, why.to_string()),
         };
         let (file, resume_at) = (chosen.segment.path(), offsets.end);
-        ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into()
+        self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
+    }
+
+    /// Adds this partition to an error about damaged records, so that the caller knows where to continue.
+    #[cold]
+    fn located(&self, error: Error) -> Error {
+        error
+            .in_partition(TopicPartition { topic: Arc::clone(&self.source.topic), partition: self.partition })
     }
 
     fn missing(&self, chosen: &Chosen, position: u64, offsets: Range<Offset>) -> Error {
         let (file, resume_at, why) = (chosen.segment.path(), offsets.end, "records are missing".to_owned());
-        ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into()
+        self.located(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
 }
 
@@ -651,7 +665,9 @@ impl BatchWalk<'_> {
         let start = self.at;
         (self.last_at, self.at) = (start, start + size);
         self.expected = Some(header.next_offset());
-        if header.max_timestamp < self.not_older_than || self.is_aborted(&header)? {
+        if header.max_timestamp < self.not_older_than
+            || self.is_aborted(&header).map_err(|error| self.log.located(error))?
+        {
             return Ok(Step::LeftOut(header.next_offset()));
         }
         let (segment, batch) = (&self.chosen.segment, &self.region.bytes()[start..start + size]);

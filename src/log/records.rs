@@ -256,6 +256,18 @@ impl Records {
         self.parts.extend(other.parts);
     }
 
+    /// Adds records of one partition after the earlier ones of that partition, so that they stay together.
+    pub(crate) fn extend_partition(&mut self, other: Records) {
+        let source = other.parts.first().map(|part| &part.source);
+        let last =
+            source.and_then(|source| self.parts.iter().rposition(|part| Arc::ptr_eq(&part.source, source)));
+        let added = other.parts.len();
+        self.extend(other);
+        if let Some(last) = last {
+            self.parts[last + 1..].rotate_right(added);
+        }
+    }
+
     /// Removes the first `count` records and returns them.
     pub(crate) fn take_front(&mut self, count: usize) -> Records {
         if count >= self.len {

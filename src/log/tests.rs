@@ -20,6 +20,13 @@ mod producers;
 
 type Opened = (Arc<Log>, Vec<RecoveryEvent>);
 
+impl Log {
+    /// Searches among all records.
+    fn offset_for_time(&self, timestamp: i64) -> Result<Option<(Offset, i64)>> {
+        self.find_time(timestamp, crate::config::IsolationLevel::ReadUncommitted)
+    }
+}
+
 /// A partition's directory, and what its log is opened with.
 struct Bench {
     storage: Arc<dyn Storage>,

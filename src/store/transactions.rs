@@ -44,7 +44,7 @@ pub struct Transaction {
     session: Option<Session>,
     producer: Producer,
     store: Arc<StoreInner>,
-    /// The offsets to commit, one element per group.
+    /// The offsets to commit, one element per membership.
     done: Mutex<Vec<TxnOffsets>>,
     /// Each with the key by which its owner finds it. They are dropped after the transaction has ended.
     deferred: Mutex<Vec<(usize, Arc<dyn Deferred>)>>,
@@ -165,7 +165,7 @@ impl Transaction {
     /// [`ErrorKind::NoGroup`], and [`ErrorKind::InvalidConfig`] if the consumer commits automatically.
     pub fn commit_offsets(&self, consumer: &Consumer) -> Result<()> {
         self.session()?;
-        consumer.done()?.map_or(Ok(()), |done| self.add(done))
+        self.add(consumer.done()?)
     }
 
     /// Commits these offsets of a group with this transaction, like [`Transaction::commit_offsets`], but on behalf of a
@@ -201,9 +201,7 @@ impl Transaction {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
         self.session()?;
-        let offsets =
-            offsets.into_iter().map(|(topic, p, offset)| (topic.into(), p, offset.into())).collect();
-        self.add(TxnOffsets::new(member.clone(), offsets))
+        self.add(TxnOffsets::new(member.clone(), member.named(offsets)))
     }
 
     fn add(&self, done: TxnOffsets) -> Result<()> {
@@ -283,8 +281,9 @@ impl Transaction {
         let all = std::mem::take(&mut *self.done.lock());
         for done in all {
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
-            done.write(&InTransaction { identity: &slot.identity, enlist: &enlist })?;
-            slot.when_ended(Arc::new(move |outcome| done.cell().end_transaction(outcome)));
+            if done.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
+                slot.when_ended(Arc::new(move |outcome| done.cell().end_transaction(outcome)));
+            }
         }
         Ok(())
     }

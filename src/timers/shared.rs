@@ -178,11 +178,7 @@ impl SharedTimers {
             let read = log.read(from, ReadOptions { isolation_level, ..ReadOptions::max_bytes(READ_BYTES) });
             let next = match &read {
                 Ok(records) => records.next_offset().unwrap_or(from),
-                Err(error) => match error.kind() {
-                    ErrorKind::Corrupt { resume_at, .. } => (*resume_at).max(from + 1),
-                    ErrorKind::Forged { offset, .. } => offset + 1,
-                    _ => return Err(error.clone()),
-                },
+                Err(error) => error.resume_at().ok_or_else(|| error.clone())?.1.max(from + 1),
             };
             if next <= position {
                 return Ok(Some(false));

@@ -232,7 +232,7 @@ impl Partition {
     ///
     /// # Errors
     /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the
-    /// records are damaged. The latter tells where reading can continue.
+    /// records are damaged. [`Error::resume_at`] tells where reading can continue.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Records> {
         self.log()?.read(from, self.read_options(max_bytes))
     }
@@ -339,20 +339,12 @@ impl Partition {
     }
 
     /// Returns the offset and the timestamp of the first record whose timestamp is at least `timestamp_ms`,
-    /// or `None` if there is none.
+    /// or `None` if there is none. Only records count that [`Partition::read`] returns at this isolation level.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn offset_for_time(&self, timestamp_ms: i64) -> Result<Option<(Offset, i64)>> {
-        let log = self.log()?;
-        let found = log.offset_for_time(timestamp_ms)?;
-        match self.isolation_level {
-            IsolationLevel::ReadUncommitted => Ok(found),
-            level => {
-                let end = log.read_end(level)?;
-                Ok(found.filter(|(offset, _)| *offset < end))
-            }
-        }
+        self.log()?.find_time(timestamp_ms, self.isolation_level)
     }
 
     /// Returns the first offset that can be read, or -1 if [`Partition::try_log_start_offset`] fails.
@@ -437,11 +429,7 @@ impl Iterator for Scan {
             let records = match self.partition.read_step(self.next) {
                 Ok(records) => records,
                 Err(error) => {
-                    self.next = match error.kind() {
-                        ErrorKind::Corrupt { resume_at, .. } => *resume_at,
-                        ErrorKind::Forged { offset, .. } => offset + 1,
-                        _ => self.end,
-                    };
+                    self.next = error.resume_at().map_or(self.end, |(_, offset)| offset);
                     return Some(Err(error));
                 }
             };

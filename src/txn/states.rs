@@ -220,8 +220,8 @@ pub(super) fn read_states(
         let records = match log.read(read.next, ReadOptions::max_bytes(READ_BYTES)) {
             Ok(records) => records,
             Err(error) => {
-                let ErrorKind::Corrupt { resume_at, .. } = error.kind() else { return Err(error) };
-                read = ReadProgress { next: (*resume_at).max(read.next + 1), is_damaged: true };
+                let Some((_, resume_at)) = error.resume_at() else { return Err(error) };
+                read = ReadProgress { next: resume_at.max(read.next + 1), is_damaged: true };
                 continue;
             }
         };

@@ -34,6 +34,7 @@ mod open_transactions;
 mod own_clock;
 mod panics;
 mod pool;
+mod positions;
 mod producer;
 mod resume;
 mod retention;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use logstead::{Acks, ErrorKind, Record, Store};
 
 use crate::support::oracle::{Seen, workplace};
-use crate::support::reading::{as_kafka_saw_it, topics};
+use crate::support::reading::{as_kafka_saw_it, record_for_time, topics};
 
 /// Unpacks one of the directories. Returns what clients found in it, without the topics that this build
 /// cannot read.
@@ -66,12 +66,10 @@ fn offsets_are_found_by_time_as_brokers_find_them() {
         for line in &expected.times {
             let (topic, number) = line["partition"].as_str().unwrap().rsplit_once('-').unwrap();
             let partition = store.topic(topic).unwrap().partition(number.parse().unwrap()).unwrap();
-            let found = partition.offset_for_time(line["at"].as_i64().unwrap()).unwrap();
+            let time = line["at"].as_i64().unwrap();
             let theirs = line["offset"].as_i64().zip(line["timestamp"].as_i64());
-            // Kafka searches only one segment, so when it finds nothing, a record can still exist.
-            if theirs.is_some() || topic.starts_with("empty") {
-                assert_eq!(found, theirs, "{name}: {line}");
-            }
+            let expected = record_for_time(&partition, time, theirs);
+            assert_eq!(partition.offset_for_time(time).unwrap(), expected, "{name}: {line}");
         }
     }
 }

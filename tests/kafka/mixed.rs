@@ -12,6 +12,7 @@ use serde_json::Value;
 use crate::common::{Random, sample};
 use crate::dump;
 use crate::support::oracle::{Oracle, compare, named, partition_dirs, problems, unpacked};
+use crate::support::reading::record_for_time;
 use crate::support::stories;
 
 fn record_lines(text: &str) -> Vec<&str> {
@@ -73,37 +74,18 @@ fn times_are_found_where_kafka_finds_them() {
             let answer = answers.next().unwrap();
             let (topic, p) = answer["partition"].as_str().unwrap().rsplit_once('-').unwrap();
             let partition = store.topic(topic).unwrap().partition(p.parse().unwrap()).unwrap();
-            let ours = partition.offset_for_time(answer["at"].as_i64().unwrap()).unwrap();
-            match (answer["offset"].as_i64(), answer["timestamp"].as_i64()) {
-                (Some(offset), Some(time)) => {
-                    assert_eq!(ours, Some((offset, time)), "{}: {answer}", dir.display())
-                }
-                _ => {
-                    let scanned = first_as_young(&partition, answer["at"].as_i64().unwrap());
-                    assert_eq!(ours.map(|found| found.0), scanned, "{}: {answer}", dir.display());
-                    beyond += usize::from(ours.is_some());
-                }
-            }
+            let time = answer["at"].as_i64().unwrap();
+            let theirs = answer["offset"].as_i64().zip(answer["timestamp"].as_i64());
+            let ours = partition.offset_for_time(time).unwrap();
+            assert_eq!(ours, record_for_time(&partition, time, theirs), "{}: {answer}", dir.display());
+            beyond += usize::from(ours != theirs);
             compared += 1;
         }
     }
     assert_eq!(answers.next(), None);
-    println!("{compared} times compared, {beyond} found beyond the one segment where Kafka looks");
-}
-
-/// The first offset with such a timestamp, found by reading everything. As in Kafka, transaction markers
-/// count.
-fn first_as_young(partition: &logstead::Partition, time: i64) -> Option<i64> {
-    let mut at = partition.log_start_offset();
-    loop {
-        let records = partition.read(at, 1 << 20).unwrap();
-        let mut found =
-            records.batches().flat_map(|batch| batch.records()).filter(|r| r.timestamp_ms() >= time);
-        if let Some(record) = found.find(|record| record.offset() >= partition.log_start_offset()) {
-            return Some(record.offset());
-        }
-        at = records.next_offset()?;
-    }
+    println!(
+        "{compared} times compared, {beyond} found after a marker, or beyond the one segment where Kafka looks"
+    );
 }
 
 /// Appends to every partition of a directory, and again after reopening it. Returns the output of `dump`.

@@ -26,6 +26,7 @@ mod fuzz_seeds;
 mod group_model;
 mod lost_files;
 mod model;
+mod reading_model;
 mod resume_model;
 mod retention_crash;
 mod retention_model;

@@ -323,20 +323,8 @@ impl Reader<'_> {
 
     /// Moves the consumer behind damaged records. Returns other errors.
     fn go_past(&mut self, error: logstead::Error, consumer: &mut Consumer) -> Done {
-        let topic = &self.options.topic;
-        let next = match error.kind() {
-            ErrorKind::Forged { partition, offset, .. } => Some((*partition, offset + 1)),
-            // The name of the directory shows to which partition the file belongs.
-            ErrorKind::Corrupt { file, resume_at, .. } => consumer
-                .assignment()
-                .find(|(_, number)| {
-                    file.parent().is_some_and(|dir| dir.ends_with(format!("{topic}-{number}")))
-                })
-                .map(|(_, number)| (number, *resume_at)),
-            _ => None,
-        };
-        let Some((partition, offset)) = next else { return Err(error.into()) };
+        let Some((at, offset)) = error.resume_at() else { return Err(error.into()) };
         self.problems.tell(error);
-        Ok(consumer.seek(topic, partition, offset)?)
+        Ok(consumer.seek(&at.topic, at.partition, offset)?)
     }
 }

@@ -68,9 +68,9 @@ impl IndexSpec {
 /// Returns where reading continues if this error of a read at `at` concerns only some records.
 pub(super) fn behind_damage(error: &Error, at: Offset) -> Option<Offset> {
     match error.kind() {
-        ErrorKind::Corrupt { resume_at, .. } => Some(*resume_at).filter(|next| *next > at),
-        ErrorKind::Forged { offset, .. } | ErrorKind::KeyNotFound { offset, .. } => Some(offset + 1),
-        _ => None,
+        // Such a record is intact, and a reader must not skip it. The index notes it, and each search reads it again.
+        ErrorKind::KeyNotFound { offset, .. } => Some(offset + 1),
+        _ => error.resume_at().map(|(_, next)| next).filter(|next| *next > at),
     }
 }
 

@@ -106,3 +106,26 @@ fn listing(dir: &Path) -> Vec<String> {
     lines.sort();
     lines
 }
+
+/// Returns what a search for `time` must find, if Kafka's search has found `theirs`. They differ where Kafka has found
+/// the marker of a transaction, or nothing in the one segment that it searches. Then this reads on to the first record.
+pub(crate) fn record_for_time(
+    partition: &logstead::Partition,
+    time: i64,
+    theirs: Option<(i64, i64)>,
+) -> Option<(i64, i64)> {
+    let from = match theirs {
+        Some((offset, _)) if !partition.read(offset, 1).unwrap().batches().next().unwrap().is_control() => {
+            return theirs;
+        }
+        Some((marker, _)) => marker,
+        None => partition.try_log_start_offset().unwrap(),
+    };
+    partition.scan(from).find_map(|records| {
+        records
+            .unwrap()
+            .iter()
+            .map(|record| (record.offset(), record.timestamp_ms()))
+            .find(|found| found.1 >= time)
+    })
+}

@@ -1,0 +1,112 @@
+//! The topics that a consumer reads with all their partitions, including those that are added later.
+
+use std::time::{Duration, Instant};
+
+use super::Consumer;
+use super::position::Assigned;
+use crate::error::{ErrorKind, Result};
+use crate::sync::Arc;
+use crate::topic::TopicInner;
+
+/// How often a poll in a read-only store reads the writer's list of topics, which takes longer than the poll itself.
+const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The topics of [`Consumer::assign_all`].
+#[derive(Debug, Default)]
+pub(super) struct WholeTopics {
+    /// Each with the number of its partitions that are assigned.
+    topics: Vec<(Arc<TopicInner>, u32)>,
+    /// When a read-only store has to look for new partitions.
+    pub(super) look_at: Option<Instant>,
+}
+
+impl WholeTopics {
+    pub(super) fn is_empty(&self) -> bool {
+        self.topics.is_empty()
+    }
+
+    /// Returns `true` if the store knows partitions that are not assigned yet.
+    #[inline]
+    pub(super) fn have_grown(&self) -> bool {
+        self.topics.iter().any(|(topic, assigned)| topic.partitions() > *assigned)
+    }
+}
+
+impl Consumer {
+    /// Reads from all partitions of these topics from now on. Partitions that are added later are included, and are
+    /// read from their first record, unless `auto.offset.reset` is `none` or a duration. In a read-only store, `poll`
+    /// finds them within a second.
+    ///
+    /// # Errors
+    /// Returns an error if a topic does not exist, and changes nothing in that case.
+    pub fn assign_all<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
+        let mut whole: Vec<(Arc<TopicInner>, u32)> = Vec::new();
+        for name in topics {
+            let topic = self.topics.get(name)?;
+            if !whole.iter().any(|(other, _)| Arc::ptr_eq(other, &topic)) {
+                whole.push((Arc::clone(&topic), topic.partitions()));
+            }
+        }
+        // Partitions that were added since an earlier call still begin with their first record.
+        self.assign_added()?;
+        let all = whole.iter().flat_map(|(topic, count)| (0..*count as i32).map(|p| (Arc::clone(topic), p)));
+        self.assign_these(all.collect())?;
+        let look_at = self.topics.env.is_read_only().then(|| Instant::now() + LOOK_INTERVAL);
+        self.whole = WholeTopics { topics: whole, look_at };
+        self.topics.changes().add(&self.notify);
+        Ok(())
+    }
+
+    /// Stops assigning partitions that are added.
+    pub(super) fn forget_whole_topics(&mut self) {
+        self.disarm();
+        if !std::mem::take(&mut self.whole).is_empty() {
+            self.topics.changes().remove(&self.notify);
+        }
+    }
+
+    /// Assigns the partitions that were added, for a poll.
+    #[inline]
+    pub(super) fn follow_topics_if_due(&mut self) -> Result<()> {
+        match self.whole.look_at {
+            Some(at) if at <= Instant::now() => self.follow_topics(),
+            _ => self.assign_added(),
+        }
+    }
+
+    /// Assigns all partitions that were added up to now, also by another process.
+    pub(super) fn follow_topics(&mut self) -> Result<()> {
+        if let Some(look_at) = &mut self.whole.look_at {
+            *look_at = Instant::now() + LOOK_INTERVAL;
+            for (topic, _) in &self.whole.topics {
+                match self.topics.get(topic.name.as_str()) {
+                    // The partitions of a deleted topic return an error themselves.
+                    Err(error) if !matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
+                        return Err(error);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        self.assign_added()
+    }
+
+    fn assign_added(&mut self) -> Result<()> {
+        if !self.whole.have_grown() {
+            return Ok(());
+        }
+        self.disarm();
+        for (topic, count) in &mut self.whole.topics {
+            while *count < topic.partitions() {
+                let partition = *count as i32;
+                topic.waiters(partition)?.add(&self.notify);
+                let mut added = Assigned::new(Arc::clone(topic), partition, self.member.is_some());
+                added.was_added = true;
+                self.assigned.push(added);
+                self.has_unstarted = true;
+                *count += 1;
+            }
+        }
+        Ok(())
+    }
+}

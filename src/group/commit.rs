@@ -1,0 +1,359 @@
+//! The path that every commit of offsets takes: of a consumer or of a group's handle, synced or not, inside a
+//! transaction or outside.
+//!
+//! Invariants:
+//! - A committer is checked and its commit is appended while the group's `commits` lock is held. So a member
+//!   that reads its start offset, and the next committer, see every commit that was accepted before.
+//! - An offset belongs to the topic that had the name when the offset was taken. While `commits` is held, the commit
+//!   checks that this topic still exists.
+//! - No offset is committed that is above the high watermark of its partition. Kafka accepts such an offset,
+//!   and the group then skips records that are written below it later.
+//! - Only the group knows what it has committed. A consumer passes on all its positions, and those are left out here
+//!   that are durable already.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::codec::OffsetValue;
+use super::coordinator::Wakeups;
+use super::offsets::{Change, encode, writing};
+use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
+use crate::error::{ErrorKind, Result};
+use crate::limits::OFFSET_METADATA_BYTES_MAX;
+use crate::log::{Identity, Log};
+use crate::sync::{Arc, callback};
+use crate::topic::TopicInner;
+use crate::types::{Offset, TopicPartition};
+
+/// Who commits offsets.
+#[derive(Clone, Debug)]
+pub(crate) enum Committer {
+    /// A member, for partitions that it owns.
+    Member(MemberHandle),
+    /// A consumer that has subscribed and is no member now. It owns no partition.
+    NotJoined,
+    /// Code outside the group, while the group has no members.
+    Outside,
+}
+
+impl Committer {
+    /// Returns `true` if both have the same right to commit.
+    pub(super) fn is_same(&self, other: &Committer) -> bool {
+        match (self, other) {
+            (Committer::Member(one), Committer::Member(other)) => one.no == other.no,
+            _ => std::mem::discriminant(self) == std::mem::discriminant(other),
+        }
+    }
+}
+
+/// The membership of a consumer in its group, for
+/// [`Transaction::commit_offsets_of`](crate::Transaction::commit_offsets_of). It can be sent to other
+/// threads, and is cheap to clone. [`Consumer::group_metadata`](crate::Consumer::group_metadata) returns it.
+///
+/// It is valid until the consumer leaves the group or is removed from it. A consumer that has subscribed becomes a
+/// member in its first `poll`.
+#[derive(Clone)]
+pub struct GroupMetadata {
+    pub(crate) groups: Arc<Groups>,
+    pub(crate) cell: Arc<GroupCell>,
+    pub(crate) by: Committer,
+    /// The topics that were assigned by the program. Their offsets must not go to later topics with the same names.
+    /// For a member, the group checks that.
+    pub(crate) read: Arc<[Arc<TopicInner>]>,
+}
+
+impl GroupMetadata {
+    /// Returns the name of the group.
+    pub fn group_id(&self) -> &str {
+        &self.cell.id
+    }
+
+    /// Commits offsets outside of a transaction. They survive the end of the process, and are not synced yet.
+    pub(crate) fn commit_async(&self, offsets: &[(&str, i32, OffsetAndMetadata)]) -> Result<()> {
+        self.groups.commit(&self.cell, &self.by, &self.named(offsets.iter().cloned()), false)
+    }
+
+    /// Prepares offsets that the program names for this consumer.
+    pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
+        &self,
+        offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
+    ) -> Vec<NewOffset> {
+        self.groups.named(offsets, &self.read)
+    }
+}
+
+impl fmt::Debug for GroupMetadata {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupMetadata").field("group", &self.cell.id).field("by", &self.by).finish()
+    }
+}
+
+/// An offset that is to be committed.
+pub(crate) struct NewOffset {
+    pub(super) at: TopicPartition,
+    /// Distinguishes the topic from others with the same name. `None` if no topic had the name.
+    instance: Option<usize>,
+    offset: OffsetAndMetadata,
+    /// It is the position of a consumer, and was not named by the program.
+    is_position: bool,
+}
+
+impl NewOffset {
+    /// The position of a consumer.
+    pub(crate) fn position(topic: &TopicInner, partition: i32, offset: Offset) -> Self {
+        let at = TopicPartition { topic: topic.name.shared(), partition };
+        NewOffset { at, instance: Some(topic.index), offset: offset.into(), is_position: true }
+    }
+
+    /// The offset at which a group begins.
+    pub(crate) fn start(topic: &TopicInner, partition: i32, offset: Offset) -> Self {
+        let at = TopicPartition { topic: topic.name.shared(), partition };
+        NewOffset {
+            at,
+            instance: Some(topic.index),
+            offset: OffsetAndMetadata::start(offset),
+            is_position: false,
+        }
+    }
+}
+
+/// The transaction of which offsets become a part.
+pub(crate) struct InTransaction<'t> {
+    pub(crate) identity: &'t Identity,
+    /// Adds a log to the transaction.
+    pub(crate) enlist: &'t dyn Fn(&Arc<Log>) -> Result<()>,
+}
+
+/// A valid offset, with its topic and the log of its partition when it was checked.
+struct Accepted<'o> {
+    new: &'o NewOffset,
+    topic: Arc<TopicInner>,
+    log: Arc<Log>,
+}
+
+/// What a commit has appended.
+pub(super) struct Appended {
+    /// The log and the end of the records. `None` if nothing had to be written.
+    pub(super) end: Option<(Arc<Log>, Offset)>,
+    /// The error of the first offset that is invalid.
+    refused: Result<()>,
+}
+
+impl Groups {
+    /// Prepares offsets that the program names. They belong to the topics in `read`, or else to those that
+    /// have these names now.
+    pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
+        &self,
+        offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
+        read: &[Arc<TopicInner>],
+    ) -> Vec<NewOffset> {
+        let new = |(name, partition, offset): (&str, i32, O)| {
+            let known = read.iter().find(|topic| topic.name.as_str() == name).cloned();
+            let known = known.or_else(|| self.topics.known(name).ok());
+            let topic = known.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
+            let (at, instance) = (TopicPartition { topic, partition }, known.map(|topic| topic.index));
+            NewOffset { at, instance, offset: offset.into(), is_position: false }
+        };
+        offsets.into_iter().map(new).collect()
+    }
+
+    /// Commits offsets. With `sync`, it returns when they are durable. An invalid offset does not prevent the
+    /// commit of the others. If a partition belongs to another member, nothing is committed.
+    pub(crate) fn commit(
+        &self,
+        cell: &GroupCell,
+        by: &Committer,
+        offsets: &[NewOffset],
+        sync: bool,
+    ) -> Result<()> {
+        if sync {
+            callback::check_outside("committing offsets")?;
+        }
+        let commit = || {
+            let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
+            if let Some((log, end)) = end {
+                if sync {
+                    log.wait_committed(end, None)?;
+                }
+                log.bound_unsynced()?;
+            }
+            refused
+        };
+        let mut asked = false;
+        loop {
+            match commit() {
+                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
+                committed => return committed,
+            }
+        }
+    }
+
+    /// Checks the committer and the offsets, and appends them. In a transaction, one invalid offset is an error for
+    /// all.
+    pub(super) fn append_commit(
+        &self,
+        cell: &GroupCell,
+        by: &Committer,
+        offsets: &[NewOffset],
+        txn: Option<&InTransaction<'_>>,
+    ) -> Result<Appended> {
+        self.check_writable()?;
+        let offsets = self.without_durable(cell, by, offsets)?;
+        loop {
+            let commit_ms = self.env.clock.now_ms();
+            let (accepted, refused) = self.check_offsets(cell, &offsets);
+            if txn.is_some() {
+                refused.clone()?;
+            }
+            if accepted.is_empty() {
+                // The caller must also learn here that it is no longer a member.
+                return self.check_now(cell, by, &[]).map(|()| Appended { end: None, refused });
+            }
+            let log = self.log_to_write(cell)?;
+            let sequence = txn.map(|InTransaction { identity, enlist }| -> Result<_> {
+                enlist(&log)?;
+                Ok((*identity, log.producers.next_sequence(identity.id, identity.epoch)?))
+            });
+            let changes: Vec<Change> = accepted.iter().map(|one| one.change(cell, commit_ms)).collect();
+            let mut batches = encode(&cell.id, &changes, commit_ms, sequence.transpose()?)?;
+            let (time, mut wakeups) = (self.time(), Wakeups::default());
+            let end = writing(cell, &log, |written| {
+                // If the topics and logs are still the same, two other operations come after this append and see
+                // it: deleting the offsets of a removed topic, and comparing offsets with the end of a reopened
+                // partition. Otherwise the offsets are checked again.
+                if !accepted.iter().all(|one| self.is_there(one)) {
+                    return Ok(None);
+                }
+                self.check_committer(cell, by, accepted.iter().map(|one| one.new), time, &mut wakeups)?;
+                let end = written.append(&log, &changes, &mut batches)?;
+                match txn {
+                    Some(_) => written.undecided += 1,
+                    None => accepted.iter().for_each(|Accepted { new, topic, .. }| {
+                        written.remember(&new.at, topic.index, &new.offset, end);
+                    }),
+                }
+                Ok(Some(end))
+            });
+            wakeups.notify();
+            if let Some(end) = end? {
+                return Ok(Appended { end: Some((log, end)), refused });
+            }
+        }
+    }
+
+    /// Leaves out the positions of a member that are the group's durable offsets already. Those of other consumers are
+    /// written again, because they expire by the time of their last commit.
+    fn without_durable<'o>(
+        &self,
+        cell: &GroupCell,
+        by: &Committer,
+        offsets: &'o [NewOffset],
+    ) -> Result<Vec<&'o NewOffset>> {
+        let mut left: Vec<&NewOffset> = offsets.iter().collect();
+        if matches!(by, Committer::Member(_))
+            && left.iter().any(|new| new.is_position)
+            && let Some(log) = self.log_of(&cell.id)?
+        {
+            let written = cell.commits.lock();
+            let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
+            left.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
+        }
+        Ok(left)
+    }
+
+    /// Returns the valid offsets, and the first error of the others.
+    fn check_offsets<'o>(
+        &self,
+        cell: &GroupCell,
+        offsets: &[&'o NewOffset],
+    ) -> (Vec<Accepted<'o>>, Result<()>) {
+        let (mut accepted, mut refused) = (Vec::with_capacity(offsets.len()), Ok(()));
+        for new in offsets {
+            match self.check_offset(&cell.id, new) {
+                Ok(one) => accepted.push(one),
+                Err(error) => refused = refused.and(Err(error)),
+            }
+        }
+        (accepted, refused)
+    }
+
+    /// Checks that an offset is valid for its partition, and waits until the records below it are committed.
+    fn check_offset<'o>(&self, group: &str, new: &'o NewOffset) -> Result<Accepted<'o>> {
+        let (name, partition, wanted) = (&*new.at.topic, new.at.partition, &new.offset);
+        let topic = self.topics.get(name)?;
+        if new.instance.is_some_and(|instance| instance != topic.index) {
+            return Err(ErrorKind::TopicDeleted { topic: name.to_owned() }.into());
+        }
+        if wanted.metadata.len() > OFFSET_METADATA_BYTES_MAX {
+            let (group, topic, bytes) = (group.to_owned(), name.to_owned(), wanted.metadata.len());
+            return Err(ErrorKind::OffsetMetadataTooLarge { group, topic, partition, bytes }.into());
+        }
+        let log = topic.log(partition)?;
+        if !(0..=log.log_end()).contains(&wanted.offset) {
+            return Err(log.out_of_range(wanted.offset, log.log_start()..log.log_end()));
+        }
+        // A crash must not remove records that a group has read.
+        log.wait_committed(wanted.offset, None)?;
+        Ok(Accepted { new, topic, log })
+    }
+
+    /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
+    /// block.
+    fn is_there(&self, Accepted { new, topic, log }: &Accepted<'_>) -> bool {
+        // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
+        let is_same = || {
+            log.is_in_use() || topic.opened_log(new.at.partition).is_some_and(|now| Arc::ptr_eq(&now, log))
+        };
+        self.topics.known(topic.name.as_str()).is_ok_and(|known| Arc::ptr_eq(&known, topic)) && is_same()
+    }
+
+    /// Returns an error unless `by` may commit offsets of these partitions now.
+    pub(super) fn check_now(&self, cell: &GroupCell, by: &Committer, offsets: &[NewOffset]) -> Result<()> {
+        self.check_writable()?;
+        let mut wakeups = Wakeups::default();
+        let checked = self.check_committer(cell, by, offsets.iter(), self.time(), &mut wakeups);
+        wakeups.notify();
+        checked
+    }
+
+    /// Like [`Groups::check_now`], under the lock `commits`. The caller handles `wakeups` when no lock is held.
+    fn check_committer<'o>(
+        &self,
+        cell: &GroupCell,
+        by: &Committer,
+        offsets: impl Iterator<Item = &'o NewOffset>,
+        (now, now_ms): (Duration, i64),
+        wakeups: &mut Wakeups,
+    ) -> Result<()> {
+        let version = self.topics.version();
+        let mut state = cell.state.lock();
+        state.expire(now, now_ms, wakeups);
+        // If a topic was deleted and created again, members lose the partitions of the old one.
+        state.refresh(version, &|name| self.look(name));
+        let mut partitions = offsets.map(|new| (&*new.at.topic, new.at.partition));
+        let not_owned = match by {
+            Committer::Outside => return cell.check_empty(&state),
+            Committer::NotJoined => partitions.next(),
+            Committer::Member(handle) => state
+                .check_owner(handle.no, handle.instance.as_deref(), partitions)
+                .map_err(|gone| handle.error(gone))?,
+        };
+        let Some((topic, partition)) = not_owned else { return Ok(()) };
+        Err(ErrorKind::NotOwner { group: cell.id.to_string(), topic: topic.to_owned(), partition }.into())
+    }
+}
+
+impl Accepted<'_> {
+    fn change(&self, cell: &GroupCell, commit_ms: i64) -> Change {
+        let NewOffset { at, offset, .. } = self.new;
+        let value = OffsetValue {
+            offset: offset.offset,
+            leader_epoch: offset.leader_epoch.unwrap_or(-1),
+            metadata: offset.metadata.clone(),
+            commit_ms,
+            expire_ms: None,
+        };
+        let value = Some(if cell.keeps_offsets() { value.kept() } else { value });
+        Change::Offset { topic: Arc::clone(&at.topic), partition: at.partition, value }
+    }
+}
