@@ -25,6 +25,11 @@ pub(crate) const UNPACKED_PER_STORED_BYTE: usize = 16;
 /// The maximum number of headers of a record.
 pub(crate) const HEADERS_MAX: usize = 1_000;
 
+/// The maximum number of nested arrays and objects in JSON. It is twice the limit of `serde_json`, so that a document
+/// that a program has parsed fits into an event or a row.
+#[cfg(feature = "serde")]
+pub(crate) const JSON_LEVELS_MAX: usize = 256;
+
 /// The maximum size of a `.log` file. Kafka's index stores positions in 31 bits.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = i32::MAX as u64;
 

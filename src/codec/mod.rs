@@ -5,12 +5,15 @@
 //!
 //! | codec | types | bytes |
 //! |---|---|---|
-//! | `Json` (feature `serde`) | all with `Serialize` and `Deserialize` | JSON |
+//! | `Json` (feature `serde`) | those with `Serialize` and `Deserialize` | JSON |
 //! | [`Plain`] | strings, byte vectors, numbers, `bool` | those of Kafka's own serializers |
 //! | [`Ordered`] | strings, byte vectors, integers, `bool`, and tuples of these | sorted like the values |
+//!
+//! **What is accepted is read back.** A value that its codec would not give back is refused when it is written, as an
+//! error of that call or record. See [`Codec::checks_values`].
 
 #[cfg(feature = "serde")]
-mod json;
+pub(crate) mod json;
 mod ordered;
 mod plain;
 
@@ -66,4 +69,33 @@ pub trait Codec<T>: Send + Sync + 'static {
         self.encode(value, &mut bytes)?;
         Ok(bytes)
     }
+
+    /// Returns `true` if [`Codec::encode`] refuses each value that [`Codec::decode`] would not give back. The codecs of
+    /// this crate do. With the default, `false`, each value is decoded before it is stored, and refused if that fails.
+    fn checks_values(&self) -> bool {
+        false
+    }
+}
+
+/// Appends the bytes of a value that is going to be stored, or returns an error if they could not be read again.
+#[inline]
+pub(crate) fn write<T, C: Codec<T> + ?Sized>(
+    codec: &C,
+    value: &T,
+    out: &mut Vec<u8>,
+) -> Result<(), CodecError> {
+    let start = out.len();
+    codec.encode(value, out)?;
+    if !codec.checks_values() {
+        let bytes = out.get(start..).unwrap_or_default();
+        codec.decode(bytes).map_err(|why| format!("its bytes could not be read again ({why})"))?;
+    }
+    Ok(())
+}
+
+/// Like [`write()`], into a new vector.
+#[cfg(feature = "events")]
+pub(crate) fn written<T, C: Codec<T> + ?Sized>(codec: &C, value: &T) -> Result<Vec<u8>, CodecError> {
+    let mut bytes = Vec::new();
+    write(codec, value, &mut bytes).map(|()| bytes)
 }

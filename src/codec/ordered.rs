@@ -26,6 +26,10 @@ impl<K: Key> Codec<K> for Ordered {
     fn decode(&self, bytes: &[u8]) -> Result<K, CodecError> {
         K::read_whole(bytes)
     }
+
+    fn checks_values(&self) -> bool {
+        true
+    }
 }
 
 /// A type that [`Ordered`] can encode: a string, a byte vector, an integer, a `bool`, or a tuple of up to five keys.

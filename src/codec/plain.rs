@@ -25,6 +25,10 @@ impl Codec<String> for Plain {
     fn decode(&self, bytes: &[u8]) -> Result<String, CodecError> {
         Ok(std::str::from_utf8(bytes)?.to_owned())
     }
+
+    fn checks_values(&self) -> bool {
+        true
+    }
 }
 
 impl Codec<Vec<u8>> for Plain {
@@ -35,6 +39,10 @@ impl Codec<Vec<u8>> for Plain {
 
     fn decode(&self, bytes: &[u8]) -> Result<Vec<u8>, CodecError> {
         Ok(bytes.to_owned())
+    }
+
+    fn checks_values(&self) -> bool {
+        true
     }
 }
 
@@ -50,6 +58,10 @@ impl Codec<bool> for Plain {
             [1] => Ok(true),
             _ => Err("a bool is one byte, 0 or 1".into()),
         }
+    }
+
+    fn checks_values(&self) -> bool {
+        true
     }
 }
 
@@ -69,6 +81,10 @@ macro_rules! numbers {
                     format!("{} bytes are no {}, which has {expected}", bytes.len(), stringify!($number))
                 })?;
                 Ok(<$number>::from_be_bytes(bytes))
+            }
+
+            fn checks_values(&self) -> bool {
+                true
             }
         }
     )*};

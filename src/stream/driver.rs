@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::builder::Builder;
-use super::fault::{Fault, StepResult};
+use super::fault::{Fault, Refusal, StepResult};
 use super::graph::{TimerClock, Topology};
 use super::ids::TopicId;
 use super::messages::Message;
@@ -112,8 +112,9 @@ impl TestDriver {
         headers: &[Header<'_>],
     ) -> Result<()> {
         let (mut key_bytes, mut value_bytes) = (Vec::new(), Vec::new());
-        let key = publish(&key, &mut key_bytes).map(|()| &key_bytes[..]);
-        let value = publish(&value, &mut value_bytes).map(|()| &value_bytes[..]);
+        let refused = |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
+        let key = publish(&key, &mut key_bytes).map_err(refused)?.then_some(&key_bytes[..]);
+        let value = publish(&value, &mut value_bytes).map_err(refused)?.then_some(&value_bytes[..]);
         let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
         let topic = self.source(topic).ok_or_else(unknown)?;
         let (mut all, mut passed) = (Vec::new(), Vec::new());

@@ -1,15 +1,29 @@
 //! Why a record could not be processed.
 
-use std::any::Any;
+use std::any::{Any, type_name};
+use std::fmt::Display;
 
 use crate::{Error, ErrorKind, HandlerError};
 
 /// The result of a step for one record.
 pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;
 
+/// Why a key or a value cannot be written.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Refusal(Box<str>);
+
+impl Refusal {
+    #[cold]
+    pub(super) fn of<T>(why: &dyn Display) -> Refusal {
+        Refusal(format!("a value of the type {} cannot be stored: {why}", type_name::<T>()).into())
+    }
+}
+
 #[derive(Debug)]
 pub(super) enum Fault {
-    /// The record cannot be decoded, or a function of the user panicked. The error policy decides.
+    /// The record cannot be decoded, a value cannot be stored, or a function of the user panicked. The error policy
+    /// decides.
     Record(String),
     /// A topic does not take a result, for example because it is too large. The error policy decides.
     Refused(Error),
@@ -55,6 +69,13 @@ impl From<Error> for Box<Fault> {
     #[cold]
     fn from(error: Error) -> Self {
         Box::new(Fault::Store(error))
+    }
+}
+
+impl From<Refusal> for Box<Fault> {
+    #[cold]
+    fn from(refusal: Refusal) -> Self {
+        Box::new(Fault::Record(refusal.0.into()))
     }
 }
 

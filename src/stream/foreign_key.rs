@@ -9,11 +9,11 @@ use std::sync::{Arc, OnceLock};
 
 use siphasher::sip::SipHasher13;
 
-use super::fault::{StepResult, stored};
+use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
 use super::pair::Pair;
-use super::serde::{Data, Stored, copied};
+use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::Task;
@@ -101,8 +101,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         self.node.out.add(Box::new(move |task, key, change, time| {
             let foreign = |value: &Option<V>| value.as_ref().and_then(|value| select(value).into_inner());
             let (new, old) = (foreign(change.new), foreign(change.old));
-            let same = bytes(&new) == bytes(&old);
-            let hash = change.new.as_ref().map(hash);
+            let same = bytes(&new)? == bytes(&old)?;
+            let hash = change.new.as_ref().map(hash).transpose()?;
             let mut ask =
                 |foreign: &Option<K2::Inner>, ask| send_ask(task, asks, foreign, key, ask, hash, time);
             let is_known = change.old.is_some();
@@ -146,7 +146,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let key: K = stored(K::load(key.unwrap_or_default()))?;
             let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
-            if current.as_ref().map(hash) != answer.second {
+            if current.as_ref().map(hash).transpose()? != answer.second {
                 return Ok(());
             }
             let found = answer.first.is_some() || is_left;
@@ -159,19 +159,15 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 }
 
-fn bytes<K: Stored>(key: &Option<K>) -> Option<Vec<u8>> {
-    let mut bytes = Vec::new();
-    key.as_ref()?.store(&mut bytes);
-    Some(bytes)
+fn bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
+    key.as_ref().map(bytes_of).transpose()
 }
 
 /// Identifies the value of a left row.
-fn hash<V: Stored>(value: &V) -> u64 {
-    let mut bytes = Vec::new();
-    value.store(&mut bytes);
+fn hash<V: Stored>(value: &V) -> Result<u64, Refusal> {
     let mut hasher = SipHasher13::new();
-    hasher.write(&bytes);
-    hasher.finish()
+    hasher.write(&bytes_of(value)?);
+    Ok(hasher.finish())
 }
 
 fn send_ask<K2: Stored, K: Stored>(
@@ -183,11 +179,9 @@ fn send_ask<K2: Stored, K: Stored>(
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let value = |out: &mut Vec<u8>| {
-        super::pair::write(out, ask as i64, Some(key), hash.as_ref());
-        Some(())
-    };
-    task.send(asks, |out| foreign.as_ref().map(|foreign| foreign.store(out)), value, time)
+    let value =
+        |out: &mut Vec<u8>| super::pair::write(out, ask as i64, Some(key), hash.as_ref()).map(|()| true);
+    task.send(asks, |out| store_some(foreign.as_ref(), out), value, time)
 }
 
 fn send_answer<K: Stored, T: Stored>(
@@ -198,15 +192,8 @@ fn send_answer<K: Stored, T: Stored>(
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let value = |out: &mut Vec<u8>| {
-        super::pair::write(out, 0, row, hash.as_ref());
-        Some(())
-    };
-    let key = |out: &mut Vec<u8>| {
-        key.store(out);
-        Some(())
-    };
-    task.send(answers, key, value, time)
+    let value = |out: &mut Vec<u8>| super::pair::write(out, 0, row, hash.as_ref()).map(|()| true);
+    task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
 fn receive<K2: Stored, K: Stored, T: Stored>(
@@ -248,7 +235,7 @@ fn subscribers<K2: Stored, K: Stored>(
     foreign: &K2,
 ) -> StepResult<Vec<(K, u64)>> {
     let mut found = Vec::new();
-    let foreign = bytes_of(foreign);
+    let foreign = prefix_of(foreign)?;
     let state = &mut *task.state(subscriptions.state());
     Rows::scan_prefix(state, &foreign, |subscription: Subscription<K2, K>, hash: u64| {
         found.push((subscription.left, hash));
@@ -266,19 +253,15 @@ struct Subscription<K2, K> {
 }
 
 /// The bytes with which all subscriptions to a key begin: its length and itself.
-fn bytes_of<K2: Stored>(foreign: &K2) -> Vec<u8> {
-    let mut bytes = vec![0; size_of::<u32>()];
-    foreign.store(&mut bytes);
-    // A key is smaller than 4 GiB.
-    let length = (bytes.len() - size_of::<u32>()) as u32;
-    bytes[..size_of::<u32>()].copy_from_slice(&length.to_be_bytes());
-    bytes
+fn prefix_of<K2: Stored>(foreign: &K2) -> Result<Vec<u8>, Refusal> {
+    let mut bytes = Vec::new();
+    super::pair::write_with_length(&mut bytes, Some(foreign)).map(|()| bytes)
 }
 
 impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
-    fn store(&self, out: &mut Vec<u8>) {
-        out.extend(bytes_of(&self.foreign));
-        self.left.store(out);
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        super::pair::write_with_length(out, Some(&self.foreign))?;
+        self.left.store(out)
     }
 
     fn record_key(stored: &[u8]) -> Option<&[u8]> {

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::fault::Refusal;
 use super::ids::TopicId;
 use crate::Headers;
 
@@ -72,21 +73,23 @@ impl Messages {
         self.entries.push(Entry { topic, partition, order, key, value, headers, time, erased, is_of_timer });
     }
 
-    /// Adds a message whose key and value are written by these functions. They return `None` if there is no key or
+    /// Adds a message whose key and value are written by these functions. They return `false` if there is no key or
     /// no value.
     #[inline]
     pub(super) fn write(
         &mut self,
         topic: TopicId,
-        key: impl FnOnce(&mut Vec<u8>) -> Option<()>,
-        value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+        key: impl FnOnce(&mut Vec<u8>) -> Result<bool, Refusal>,
+        value: impl FnOnce(&mut Vec<u8>) -> Result<bool, Refusal>,
         headers: Headers<'_>,
         time: i64,
-    ) {
+    ) -> Result<(), Refusal> {
+        let first = self.bytes.len();
+        let key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
+        let key = key.then_some(first..self.bytes.len());
         let start = self.bytes.len();
-        let key = key(&mut self.bytes).map(|()| start..self.bytes.len());
-        let start = self.bytes.len();
-        let value = value(&mut self.bytes).map(|()| start..self.bytes.len());
+        let value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
+        let value = value.then_some(start..self.bytes.len());
         let headers = self.add_headers(headers);
         self.entries.push(Entry {
             topic,
@@ -99,6 +102,7 @@ impl Messages {
             erased: false,
             is_of_timer: false,
         });
+        Ok(())
     }
 
     /// Notes that the messages from this index on follow from no single record, like those of a timer.

@@ -1,6 +1,7 @@
 //! Two values that can be missing, as one value in a state or an internal topic.
 
-use super::serde::Stored;
+use super::fault::Refusal;
+use super::serde::{Stored, store_some};
 use crate::HandlerError;
 
 /// A number that belongs to the step, and two values.
@@ -16,21 +17,22 @@ pub(super) fn write<A: Stored, B: Stored>(
     mark: i64,
     first: Option<&A>,
     second: Option<&B>,
-) {
+) -> Result<(), Refusal> {
     out.extend(mark.to_be_bytes());
     out.push(u8::from(first.is_some()) | u8::from(second.is_some()) << 1);
-    write_with_length(out, first);
-    second.into_iter().for_each(|second| second.store(out));
+    write_with_length(out, first)?;
+    store_some(second, out).map(drop)
 }
 
 /// Appends the length of a value and its bytes. A missing value has no bytes.
-pub(super) fn write_with_length(out: &mut Vec<u8>, value: Option<&impl Stored>) {
+pub(super) fn write_with_length(out: &mut Vec<u8>, value: Option<&impl Stored>) -> Result<(), Refusal> {
     let length_at = out.len();
     out.extend([0; size_of::<u32>()]);
-    value.into_iter().for_each(|value| value.store(out));
+    store_some(value, out)?;
     // A record is smaller than 4 GiB.
     let length = (out.len() - length_at - size_of::<u32>()) as u32;
     out[length_at..][..size_of::<u32>()].copy_from_slice(&length.to_be_bytes());
+    Ok(())
 }
 
 /// Takes the bytes of a value that [`write_with_length`] has written from the front of `bytes`.
@@ -41,8 +43,10 @@ pub(super) fn take_with_length<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl<A: Stored, B: Stored> Stored for Pair<A, B> {
-    fn store(&self, out: &mut Vec<u8>) {
-        write(out, self.mark, self.first.as_ref(), self.second.as_ref());
+    const IS_CHECKED: bool = A::IS_CHECKED && B::IS_CHECKED;
+
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        write(out, self.mark, self.first.as_ref(), self.second.as_ref())
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
@@ -66,7 +70,7 @@ mod tests {
         for (first, second) in [(None, None), (Some("a"), None), (None, Some(5)), (Some(""), Some(7))] {
             let mut bytes = Vec::new();
             let first = first.map(str::to_owned);
-            Pair { mark: -3, first: first.clone(), second }.store(&mut bytes);
+            Pair { mark: -3, first: first.clone(), second }.store(&mut bytes).unwrap();
             let read = Pair::<String, i64>::load(&bytes).unwrap();
             assert_eq!((read.mark, read.first, read.second), (-3, first, second));
         }

@@ -79,7 +79,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let partial = task.memory(&place);
-            partial.add(key, time);
+            partial.add(key, time)?;
             if partial.bytes() > BYTES_MAX { release(task, &place, topic) } else { Ok(()) }
         }));
 
@@ -97,10 +97,10 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
 
 impl PartialCounts {
     #[inline]
-    fn add(&mut self, key: &impl Stored, time: i64) {
+    fn add(&mut self, key: &impl Stored, time: i64) -> StepResult {
         let PartialCounts { counts, keys, hasher } = self;
         let start = keys.len();
-        key.store(keys);
+        key.store(keys).inspect_err(|_| keys.truncate(start))?;
         let (key, of) = (&keys[start..], |count: &PartialCount| &keys[count.key.clone()]);
         let hash = hasher.hash(key);
         if let Some(count) = counts.find_mut(hash, |count| of(count) == key) {
@@ -110,6 +110,7 @@ impl PartialCounts {
             let count = PartialCount { key: start..keys.len(), records: 1, latest: time };
             counts.insert_unique(hash, count, |count| hasher.hash(of(count)));
         }
+        Ok(())
     }
 
     #[inline]
@@ -132,7 +133,7 @@ fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepR
         counts.into_iter().try_for_each(|count| {
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
                 parts.iter().for_each(|part| out.extend_from_slice(part));
-                Some(())
+                Ok(true)
             };
             let (key, records) = (&keys[count.key], count.records.to_be_bytes());
             task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)

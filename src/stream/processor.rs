@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::edge::{Edge, Records};
 use super::fault::{Fault, StepResult};
 use super::graph::{StepKind, Timer, TimerClock};
-use super::serde::Stored;
+use super::serde::{Stored, bytes_of, row_bytes};
 use super::state::{Layout, Rows};
 use super::steps::Stream;
 use super::task::{Memory, Task};
@@ -128,7 +128,7 @@ impl<K, V> Output<'_, K, V> {
     /// Returns a row that this processor keeps, or `None`.
     pub fn get<RK: Stored, RV: Stored>(&mut self, key: &RK) -> Option<RV> {
         let read = || {
-            let row = self.state.value(self.task, &bytes(key))?;
+            let row = self.state.value(self.task, &bytes_of(key)?)?;
             super::fault::stored(row.map(|row| RV::load(&row)).transpose())
         };
         match read() {
@@ -142,17 +142,20 @@ impl<K, V> Output<'_, K, V> {
 
     /// Keeps a row. It is still there after a restart.
     pub fn put<RK: Stored, RV: Stored>(&mut self, key: &RK, value: &RV) {
-        self.write(key, Some(bytes(value)));
+        self.write(key, Some(value));
     }
 
     /// Deletes a row.
     pub fn delete<RK: Stored>(&mut self, key: &RK) {
-        self.write(key, None);
+        self.write(key, None::<&()>);
     }
 
-    fn write<RK: Stored>(&mut self, key: &RK, value: Option<Vec<u8>>) {
+    fn write<RK: Stored>(&mut self, key: &RK, value: Option<&impl Stored>) {
         if self.done.is_ok() {
-            self.done = self.state.put(self.task, &bytes(key), &value, 0);
+            self.done = match (bytes_of(key), value.map(row_bytes).transpose()) {
+                (Ok(key), Ok(value)) => self.state.put(self.task, &key, &value, 0),
+                (Err(refusal), _) | (_, Err(refusal)) => Err(refusal.into()),
+            };
         }
     }
 
@@ -161,12 +164,6 @@ impl<K, V> Output<'_, K, V> {
             self.done = Err(fault);
         }
     }
-}
-
-fn bytes<T: Stored>(value: &T) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    value.store(&mut bytes);
-    bytes
 }
 
 /// The processor of a task. It is created with the first record or call.

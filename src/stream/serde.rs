@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::fault::{StepResult, stored};
+use super::fault::{Refusal, StepResult, stored};
 use crate::HandlerError;
 use crate::codec::{self, Codec, Plain};
 
@@ -39,6 +39,25 @@ pub trait Serde: Sized + 'static {
     /// Returns an error if these are not the bytes of such a value.
     fn decode(bytes: &[u8]) -> Result<Self, HandlerError>;
 
+    /// Whether `try_encode` refuses each value that `decode` would not give back.
+    #[doc(hidden)]
+    const CHECKS_VALUES: bool = false;
+
+    /// Like `encode`, for a codec that can fail.
+    #[doc(hidden)]
+    #[inline]
+    fn try_encode(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        self.encode(out);
+        Ok(())
+    }
+
+    /// Like `decode`, for bytes that an application has written for itself.
+    #[doc(hidden)]
+    #[inline]
+    fn decode_state(bytes: &[u8]) -> Result<Self, HandlerError> {
+        Self::decode(bytes)
+    }
+
     /// Returns the value that stands for a missing key or value. Only `()` has one.
     #[doc(hidden)]
     fn nothing() -> Option<Self> {
@@ -53,7 +72,8 @@ pub trait Serde: Sized + 'static {
     }
 }
 
-/// Marks a type that is stored as JSON.
+/// Marks a type that is stored as JSON. If [`codec::Json`] refuses a value, such as one with a NaN, the record fails
+/// that has caused it.
 ///
 /// ```
 /// use logstead::stream::Json;
@@ -70,20 +90,25 @@ pub trait Serde: Sized + 'static {
 pub trait Json: Serialize + DeserializeOwned + 'static {}
 
 impl<T: Json> Serde for T {
+    const CHECKS_VALUES: bool = true;
+
     fn encode(&self, out: &mut Vec<u8>) {
-        encode_with(&codec::Json, self, out);
+        // Applications call `try_encode`. This call has no way to return an error.
+        if let Err(error) = serde_json::to_writer(out, self) {
+            panic!("{} cannot be written as JSON: {error}", std::any::type_name::<T>());
+        }
+    }
+
+    fn try_encode(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        codec::Json.encode(self, out).map_err(|why| Refusal::of::<T>(&why))
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, HandlerError> {
         Ok(codec::Json.decode(bytes)?)
     }
-}
 
-#[inline]
-fn encode_with<T>(codec: &impl Codec<T>, value: &T, out: &mut Vec<u8>) {
-    // Only JSON can fail: for a map with keys that are not strings, or by an error of the type's own code.
-    if let Err(error) = codec.encode(value, out) {
-        panic!("{} cannot be written as JSON: {error}", std::any::type_name::<T>());
+    fn decode_state(bytes: &[u8]) -> Result<Self, HandlerError> {
+        Ok(codec::json::decode_state(bytes)?)
     }
 }
 
@@ -98,6 +123,8 @@ tuples!((A)(A, B)(A, B, C)(A, B, C, D)(A, B, C, D, E));
 /// For keys or values whose content does not matter. It reads anything, also if there is no key or no value,
 /// and writes records without one.
 impl Serde for () {
+    const CHECKS_VALUES: bool = true;
+
     fn encode(&self, _: &mut Vec<u8>) {}
 
     fn decode(_: &[u8]) -> Result<Self, HandlerError> {
@@ -112,9 +139,11 @@ impl Serde for () {
 macro_rules! plain {
     ($is_sorted:expr; $($plain:ty),*) => {$(
         impl Serde for $plain {
+            const CHECKS_VALUES: bool = true;
+
             #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
-                encode_with(&Plain, self, out);
+                Plain.encode(self, out).expect("Plain encodes every value");
             }
 
             #[inline]
@@ -139,9 +168,13 @@ plain!(|_| false; f32, f64);
 ///
 /// Programs do not implement this trait. They implement [`Serde`] or [`Json`].
 pub trait Stored: Sized + 'static {
+    /// Whether [`Stored::store`] refuses each value that [`Stored::load`] would not give back.
+    #[doc(hidden)]
+    const IS_CHECKED: bool = false;
+
     /// Appends the bytes for the state of an application. They contain everything.
     #[doc(hidden)]
-    fn store(&self, out: &mut Vec<u8>);
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal>;
 
     /// Reads the bytes of [`Stored::store`].
     #[doc(hidden)]
@@ -149,8 +182,8 @@ pub trait Stored: Sized + 'static {
 
     /// Appends the bytes for a topic of the user. They are those of Kafka's own serializers.
     #[doc(hidden)]
-    fn publish(&self, out: &mut Vec<u8>) {
-        self.store(out);
+    fn publish(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        self.store(out)
     }
 
     /// Returns the value that stands for a missing key or value.
@@ -180,11 +213,18 @@ pub trait Stored: Sized + 'static {
 }
 
 impl<T: Serde> Stored for T {
-    fn store(&self, out: &mut Vec<u8>) {
-        self.encode(out);
+    const IS_CHECKED: bool = T::CHECKS_VALUES;
+
+    #[inline]
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        self.try_encode(out)
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
+        T::decode_state(bytes)
+    }
+
+    fn receive(bytes: &[u8]) -> Result<Self, HandlerError> {
         T::decode(bytes)
     }
 
@@ -261,19 +301,47 @@ impl<T: Stored> Data for Option<T> {
     }
 }
 
-/// Appends the bytes for a topic of the user. Returns `None` if there is no key or no value.
-pub(super) fn publish<D: Data>(data: &D, out: &mut Vec<u8>) -> Option<()> {
-    if D::Inner::nothing().is_some() {
-        return None;
+/// Appends the bytes for a topic of the user. Returns `false` if there is no key or no value.
+pub(super) fn publish<D: Data>(data: &D, out: &mut Vec<u8>) -> Result<bool, Refusal> {
+    match data.inner().filter(|_| D::Inner::nothing().is_none()) {
+        Some(inner) => inner.publish(out).map(|()| true),
+        None => Ok(false),
     }
-    data.inner().map(|inner| inner.publish(out))
+}
+
+/// Appends the bytes of [`Stored::store`]. Returns `false` if there is no key or no value.
+#[inline]
+pub(super) fn store_some(value: Option<&impl Stored>, out: &mut Vec<u8>) -> Result<bool, Refusal> {
+    value.map_or(Ok(false), |value| value.store(out).map(|()| true))
+}
+
+/// Appends the bytes of a value that a state is going to keep, or refuses it if they could not be read again.
+#[inline]
+pub(super) fn store_row<T: Stored>(value: &T, out: &mut Vec<u8>) -> Result<(), Refusal> {
+    let start = out.len();
+    value.store(out)?;
+    if !T::IS_CHECKED {
+        let refuse = |why| Refusal::of::<T>(&format_args!("its bytes could not be read again ({why})"));
+        T::load(out.get(start..).unwrap_or_default()).map_err(refuse)?;
+    }
+    Ok(())
+}
+
+/// Returns the bytes of [`store_row`].
+pub(super) fn row_bytes(value: &impl Stored) -> Result<Vec<u8>, Refusal> {
+    let mut bytes = Vec::new();
+    store_row(value, &mut bytes).map(|()| bytes)
+}
+
+/// Returns the bytes of [`Stored::store`].
+pub(super) fn bytes_of(value: &impl Stored) -> Result<Vec<u8>, Refusal> {
+    let mut bytes = Vec::new();
+    value.store(&mut bytes).map(|()| bytes)
 }
 
 /// Copies a value by way of its bytes, so that the types of users need not implement `Clone`.
 pub(super) fn copy<T: Stored>(value: &T) -> Result<T, HandlerError> {
-    let mut bytes = Vec::new();
-    value.store(&mut bytes);
-    T::load(&bytes)
+    T::load(&bytes_of(value)?)
 }
 
 /// Copies a key or a result.

@@ -185,21 +185,36 @@ where
             task.count_late();
             return Ok(());
         }
-        let (mut result, mut has_same_times) = (None, false);
-        for (span, old, _) in merged {
-            let stays = span == Span(end, start);
-            has_same_times |= stays;
-            // A session that was and remains a single point is replaced without being deleted.
-            if (start, end) != (time, time) {
-                match stays {
+        // A session that was and remains a single point is replaced without being deleted.
+        let deletes = (start, end) != (time, time);
+        let mut result = None;
+        let merge = |(span, old, _)| {
+            let sent = (deletes && !self.on_close).then(|| copied(&old)).transpose()?;
+            result = (self.merge)(result.take(), old)?;
+            Ok((span, sent))
+        };
+        let merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
+        let result = (self.fold.add)(key, value, result)?;
+        let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
+        if deletes && !merged.is_empty() {
+            // If the record fails, the sessions that it would have merged must stay.
+            result.iter().try_for_each(|result| self.rows.check(task, result))?;
+            for (span, old) in merged {
+                match span == Span(end, start) {
                     true => self.rows.replace(task, key, span, None, end)?,
                     false => self.rows.put(task, key, span, None, span.0)?,
                 }
-                self.emit_deleted(task, key, span, &old)?;
+                if old.is_some() {
+                    self.node.send(
+                        task,
+                        &Windowed::session(copied(key)?, span.1, span.0),
+                        &None,
+                        &old,
+                        span.0,
+                    )?;
+                }
             }
-            result = (self.merge)(result, old)?;
         }
-        let result = (self.fold.add)(key, value, result)?;
         match has_same_times && result.is_some() {
             true => self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?,
             false => self.rows.put(task, key, Span(end, start), result.as_ref(), end)?,
@@ -208,14 +223,6 @@ where
             true => Ok(()),
             false => self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &None, end),
         }
-    }
-
-    fn emit_deleted(&self, task: &mut Task, key: &K::Inner, span: Span, old: &R) -> StepResult {
-        if self.on_close {
-            return Ok(());
-        }
-        let session = Windowed::session(copied(key)?, span.1, span.0);
-        self.node.send(task, &session, &None, &Some(copied(old)?), span.0)
     }
 
     fn emit_closed(&self, task: &mut Task) -> StepResult {

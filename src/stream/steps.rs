@@ -7,7 +7,7 @@ use super::edge::{Edge, OnRecord, Records};
 use super::fault::{Fault, StepResult};
 use super::graph::StepKind;
 use super::ids::{StepId, TopicId};
-use super::serde::{Data, Stored};
+use super::serde::{Data, Stored, store_some};
 use super::task::Task;
 use crate::HandlerError;
 
@@ -313,13 +313,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             if key.inner().is_none() && !keep_all {
                 return Ok(());
             }
-            let key = |out: &mut Vec<u8>| key.inner().map(|key| key.store(out));
+            let key = |out: &mut Vec<u8>| store_some(key.inner(), out);
             let value = |out: &mut Vec<u8>| {
-                value.inner().map(|value| {
-                    if needs_values() {
-                        value.store(out);
-                    }
-                })
+                store_some(value.inner().filter(|_| needs_values()), out).map(|_| value.inner().is_some())
             };
             task.send(topic, key, value, time)
         }));

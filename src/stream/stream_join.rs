@@ -7,10 +7,10 @@ use std::any::Any;
 use std::sync::Arc;
 
 use super::edge::{Edge, Records};
-use super::fault::{StepResult, stored};
+use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::StateId;
-use super::serde::{Data, Stored, copied};
+use super::serde::{Data, Stored, copied, row_bytes};
 use super::state::{Layout, Rows, Span, Spans, SpansOf, StateLookup};
 use super::steps::Stream;
 use super::task::Task;
@@ -165,11 +165,12 @@ struct Waiting<K> {
 const NUMBER: usize = size_of::<i64>();
 
 impl<K: Stored> Stored for Waiting<K> {
-    fn store(&self, out: &mut Vec<u8>) {
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         out.extend(self.time.to_be_bytes());
         out.push(u8::from(self.is_left));
-        self.key.store(out);
+        self.key.store(out)?;
         out.extend(self.number.to_be_bytes());
+        Ok(())
     }
 
     fn record_key(stored: &[u8]) -> Option<&[u8]> {
@@ -235,9 +236,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
                 let clock = task.clock(context.clock);
                 clock.oldest = clock.oldest.map(|oldest| oldest.min(time));
                 let row = Waiting { time, is_left: self.is_left, key: copied(row_key)?, number };
-                let mut bytes = Vec::new();
-                value.store(&mut bytes);
-                waiting.put(task, &row, &Some(bytes), time)
+                waiting.put(task, &row, &Some(row_bytes(value)?), time)
             }
             _ => Ok(()),
         }

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::builder::Builder;
 use super::edge::Change;
-use super::fault::StepResult;
+use super::fault::{Refusal, StepResult};
 use super::graph::StepKind;
 use super::ids::StepId;
 use super::pair::Pair;
-use super::serde::{Serde, Stored, copied};
+use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
 use super::task::Task;
@@ -76,17 +76,17 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let clock = task.clock(rows.state());
             clock.now = clock.now.max(time);
             let now = clock.now;
+            let first = change.new.as_ref().map(copied).transpose()?;
+            let second = change.old.as_ref().map(copied).transpose()?;
             let begins = match rows.value(task, key)? {
                 Some(row) => row.mark,
                 None => {
                     let begins = (rule.begins)(key, time);
                     let keys = task.memory(&memory).get_or_insert_default();
-                    keys.insert(sort_key(begins, key), bytes(key));
+                    keys.insert(sort_key(begins, key)?, bytes_of(key)?);
                     begins
                 }
             };
-            let first = change.new.as_ref().map(copied).transpose()?;
-            let second = change.old.as_ref().map(copied).transpose()?;
             rows.put(task, key, &Some(Pair { mark: begins, first, second }), time)?;
             loop {
                 let keys = task.memory(&memory).get_or_insert_default();
@@ -119,24 +119,17 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 }
 
-fn bytes<K: Stored>(key: &K) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    key.store(&mut bytes);
-    bytes
-}
-
 /// Keys with the same time leave in the order of their bytes in a topic, as in Kafka.
-fn sort_key<K: Stored>(begins: i64, key: &K) -> (i64, Vec<u8>) {
+fn sort_key<K: Stored>(begins: i64, key: &K) -> Result<(i64, Vec<u8>), Refusal> {
     let mut bytes = Vec::new();
-    key.publish(&mut bytes);
-    (begins, bytes)
+    key.publish(&mut bytes).map(|()| (begins, bytes))
 }
 
 fn read<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
-    let mut keys = Keys::new();
+    let mut keys = Vec::new();
     Rows::scan_in(&mut task.state(rows.state()), None, |key: K, row: Pair<V, V>, _| {
-        keys.insert(sort_key(row.mark, &key), bytes(&key));
+        keys.push((row.mark, key));
         true
     })?;
-    Ok(keys)
+    keys.iter().map(|(begins, key)| Ok((sort_key(*begins, key)?, bytes_of(key)?))).collect()
 }

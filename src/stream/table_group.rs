@@ -9,7 +9,7 @@ use super::graph::StepKind;
 use super::grouped::data;
 use super::ids::{StepId, TopicId};
 use super::pair::{self, Pair};
-use super::serde::{Data, Stored, copied};
+use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::table::{Table, TableNode, rows_getter};
 use super::task::Task;
 
@@ -78,24 +78,13 @@ fn send<K: Stored, V: Stored>(
     old: Option<(K, V)>,
     time: i64,
 ) -> StepResult {
-    let bytes = |group: &Option<(K, V)>| {
-        let mut bytes = Vec::new();
-        group.iter().for_each(|(key, _)| key.store(&mut bytes));
-        bytes
-    };
     let mut change = |key: &K, new: Option<&V>, old: Option<&V>| {
-        let key = |out: &mut Vec<u8>| {
-            key.store(out);
-            Some(())
-        };
-        let value = |out: &mut Vec<u8>| {
-            pair::write(out, 0, new, old);
-            Some(())
-        };
+        let key = |out: &mut Vec<u8>| store_some(Some(key), out);
+        let value = |out: &mut Vec<u8>| pair::write(out, 0, new, old).map(|()| true);
         task.send(topic, key, value, time)
     };
     match (&new, &old) {
-        (Some((key, new_value)), Some((_, old_value))) if bytes(&new) == bytes(&old) => {
+        (Some((key, new_value)), Some((old_key, old_value))) if bytes_of(key)? == bytes_of(old_key)? => {
             change(key, Some(new_value), Some(old_value))
         }
         _ => {

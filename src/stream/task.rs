@@ -4,7 +4,7 @@ use std::any::Any;
 use std::marker::PhantomData;
 
 use super::clock::Clock;
-use super::fault::StepResult;
+use super::fault::{Refusal, StepResult};
 use super::ids::{StateId, TopicId};
 use super::messages::Messages;
 use super::serde::{Data, publish};
@@ -111,17 +111,16 @@ impl Task {
         self.send(to, |out| publish(key, out), |out| publish(value, out), time)
     }
 
-    /// Sends a record whose key and value are written by these functions. They return `None` if there is no
+    /// Sends a record whose key and value are written by these functions. They return `false` if there is no
     /// key or no value.
     pub(super) fn send(
         &mut self,
         to: TopicId,
-        key: impl FnOnce(&mut Vec<u8>) -> Option<()>,
-        value: impl FnOnce(&mut Vec<u8>) -> Option<()>,
+        key: impl FnOnce(&mut Vec<u8>) -> Result<bool, Refusal>,
+        value: impl FnOnce(&mut Vec<u8>) -> Result<bool, Refusal>,
         time: i64,
     ) -> StepResult {
-        self.sent.write(to, key, value, Headers::from_appended(&self.headers), time);
-        Ok(())
+        Ok(self.sent.write(to, key, value, Headers::from_appended(&self.headers), time)?)
     }
 }
 

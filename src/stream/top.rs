@@ -6,10 +6,10 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::fault::{Fault, StepResult};
+use super::fault::{Fault, Refusal, StepResult};
 use super::graph::StepKind;
 use super::pair::{self, Pair};
-use super::serde::{Serde, Stored, copied};
+use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, WindowRows};
 use super::table::{Table, TableNode};
 use super::task::Task;
@@ -27,11 +27,14 @@ pub struct Ranking<K, V> {
 }
 
 impl<K: Stored, V: Stored> Stored for Ranking<K, V> {
-    fn store(&self, out: &mut Vec<u8>) {
+    const IS_CHECKED: bool = K::IS_CHECKED && V::IS_CHECKED;
+
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         for (key, value) in &self.rows {
-            pair::write_with_length(out, Some(key));
-            pair::write_with_length(out, Some(value));
+            pair::write_with_length(out, Some(key))?;
+            pair::write_with_length(out, Some(value))?;
         }
+        Ok(())
     }
 
     fn load(mut bytes: &[u8]) -> Result<Self, HandlerError> {
@@ -88,10 +91,9 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let topic = graph.repartition_after("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let value = |out: &mut Vec<u8>| {
-                pair::write(out, key.start, Some(&key.key), change.new.as_ref());
-                Some(())
+                pair::write(out, key.start, Some(&key.key), change.new.as_ref()).map(|()| true)
             };
-            task.send(topic, |_| Some(()), value, time)
+            task.send(topic, |_| Ok(true), value, time)
         }));
         drop(graph);
 
@@ -132,8 +134,8 @@ struct Ranker<K, V, F> {
 impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
     /// Better rows have smaller places.
     fn place(&self, key: &K, value: &V) -> (Reverse<R>, Vec<u8>) {
-        let mut bytes = Vec::new();
-        key.store(&mut bytes);
+        // The key only decides between equal ranks. If it is refused, storing the row fails.
+        let bytes = bytes_of(key).unwrap_or_default();
         (Reverse((self.rank)(key, value)), bytes)
     }
 

@@ -43,8 +43,11 @@ impl<K: 'static, V: 'static> Stream<'_, K, V> {
             // Both are encoded first, so that nothing is sent if one of them fails.
             let encoded = topic.encode(key, value).map_err(|error| Box::new(Fault::Refused(error)))?;
             let record = encoded.record();
-            let key = |out: &mut Vec<u8>| record.key.map(|key| out.extend_from_slice(key));
-            task.send(id, key, |out| record.value.map(|value| out.extend_from_slice(value)), time)
+            let write = |out: &mut Vec<u8>, bytes: Option<&[u8]>| {
+                out.extend_from_slice(bytes.unwrap_or_default());
+                Ok(bytes.is_some())
+            };
+            task.send(id, |out| write(out, record.key), |out| write(out, record.value), time)
         }));
     }
 }

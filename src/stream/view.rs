@@ -3,10 +3,10 @@
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
-use super::fault::{StepResult, stored};
+use super::fault::{Fault, StepResult, stored};
 use super::graph::Topology;
 use super::ids::StateId;
-use super::serde::{Serde, Stored};
+use super::serde::{Serde, Stored, bytes_of, store_some};
 use super::state::{Layout, SharedState};
 use super::windows::Windowed;
 use crate::{ErrorKind, Result};
@@ -64,8 +64,7 @@ impl<K: Stored, V: Stored> View<K, V> {
     }
 
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
-        let mut bytes = Vec::new();
-        key.store(&mut bytes);
+        let bytes = bytes_of(key)?;
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
         for state in (self.states)()? {
             let mut state = state.lock();
@@ -116,7 +115,8 @@ impl<K: Stored, V: Stored> View<K, V> {
             Bound::Unbounded => None,
         };
         let (is_sorted, mut from) = (self.layout == Layout::Plain && K::is_sorted_from(start), Vec::new());
-        start.into_iter().filter(|_| is_sorted).for_each(|start| start.store(&mut from));
+        store_some(start.filter(|_| is_sorted), &mut from)
+            .map_err(|why| Box::<Fault>::from(why).into_error(&self.app, None))?;
         let keep_first = |rows: &mut Vec<Row<K, V>>| {
             rows.sort_by(|a, b| a.key.cmp(&b.key));
             rows.truncate(limit);

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::fault::Refusal;
 use super::serde::{Serde, Stored};
 use crate::HandlerError;
 
@@ -42,30 +43,32 @@ pub(super) fn split_time(bytes: &[u8]) -> Result<(&[u8], i64), HandlerError> {
 }
 
 impl<K: Serde> Stored for Windowed<K> {
-    fn store(&self, out: &mut Vec<u8>) {
-        self.key.encode(out);
+    fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        self.key.try_encode(out)?;
         out.extend(self.start.to_be_bytes());
         out.extend(self.end.to_be_bytes());
         out.push(u8::from(self.session));
+        Ok(())
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
         let (session, bytes) = bytes.split_last().ok_or("the key has no window")?;
         let (bytes, end) = split_time(bytes)?;
         let (key, start) = split_time(bytes)?;
-        Ok(Windowed { key: K::decode(key)?, start, end, session: *session != 0 })
+        Ok(Windowed { key: K::decode_state(key)?, start, end, session: *session != 0 })
     }
 
     fn record_key(stored: &[u8]) -> Option<&[u8]> {
         Some(stored.split_last_chunk::<{ 2 * size_of::<i64>() + 1 }>()?.0)
     }
 
-    fn publish(&self, out: &mut Vec<u8>) {
-        self.key.encode(out);
+    fn publish(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
+        self.key.try_encode(out)?;
         if self.session {
             out.extend(self.end.to_be_bytes());
         }
         out.extend(self.start.to_be_bytes());
+        Ok(())
     }
 
     /// The bytes have no end, so it is the greatest time, as in Kafka.
@@ -261,9 +264,12 @@ mod tests {
     fn a_windowed_key_has_kafkas_bytes_in_topics_and_loses_nothing_in_the_state() {
         let window = Windowed::new("k".to_owned(), 1, 11);
         let session = Windowed::session("k".to_owned(), 1, 11);
-        fn bytes(write: fn(&Windowed<String>, &mut Vec<u8>), key: &Windowed<String>) -> Vec<u8> {
+        fn bytes(
+            write: fn(&Windowed<String>, &mut Vec<u8>) -> Result<(), Refusal>,
+            key: &Windowed<String>,
+        ) -> Vec<u8> {
             let mut out = Vec::new();
-            write(key, &mut out);
+            write(key, &mut out).unwrap();
             out
         }
         assert_eq!(bytes(Stored::publish, &window), b"k\0\0\0\0\0\0\0\x01");

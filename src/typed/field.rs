@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::codec::{Codec, CodecError};
+use crate::codec::{self, Codec, CodecError};
 
 pub(crate) trait Field<T>: Send + Sync {
     /// Appends the bytes. Returns `false` if the record gets no such field.
@@ -19,7 +19,7 @@ pub(super) struct Required<C>(pub(super) C);
 
 impl<T, C: Codec<T>> Field<T> for Required<C> {
     fn write(&self, value: &T, out: &mut Vec<u8>) -> Result<bool, CodecError> {
-        self.0.encode(value, out).map(|()| true)
+        codec::write(&self.0, value, out).map(|()| true)
     }
 
     fn read(&self, bytes: Option<&[u8]>) -> Result<T, CodecError> {
@@ -35,7 +35,12 @@ pub(super) struct Optional<T>(pub(super) Arc<dyn Field<T>>);
 
 impl<T> Field<Option<T>> for Optional<T> {
     fn write(&self, value: &Option<T>, out: &mut Vec<u8>) -> Result<bool, CodecError> {
-        value.as_ref().map_or(Ok(false), |value| self.0.write(value, out))
+        let Some(value) = value else { return Ok(false) };
+        if self.0.write(value, out)? {
+            Ok(true)
+        } else {
+            Err("it has no bytes, and would be read as None".into())
+        }
     }
 
     fn read(&self, bytes: Option<&[u8]>) -> Result<Option<T>, CodecError> {

@@ -126,7 +126,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     /// headers.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Unencodable`] if a codec fails.
+    /// Returns [`ErrorKind::Unencodable`] if a codec fails, or would not read the key or the value back.
     pub fn encode(&self, key: &K, value: &V) -> Result<EncodedRecord> {
         self.encode_into(Vec::new(), key, value)
     }

@@ -1,6 +1,6 @@
 //! How the keys and values of a view become bytes and back.
 
-use crate::codec::{Codec, CodecError, Prefix};
+use crate::codec::{self, Codec, CodecError, Prefix};
 use crate::sync::Arc;
 use crate::{Error, ErrorKind, Result};
 
@@ -51,6 +51,13 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
         key.with_key(|key| self.keys.to_vec(key)).map(escaped).map_err(|why| self.unencodable(&why))
     }
 
+    /// Encodes the key of a row that is going to be stored.
+    pub(super) fn encode_new_key(&self, key: &impl AsKey<K>) -> Result<Vec<u8>> {
+        key.with_key(|key| codec::written(&*self.keys, key))
+            .map(escaped)
+            .map_err(|why| self.unencodable(&why))
+    }
+
     pub(super) fn encode_prefix(&self, prefix: &impl Prefix<K>) -> Result<Vec<u8>> {
         if !self.has_prefixes {
             return Err(self.unencodable(&"only keys of the codec Ordered have prefixes".into()));
@@ -61,7 +68,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
     }
 
     pub(super) fn encode_value(&self, value: &V) -> Result<Vec<u8>> {
-        self.values.to_vec(value).map_err(|why| self.unencodable(&why))
+        codec::written(&*self.values, value).map_err(|why| self.unencodable(&why))
     }
 
     pub(super) fn decode_key(&self, key: &[u8]) -> Result<K> {

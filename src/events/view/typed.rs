@@ -187,9 +187,10 @@ impl<K: 'static, V: 'static> TypedRows<'_, K, V> {
     /// Sets the value of a key.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) if a codec fails.
+    /// Returns [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) if a codec fails, or would not read the key or
+    /// the value back.
     pub fn put(&mut self, key: impl AsKey<K>, value: &V) -> Result<()> {
-        self.rows.change(self.codecs.encode_key(&key)?, Some(self.codecs.encode_value(value)?));
+        self.rows.change(self.codecs.encode_new_key(&key)?, Some(self.codecs.encode_value(value)?));
         Ok(())
     }
 

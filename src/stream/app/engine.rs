@@ -260,7 +260,13 @@ impl<'a> Engine<'a> {
         let other =
             if plan.topology.releases.is_empty() { "a timer" } else { "a timer or a count of count_by" };
         let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
-        Err(failure.fault.into_error(plan.name(), Some(place)))
+        let fault = match *failure.fault {
+            Fault::Record(why) => Fault::Record(format!(
+                "{why} (an OnError can skip such records or send them to a dead-letter topic)"
+            )),
+            fault => fault,
+        };
+        Err(fault.into_error(plan.name(), Some(place)))
     }
 
     fn send_results(&mut self) -> Result<()> {

@@ -125,7 +125,7 @@ mod tests {
     fn the_keys_of_a_table_and_of_its_state_follow_from_each_other() {
         let bytes = |key: Windowed<String>| {
             let mut bytes = Vec::new();
-            key.store(&mut bytes);
+            key.store(&mut bytes).unwrap();
             bytes
         };
         let window = bytes(Windowed::new("k".to_owned(), 5, 15));

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::clock::UNKNOWN;
-use super::fault::{Fault, StepResult};
+use super::fault::{Fault, Refusal, StepResult};
 use super::ids::StateId;
-use super::serde::Stored;
+use super::serde::{Stored, store_row};
 use crate::{Error, HandlerError, Offset};
 use changes::Changes;
 
@@ -226,6 +226,13 @@ impl LocalState {
         write(&mut self.key);
     }
 
+    /// Like `set_key`, for a key that can be refused.
+    #[inline]
+    fn store_key(&mut self, write: impl FnOnce(&mut Vec<u8>) -> Result<(), Refusal>) -> StepResult {
+        self.key.clear();
+        Ok(write(&mut self.key)?)
+    }
+
     /// Returns the value of the row with the key in the buffer, and its timestamp.
     fn get<V: Stored>(&mut self) -> StepResult<Option<(V, i64)>> {
         self.value.clear();
@@ -238,13 +245,12 @@ impl LocalState {
 
     /// Writes the row with the key in the buffer, or removes it.
     fn put<V: Stored>(&mut self, value: Option<&V>, time: i64) -> StepResult {
-        let value = value.map(|value| {
+        if let Some(value) = value {
             self.value.clear();
             write_time(time, &mut self.value);
-            value.store(&mut self.value);
-            &self.value[..]
-        });
-        self.rows.set(&self.key, value).map_err(|error| self.fault(&error))
+            store_row(value, &mut self.value)?;
+        }
+        self.rows.set(&self.key, value.map(|_| &self.value[..])).map_err(|error| self.fault(&error))
     }
 
     /// Removes a row that has expired.

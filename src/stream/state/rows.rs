@@ -31,7 +31,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
 
     pub(in crate::stream) fn get(&self, task: &impl StateLookup, key: &K) -> StepResult<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
-        state.set_key(|out| key.store(out));
+        state.store_key(|out| key.store(out))?;
         state.get()
     }
 
@@ -49,7 +49,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         time: i64,
     ) -> StepResult {
         let mut state = task.state(self.state);
-        state.set_key(|out| key.store(out));
+        state.store_key(|out| key.store(out))?;
         state.put(value.as_ref(), time)
     }
 
@@ -61,7 +61,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         length: usize,
     ) -> StepResult {
         let state = &mut *task.state(self.state);
-        state.set_key(|out| key.store(out));
+        state.store_key(|out| key.store(out))?;
         let whole = state.key.len();
         state.key.truncate(whole - length);
         let mut similar = Vec::new();
@@ -101,7 +101,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         from: Option<&K>,
         mut visit: impl FnMut(K, V, i64) -> bool,
     ) -> StepResult {
-        state.set_key(|out| from.into_iter().for_each(|from| from.store(out)));
+        state.store_key(|out| from.map_or(Ok(()), |from| from.store(out)))?;
         state.scan(|key, value| {
             let (value, time) = state.decode(value)?;
             Ok(visit(state.key_of(key)?, value, time))

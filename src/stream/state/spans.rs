@@ -7,9 +7,9 @@
 use std::marker::PhantomData;
 
 use super::{LocalState, StateLookup};
-use crate::stream::fault::StepResult;
+use crate::stream::fault::{Refusal, StepResult};
 use crate::stream::ids::StateId;
-use crate::stream::serde::Stored;
+use crate::stream::serde::{Stored, store_row};
 
 /// The times of a row. Rows expire by the first one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         if span.0 <= state.expired(self.retention) {
             return Ok(None);
         }
-        state.set_key(|out| by_key(out, key, span));
+        state.store_key(|out| by_key(out, key, span))?;
         state.get()
     }
 
@@ -63,7 +63,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     ) -> StepResult {
         self.replace(task, key, span, value, time)?;
         let state = &mut *task.state(self.state);
-        state.set_key(|out| by_time(out, key, span));
+        state.store_key(|out| by_time(out, key, span))?;
         let row = std::mem::take(&mut state.key);
         state.set_unlogged(&row, value.map(|_| &[][..]))?;
         state.key = row;
@@ -85,8 +85,15 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         time: i64,
     ) -> StepResult {
         let state = &mut *task.state(self.state);
-        state.set_key(|out| by_key(out, key, span));
+        state.store_key(|out| by_key(out, key, span))?;
         state.put(value, time)
+    }
+
+    /// Returns the fault that writing this value would have.
+    pub(in crate::stream) fn check(&self, task: &impl StateLookup, value: &V) -> StepResult {
+        let buffer = &mut task.state(self.state).value;
+        buffer.clear();
+        Ok(store_row(value, buffer)?)
     }
 
     /// Adds a row after all others with the same key and time, and returns its number.
@@ -122,9 +129,9 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         if first > last {
             return Ok(rows);
         }
-        state.set_key(|out| by_key(out, key, Span(last, i64::MAX)));
+        state.store_key(|out| by_key(out, key, Span(last, i64::MAX)))?;
         let (end, length) = (state.key.clone(), state.key.len());
-        state.set_key(|out| by_key(out, key, Span(first, 0)));
+        state.store_key(|out| by_key(out, key, Span(first, 0)))?;
         state.scan(|row, value| {
             if row > &end[..] {
                 return Ok(false);
@@ -153,7 +160,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         for row in found {
             let span = span(&row[1..]);
             let key: K = state.key_of(&row[1 + TIMES..])?;
-            state.set_key(|out| by_key(out, &key, span));
+            state.store_key(|out| by_key(out, &key, span))?;
             if let Some((value, time)) = state.get()? {
                 rows.push((span, key, value, time));
             }
@@ -192,18 +199,19 @@ fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8
     Ok(rows)
 }
 
-fn by_key<K: Stored>(out: &mut Vec<u8>, key: &K, Span(first, second): Span) {
+fn by_key<K: Stored>(out: &mut Vec<u8>, key: &K, Span(first, second): Span) -> Result<(), Refusal> {
     out.push(BY_KEY);
-    key.store(out);
+    key.store(out)?;
     out.extend(first.to_be_bytes());
     out.extend(second.to_be_bytes());
+    Ok(())
 }
 
-fn by_time<K: Stored>(out: &mut Vec<u8>, key: &K, Span(first, second): Span) {
+fn by_time<K: Stored>(out: &mut Vec<u8>, key: &K, Span(first, second): Span) -> Result<(), Refusal> {
     out.push(BY_TIME);
     out.extend(first.to_be_bytes());
     out.extend(second.to_be_bytes());
-    key.store(out);
+    key.store(out)
 }
 
 /// Reads the two times at the start of these bytes.

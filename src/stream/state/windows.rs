@@ -33,7 +33,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         if start <= state.expired(self.retention) {
             return Ok(None);
         }
-        set_key(state, key, start);
+        set_key(state, key, start)?;
         state.get()
     }
 
@@ -51,7 +51,7 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         time: i64,
     ) -> StepResult {
         let state = &mut *task.state(self.state);
-        set_key(state, key, start);
+        set_key(state, key, start)?;
         state.put(value.as_ref(), time)?;
         if start > state.top {
             state.top = start;
@@ -85,11 +85,11 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
     }
 }
 
-fn set_key<K: Stored>(state: &mut LocalState, key: &K, start: i64) {
-    state.set_key(|out| {
+fn set_key<K: Stored>(state: &mut LocalState, key: &K, start: i64) -> StepResult {
+    state.store_key(|out| {
         out.extend(start.to_be_bytes());
-        key.store(out);
-    });
+        key.store(out)
+    })
 }
 
 fn split(key: &[u8]) -> (i64, &[u8]) {

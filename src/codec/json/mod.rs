@@ -1,0 +1,145 @@
+//! The codec for types with `serde`.
+//!
+//! A value is accepted if its JSON decodes, and the result serializes to the same [`parts`] as the value. Decoding
+//! each value would take longer than storing it. So the paths of the parts that came back are remembered ([`known`]),
+//! and a value that has only such parts is accepted at once. That is not done for types that choose what to read by
+//! the content ([`declared`]), because there another number or text at the same path can come back differently.
+
+mod declared;
+mod known;
+mod parts;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::{Codec, CodecError};
+use crate::limits::JSON_LEVELS_MAX;
+use declared::Declared;
+
+/// Encodes types with `Serialize` and `Deserialize` as JSON. It needs the feature `serde`.
+///
+/// It refuses a value that would not be read back the same:
+///
+/// - NaN and infinite numbers, `Some(None)` and `Some(())`, which JSON writes as `null`
+/// - more than 256 levels of arrays and objects
+/// - a `u128`, or a map with numbers as keys, within `#[serde(tag)]`, `#[serde(untagged)]` or `#[serde(flatten)]`
+/// - a value whose `Deserialize` misses a field that was left out, or chooses another untagged variant
+///
+/// Values are compared by what their `Serialize` shows, so a field with `#[serde(skip)]` does not count. The first
+/// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can
+/// have, refuse them in `Serialize` too.
+///
+/// ```
+/// use logstead::codec::{Codec, Json};
+///
+/// assert_eq!(Json.to_vec(&("ada".to_owned(), true))?, br#"["ada",true]"#);
+/// assert!(Json.to_vec(&Some(f64::INFINITY)).is_err()); // it would be read as `None`
+/// # Ok::<(), logstead::codec::CodecError>(())
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Json;
+
+impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
+    fn encode(&self, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
+        let start = out.len();
+        serde_json::to_writer(&mut *out, value)?;
+        // `T` need not be `'static`, so it has no `TypeId`. Two types share this address only if they act the same.
+        let check: fn(&T, &[u8], u64) -> Result<(), CodecError> = read_back::<T>;
+        let root = check as usize as u64;
+        if known::has_all(value, root) { Ok(()) } else { check(value, &out[start..], root) }
+    }
+
+    fn decode(&self, bytes: &[u8]) -> Result<T, CodecError> {
+        match serde_json::from_slice(bytes) {
+            // The parser stops at 128 levels, so a document that it has accepted may not fit into another value.
+            Err(error) if error.is_syntax() && levels(bytes) >= 128 => decode_deep(bytes),
+            decoded => Ok(decoded?),
+        }
+    }
+
+    fn checks_values(&self) -> bool {
+        true
+    }
+}
+
+/// Decodes the JSON of a value and compares the result. `root` is the path of the type.
+#[inline(never)]
+fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64) -> Result<(), CodecError> {
+    let read = Json.decode(json).map_err(unreadable)?;
+    compare(value, &read)?;
+    if !known::reads_content(root) {
+        if Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok()) {
+            known::add_all(value, root);
+            return Ok(());
+        }
+        known::set_reads_content(root);
+    }
+    compare_variants(value, &read)
+}
+
+/// Returns the reason for refusing a value whose JSON cannot be decoded.
+pub(crate) fn unreadable(why: CodecError) -> CodecError {
+    format!("its JSON could not be read again ({why})").into()
+}
+
+/// Returns an error unless `read`, which was decoded from the JSON of `value`, serializes to the same parts.
+pub(crate) fn compare<T: Serialize>(value: &T, read: &T) -> Result<(), CodecError> {
+    if parts::digest(value)? == parts::digest(read)? {
+        return Ok(());
+    }
+    Err("its JSON would be read as another value, as happens to NaN, infinity and Some(None)".into())
+}
+
+/// Returns an error if two values are different variants. Untagged ones can serialize to the same parts.
+pub(crate) fn compare_variants<T>(value: &T, read: &T) -> Result<(), CodecError> {
+    match std::mem::discriminant(value) == std::mem::discriminant(read) {
+        true => Ok(()),
+        false => Err("its JSON would be read as another variant".into()),
+    }
+}
+
+/// Returns an error if JSON is nested too deeply to be decoded.
+pub(crate) fn check_levels(json: &[u8]) -> Result<(), CodecError> {
+    match json.len() <= JSON_LEVELS_MAX || levels(json) <= JSON_LEVELS_MAX {
+        true => Ok(()),
+        false => Err(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects").into()),
+    }
+}
+
+#[cold]
+fn decode_deep<T: DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
+    check_levels(json)?;
+    let mut parser = serde_json::Deserializer::from_slice(json);
+    parser.disable_recursion_limit();
+    let value = T::deserialize(&mut parser)?;
+    parser.end()?;
+    Ok(value)
+}
+
+/// Returns the greatest number of arrays and objects that are open at the same time.
+fn levels(json: &[u8]) -> usize {
+    let (mut open, mut most, mut is_text) = (0_usize, 0, false);
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_text = !is_text,
+            b'\\' if is_text => drop(bytes.next()),
+            b'[' | b'{' if !is_text => {
+                open += 1;
+                most = most.max(open);
+            }
+            b']' | b'}' if !is_text => open = open.saturating_sub(1),
+            _ => {}
+        }
+    }
+    most
+}
+
+/// Decodes state that this crate has written. Earlier versions wrote NaN and infinity as `null`, which is read as NaN.
+#[cfg(feature = "stream")]
+pub(crate) fn decode_state<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
+    Json.decode(json).or_else(|error| {
+        let again = Json.decode(json).ok().and_then(|json| T::deserialize(Declared::lenient(json)).ok());
+        again.ok_or(error)
+    })
+}
