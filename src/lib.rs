@@ -70,6 +70,7 @@
 //! - [`guide::worker_pool`]: threads that handle the records of a group, with retries
 //! - [`guide::timers`]: records that are sent at a later time
 //! - [`guide::events`]: streams of events with expected versions, views, and aggregates (with the feature `events`)
+//! - [`guide::changing_events`]: new fields, new names, and events that are split or corrected
 //! - [`guide::views`]: rows in key order that follow the events, in memory or in a database
 //! - [`guide::streams`]: tables, windows and joins that follow the topics (with the feature `stream`)
 //! - [`guide::retention`]: when records are deleted
@@ -261,6 +262,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/backup.md")]
     pub mod backup {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/changing-events.md"))]
+    pub mod changing_events {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/compaction.md")]
     pub mod compaction {}

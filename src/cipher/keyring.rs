@@ -72,6 +72,12 @@ pub trait Keyring: Send + Sync + 'static {
         let _ = (topic, record_key);
         Ok(matches!(self.find(id)?, KeyLookup::Erased))
     }
+
+    /// Returns a number that changes whenever a key is deleted, or `None` if the keyring cannot tell, which is the
+    /// default. Only with a number does an event store remember the states of commands over queries.
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        Ok(None)
+    }
 }
 
 impl Keyring for Key {
@@ -82,6 +88,10 @@ impl Keyring for Key {
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         Ok(if self.id() == id { KeyLookup::Key(self.clone()) } else { KeyLookup::Unknown })
     }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        Ok(Some(0))
+    }
 }
 
 impl Keyring for Vec<Key> {
@@ -91,6 +101,10 @@ impl Keyring for Vec<Key> {
 
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         Ok(self.iter().find(|key| key.id() == id).cloned().map_or(KeyLookup::Unknown, KeyLookup::Key))
+    }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        Ok(Some(0))
     }
 }
 
@@ -105,6 +119,10 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
 
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
         (**self).is_erased(id, topic, record_key)
+    }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        (**self).deletions()
     }
 }
 
@@ -130,6 +148,12 @@ impl SharedKeyring {
     /// Returns true if this is the first call for the topic.
     pub(crate) fn is_first_use(&self, topic: &str) -> bool {
         self.used.lock().insert(topic.to_owned())
+    }
+
+    /// See [`Keyring::deletions`].
+    #[cfg(feature = "events")]
+    pub(crate) fn deletions(&self) -> Result<Option<u64>> {
+        self.keyring.as_deref().map_or(Ok(None), |keyring| ask(|| keyring.deletions()))
     }
 
     pub(super) fn get(&self, topic: &str) -> Result<&dyn Keyring> {

@@ -10,6 +10,13 @@ use crate::types::{Offset, TopicName};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedKeyring;
 
+#[cfg(feature = "events")]
+impl SharedKeyring {
+    pub(crate) fn deletions(&self) -> Result<Option<u64>> {
+        Ok(None)
+    }
+}
+
 #[derive(Debug)]
 pub(crate) struct LogCipher(TopicName);
 

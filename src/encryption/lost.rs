@@ -47,4 +47,8 @@ impl<K: Keyring> Keyring for LostKeys<K> {
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
         Ok(self.lost.contains(&id) || self.keyring.is_erased(id, topic, record_key)?)
     }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        self.keyring.deletions()
+    }
 }

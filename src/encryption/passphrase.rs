@@ -167,6 +167,10 @@ impl Keyring for PassphraseKey {
         let mut keys = std::iter::once(self.unlocked()?).chain(&self.older);
         Ok(keys.find(|key| key.id() == id).cloned().map_or(KeyLookup::Unknown, KeyLookup::Key))
     }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        Ok(Some(0))
+    }
 }
 
 impl fmt::Debug for PassphraseKey {

@@ -94,6 +94,8 @@ struct KeyCache {
     without_key: HashSet<Fingerprint>,
     /// The records with keys that were deleted or moved, and are still in the topic.
     left: Vec<Offset>,
+    /// How many keys were deleted.
+    deletions: u64,
 }
 
 #[derive(Clone)]
@@ -120,6 +122,7 @@ impl KeyCache {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
                     self.ids.insert(KeyId::from_bytes(id), KeyStatus::Deleted(subject));
+                    self.deletions += 1;
                 }
             }
             (b'u', _) => {
@@ -397,6 +400,11 @@ impl Keyring for SubjectKeys {
             Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
             None => known.without_key.contains(&print),
         })
+    }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        self.inner.refresh_if_stale()?;
+        Ok(Some(self.inner.known.read().deletions))
     }
 }
 

@@ -1,19 +1,33 @@
-//! Aggregates: the state that the events of a stream lead to.
+//! Aggregates: the state that the events of a stream, or of a query, lead to.
+//!
+//! Invariants:
+//! - A state follows from decoded events only, so it is the same after a restart.
+//! - A state is used only in the [`Epoch`] in which its first event or its snapshot was read.
 
 use std::any::type_name;
+use std::collections::HashSet;
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
 
 use super::cache::TwoGenerationCache;
-use super::snapshot::{Snapshot, Snapshots};
+use super::erase::Epoch;
+use super::kinds::{Changes, Selector};
+use super::query::WithKind;
+use super::snapshot::{self, Snapshot, Snapshots};
 use super::{Event, Events, Query, RecordedEvent};
 use crate::codec::Codec;
 use crate::sync::{Arc, Mutex};
-use crate::{Offset, Result};
+use crate::{ErrorKind, Offset, Result};
 
 /// How many states an [`Aggregates`] remembers, at least. At most it is twice as many.
 const STATES: usize = 1 << 10;
+
+/// The earlier states that are remembered for repeated requests are at least this many events apart.
+const EARLIER_EVENTS: u64 = 32;
+
+/// The beginning of the tag with the id of a request over a query. The hash of the query and the id follow.
+pub(super) const ONCE_OVER: &str = "once-over:";
 
 /// The state that the events of a stream lead to. If the events are a type with `serde`, implement `TypedAggregate`
 /// instead, which needs no `encode` and `decode`.
@@ -70,18 +84,46 @@ pub trait Aggregate: Clone + Default {
     /// The events that change the state.
     type Event;
 
+    /// Kinds that earlier versions of the program have stored, each with the kind that has replaced it. Queries for the
+    /// new kind find such events, and [`Aggregate::decode`] gets them with their stored kind.
+    const RENAMED: &'static [(&'static str, &'static str)] = &[];
+
     /// Changes the state as the event says. It cannot refuse an event, because the event has already happened.
     fn apply(&mut self, event: &Self::Event);
 
     /// Returns the event in the form in which it is stored.
     fn encode(event: &Self::Event) -> Event;
 
-    /// Returns a stored event. If kinds or their data have changed since, convert the old forms here.
+    /// Returns a stored event. If kinds or their data have changed since, convert the old forms here. A command also
+    /// calls it for each new event, and refuses one for which it fails.
     ///
     /// # Errors
     /// Return an error if no version of the program has written such an event. Then the stream cannot be loaded,
     /// and the caller gets [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
     fn decode(event: &RecordedEvent) -> Result<Self::Event, Box<dyn StdError + Send + Sync>>;
+
+    /// Adds the events that a stored one stands for to `events`. By default that is the result of
+    /// [`Aggregate::decode`]. Implement it to make several events of an old one, or none.
+    ///
+    /// # Errors
+    /// See [`Aggregate::decode`].
+    fn decode_into(
+        event: &RecordedEvent,
+        events: &mut Vec<Self::Event>,
+    ) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        Self::decode(event).map(|event| events.push(event))
+    }
+
+    /// Returns the stored form, and the event that it is going to be read as, if that is known without reading it.
+    #[doc(hidden)]
+    fn encode_and_decode(event: &Self::Event) -> (Event, Option<Self::Event>) {
+        (Self::encode(event), None)
+    }
+
+    #[doc(hidden)]
+    fn changes() -> Changes {
+        Changes { renamed: Self::RENAMED, converter: || None }
+    }
 
     /// Returns the state as a snapshot, or `None` if there are no snapshots. See [`Aggregates::snapshots`].
     fn save(&self) -> Option<Vec<u8>> {
@@ -107,7 +149,7 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 /// It remembers the states that were used last, so that only new events have to be read. Clones share them.
 pub struct Aggregates<A> {
     pub(super) events: Events,
-    states: Arc<Mutex<TwoGenerationCache<String, CachedAggregate<A>>>>,
+    states: Arc<Mutex<TwoGenerationCache<Scope, Remembered<A>>>>,
     snapshots: Option<Snapshots>,
     /// After how many events a snapshot is stored.
     every: u64,
@@ -123,7 +165,7 @@ trait SnapshotCodec<A>: Send + Sync {
 
 impl<A, C: Codec<A>> SnapshotCodec<A> for C {
     fn save(&self, state: &A) -> Option<Vec<u8>> {
-        self.to_vec(state).ok()
+        crate::codec::written(self, state).ok()
     }
 
     fn load(&self, snapshot: &[u8]) -> Option<A> {
@@ -164,61 +206,164 @@ impl<A: fmt::Debug> fmt::Debug for Loaded<A> {
     }
 }
 
+/// The events that make up a state.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Scope {
+    pub(super) query: Arc<Query>,
+    is_stream: bool,
+}
+
+impl Scope {
+    pub(super) fn stream(name: impl Into<String>) -> Scope {
+        Scope { query: Arc::new(Query::stream(name)), is_stream: true }
+    }
+
+    pub(super) fn query(query: Query) -> Scope {
+        Scope { query: Arc::new(query), is_stream: false }
+    }
+
+    pub(super) fn stream_name(&self) -> Option<&str> {
+        self.query.items.first().filter(|_| self.is_stream)?.stream.as_deref()
+    }
+
+    /// Returns the key of all its records, if they have the same one. Events without a stream can have any.
+    fn record_key(&self) -> Option<&str> {
+        self.stream_name().filter(|name| !name.is_empty())
+    }
+}
+
+/// Where a state ends at the latest.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct Limit {
+    version: u64,
+    /// It includes no event from this position on.
+    end: Offset,
+}
+
+impl Limit {
+    pub(super) const NONE: Limit = Limit { version: u64::MAX, end: Offset::MAX };
+
+    pub(super) fn version(version: u64) -> Limit {
+        Limit { version, ..Limit::NONE }
+    }
+
+    pub(super) fn end(end: Offset) -> Limit {
+        Limit { end, ..Limit::NONE }
+    }
+
+    fn allows(self, version: u64, next: Offset) -> bool {
+        version <= self.version && next <= self.end
+    }
+}
+
 /// A loaded state, and where its events end.
 pub(super) struct CachedAggregate<A> {
     pub(super) state: Loaded<A>,
-    /// The position after its last event.
+    /// The position after its last event. For a query it is the end of what was searched.
     pub(super) next: Offset,
     /// The version of the last snapshot, or 0.
     saved: u64,
-}
-
-impl<A: Default> Default for CachedAggregate<A> {
-    fn default() -> Self {
-        CachedAggregate { state: Loaded { state: Arc::default(), version: 0 }, next: 0, saved: 0 }
-    }
+    /// `None` if it would not be noticed when the state becomes invalid.
+    epoch: Option<Epoch>,
+    /// The ids of the requests whose events are in the state only because their kinds were converted. `None` if there
+    /// are no such events.
+    pub(super) converted: Option<Arc<HashSet<String>>>,
 }
 
 impl<A> Clone for CachedAggregate<A> {
     fn clone(&self) -> Self {
-        CachedAggregate { state: self.state.clone(), ..*self }
+        CachedAggregate { state: self.state.clone(), converted: self.converted.clone(), ..*self }
     }
 }
 
 impl<A: Aggregate> CachedAggregate<A> {
-    /// Applies a stored event.
-    pub(super) fn apply(&mut self, event: &RecordedEvent) -> Result<()> {
-        Arc::make_mut(&mut self.state.state).apply(&decode::<A>(event)?);
+    fn empty(epoch: Option<Epoch>) -> Self {
+        let state = Loaded { state: Arc::default(), version: 0 };
+        CachedAggregate { state, next: 0, saved: 0, epoch, converted: None }
+    }
+
+    /// Applies a stored event. `parts` is a buffer.
+    pub(super) fn apply(
+        &mut self,
+        scope: &Scope,
+        event: &RecordedEvent,
+        parts: &mut Vec<A::Event>,
+    ) -> Result<()> {
+        decode_into::<A>(event, parts)?;
+        if parts.len() > 1 && scope.query.has_kinds() {
+            // The state must be the same as if the parts had been stored one by one.
+            let is_meant = |part: &A::Event| scope.query.matches(&WithKind(event, &A::encode(part).kind));
+            if parts.iter().any(is_meant) {
+                parts.retain(is_meant);
+            }
+        }
+        let state = Arc::make_mut(&mut self.state.state);
+        parts.drain(..).for_each(|part| state.apply(&part));
         // Events of several streams are counted.
-        (self.state.version, self.next) = (self.state.version + 1, event.position() + 1);
+        self.state.version = if scope.is_stream { event.version() } else { self.state.version + 1 };
+        self.next = event.position() + 1;
         Ok(())
     }
 
-    /// Applies a stored event of the stream to which this state belongs.
-    fn apply_own(&mut self, event: &RecordedEvent) -> Result<()> {
-        self.apply(event).map(|()| self.state.version = event.version())
-    }
-
-    /// Applies events that were just appended, and end before `next`.
-    pub(super) fn apply_new<'e>(&mut self, events: impl Iterator<Item = &'e A::Event>, next: Offset)
-    where
-        A::Event: 'e,
-    {
+    /// Applies events that were just appended and are decoded already. They end before `next`.
+    pub(super) fn apply_new(&mut self, events: &[A::Event], next: Offset) {
         for event in events {
             Arc::make_mut(&mut self.state.state).apply(event);
-            self.state.version += 1;
         }
-        self.next = next;
+        (self.state.version, self.next) = (self.state.version + events.len() as u64, next);
+    }
+
+    fn note_converted(&mut self, event: &RecordedEvent) {
+        let ids =
+            event.tags().filter_map(|tag| Some(tag.strip_prefix(ONCE_OVER)?.split_once(':')?.1.to_owned()));
+        Arc::make_mut(self.converted.get_or_insert_default()).extend(ids);
     }
 }
 
-pub(super) fn decode<A: Aggregate>(event: &RecordedEvent) -> Result<A::Event> {
-    A::decode(event).map_err(|why| event.undecodable(&why))
+/// The last state of a stream or a query, and some earlier ones.
+struct Remembered<A> {
+    last: CachedAggregate<A>,
+    /// In the order of their versions.
+    earlier: Option<Arc<[CachedAggregate<A>]>>,
+}
+
+impl<A> Remembered<A> {
+    fn earlier(&self) -> &[CachedAggregate<A>] {
+        self.earlier.as_deref().unwrap_or_default()
+    }
+
+    /// Keeps a state for repeated requests. The distance between two states that stay grows with their age, so their
+    /// number is about the logarithm of the version, and a request costs at most about as much as what came after it.
+    fn keep(&mut self, known: &CachedAggregate<A>) {
+        let (version, now) = (known.state.version, self.last.state.version);
+        let at = self.earlier().partition_point(|other| other.state.version <= version);
+        let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
+        if version < before + EARLIER_EVENTS {
+            return;
+        }
+        let mut all = self.earlier().to_vec();
+        all.insert(at, known.clone());
+        for at in (1..all.len().saturating_sub(1)).rev() {
+            let [before, own, after] = [at - 1, at, at + 1].map(|at| all[at].state.version);
+            if own != version && after - before <= 2 * now.saturating_sub(after) {
+                all.remove(at);
+            }
+        }
+        self.earlier = Some(all.into());
+    }
+}
+
+pub(super) fn decode_into<A: Aggregate>(event: &RecordedEvent, events: &mut Vec<A::Event>) -> Result<()> {
+    A::decode_into(event, events).map_err(|why| event.undecodable(&why))
 }
 
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
+    ///
+    /// From now on, queries by kind also mean the events that this type reads as one of their kinds: see
+    /// [`guide::changing_events`](crate::guide::changing_events).
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
+        self.inner.types.add(A::changes());
         let states = Arc::new(Mutex::new(TwoGenerationCache::new(STATES)));
         Aggregates { events: self.clone(), states, snapshots: None, every: u64::MAX, codec: None }
     }
@@ -231,7 +376,8 @@ impl<A: Aggregate> Aggregates<A> {
     /// Snapshots are disposable. One that is missing or cannot be loaded is replaced by the events, and a snapshot that
     /// cannot be stored is no error. They are in the topic `<event store>.snapshots`, which keeps the last one of
     /// each stream and `name`. An encrypted event store has a topic `<event store>.snapshots.<name>` for each `name`.
-    /// Choose another `name` for another type, or when the form of the snapshots changes.
+    /// Choose another `name` for another type, or when the form of the snapshots changes. The queries of
+    /// [commands](Aggregates::command_over) get snapshots too, unless the event store is encrypted.
     ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
@@ -240,8 +386,8 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(self)
     }
 
-    /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A snapshot that
-    /// the codec cannot decode is replaced by the events.
+    /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
+    /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
@@ -255,9 +401,10 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if an event cannot be decoded, and the
     /// errors of [`Events::read`].
     pub fn load(&self, stream: &str) -> Result<Loaded<A>> {
-        let known = self.known(stream)?;
+        let scope = Scope::stream(stream);
+        let known = self.known(&scope, Limit::NONE)?;
         let state = known.state.clone();
-        self.remember(stream, known);
+        self.remember(&scope, known, false);
         Ok(state)
     }
 
@@ -267,7 +414,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_version(&self, stream: &str, version: u64) -> Result<Loaded<A>> {
-        Ok(self.known_at(stream, version)?.state)
+        Ok(self.known(&Scope::stream(stream), Limit::version(version))?.state)
     }
 
     /// Returns the state that a stream had at a time, in milliseconds since 1970: the state before its first event with
@@ -276,89 +423,174 @@ impl<A: Aggregate> Aggregates<A> {
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
-        let known =
-            self.follow(stream, CachedAggregate::default(), |event| event.timestamp_ms() <= timestamp_ms)?;
-        Ok(known.unwrap_or_default().state)
+        let (scope, mut known, mut parts) = (Scope::stream(stream), CachedAggregate::empty(None), Vec::new());
+        for event in self.events.read(&scope.query, ..)? {
+            let event = event?;
+            if event.timestamp_ms() > timestamp_ms {
+                break;
+            }
+            known.apply(&scope, &event, &mut parts)?;
+        }
+        Ok(known.state)
     }
 
-    /// Returns the state after all committed events: the remembered one, the last snapshot, or none, with the
+    /// Returns the state after the committed events up to a limit: a remembered one, a snapshot, or none, with the
     /// events after it.
-    pub(super) fn known(&self, stream: &str) -> Result<CachedAggregate<A>> {
-        self.known_at(stream, u64::MAX)
-    }
-
-    /// Like [`Aggregates::known`], but without the events after a version.
-    fn known_at(&self, stream: &str, version: u64) -> Result<CachedAggregate<A>> {
-        let follow =
-            |known: Option<CachedAggregate<A>>| match known.filter(|known| known.state.version <= version) {
-                Some(known) => self.follow(stream, known, |event| event.version() <= version),
-                None => Ok(None),
-            };
-        let remembered = self.states.lock().get(stream).cloned();
-        if let Some(known) = follow(remembered)? {
+    pub(super) fn known(&self, scope: &Scope, limit: Limit) -> Result<CachedAggregate<A>> {
+        let epoch = self.epoch(scope)?;
+        let fits = |known: &&CachedAggregate<A>| {
+            known.epoch == epoch && limit.allows(known.state.version, known.next)
+        };
+        let remembered = self.states.lock().get(scope).and_then(|remembered| {
+            remembered.earlier().iter().chain([&remembered.last]).rev().find(fits).cloned()
+        });
+        let follow = |known: Option<_>| known.map_or(Ok(None), |known| self.follow(scope, known, limit));
+        // A snapshot can be nearer to an earlier version than the state that is remembered for it.
+        let reached = remembered.as_ref().map_or(0, |known| known.next);
+        let nearer = (limit != Limit::NONE).then(|| self.snapshot(scope, limit, reached, epoch)).flatten();
+        for start in [nearer, remembered] {
+            if let Some(known) = follow(start)? {
+                return Ok(known);
+            }
+        }
+        if limit == Limit::NONE
+            && let Some(known) = follow(self.snapshot(scope, limit, 0, epoch))?
+        {
             return Ok(known);
         }
-        match follow(self.snapshot(stream))? {
-            Some(known) => Ok(known),
-            // Without a version to compare, there is always a result.
-            None => Ok(follow(Some(CachedAggregate::default()))?.unwrap_or_default()),
-        }
+        // Without a version to compare, there is always a result.
+        Ok(follow(Some(CachedAggregate::empty(epoch)))?.unwrap_or_else(|| CachedAggregate::empty(epoch)))
     }
 
-    /// Applies the events after a known state, as long as they are wanted. Returns `None` if the last event of that
-    /// state no longer exists. This is so if the stream was erased, or if a power cut has removed events of a
+    /// A stream has one subject, so its last event shows whether it was forgotten. A query can have any number.
+    fn epoch(&self, scope: &Scope) -> Result<Option<Epoch>> {
+        let mut epoch = self.events.epoch()?;
+        if scope.record_key().is_none() && self.events.is_encrypted() {
+            let Some(deletions) = self.events.inner.topic.inner.env.keyring.deletions()? else {
+                return Ok(None);
+            };
+            epoch.deleted_keys = deletions;
+        }
+        Ok(Some(epoch))
+    }
+
+    /// Applies the committed events after a known state, up to a limit. Returns `None` if the last event of a stream's
+    /// state no longer exists. This is so if the stream was forgotten, or if a power cut has removed events of a
     /// `PageCache` topic.
-    fn follow(
+    pub(super) fn follow(
         &self,
-        stream: &str,
+        scope: &Scope,
         mut known: CachedAggregate<A>,
-        is_wanted: impl Fn(&RecordedEvent) -> bool,
+        limit: Limit,
     ) -> Result<Option<CachedAggregate<A>>> {
-        let is_new = known.next == 0;
-        let from = if is_new { 0 } else { known.next - 1 };
-        let mut events = self.events.read(&Query::stream(stream), from..)?;
-        if !is_new {
+        let compares = scope.is_stream && known.next > 0;
+        let from = known.next - Offset::from(compares);
+        let end = limit.end.min(self.events.inner.partition.try_high_watermark()?);
+        let selector = Selector::new(&self.events, (*scope.query).clone());
+        let by_kind = selector.filter().map(Selector::ByKind);
+        let mut events = self.events.read_with(selector, from..end)?;
+        if compares {
             let last = events.next().transpose()?.map(|last| (last.version(), last.position()));
             if last != Some((known.state.version, from)) {
                 return Ok(None);
             }
         }
+        let mut parts = Vec::new();
         for event in events {
             let event = event?;
-            if !is_wanted(&event) {
+            if event.version() > limit.version {
                 break;
             }
-            known.apply_own(&event)?;
+            known.apply(scope, &event, &mut parts)?;
+            if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
+                known.note_converted(&event);
+            }
+        }
+        if !scope.is_stream {
+            known.next = known.next.max(end);
         }
         Ok(Some(known))
     }
 
-    fn snapshot(&self, stream: &str) -> Option<CachedAggregate<A>> {
-        let Snapshot { version, next, state } =
-            self.snapshots.as_ref()?.load(stream).filter(|last| last.next > 0)?;
-        let state = self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state))?;
-        let state = Loaded { state: Arc::new(state), version };
-        Some(CachedAggregate { state, next, saved: version })
+    /// Returns a new event as it is going to be read, or an error if the aggregate cannot decode it.
+    pub(super) fn readable(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
+        let preview = self.events.preview(stream, version, event)?;
+        match A::decode_into(&preview, &mut Vec::new()) {
+            Ok(()) => Ok(preview),
+            Err(why) => {
+                let why = format!("Aggregate::decode could not read it again ({why})");
+                Err(ErrorKind::UnencodableEvent { event_type: type_name::<A::Event>(), why }.into())
+            }
+        }
     }
 
-    pub(super) fn remember(&self, stream: &str, mut known: CachedAggregate<A>) {
-        if let Some(snapshots) = &self.snapshots
-            && known.state.version >= known.saved.saturating_add(self.every)
+    fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
+        let snapshots = self.snapshots.as_ref().filter(|_| scope.stream_name() != Some(""))?;
+        Some((snapshots, scope.stream_name().map(str::to_owned).or_else(|| snapshots.key_of(&scope.query))?))
+    }
+
+    /// Returns the last snapshot up to a limit, if it ends after the position `after`.
+    fn snapshot(
+        &self,
+        scope: &Scope,
+        limit: Limit,
+        after: Offset,
+        epoch: Option<Epoch>,
+    ) -> Option<CachedAggregate<A>> {
+        let (snapshots, key) = self.snapshot_key(scope)?;
+        let found = match limit == Limit::NONE {
+            true => snapshots.load(&key),
+            false => snapshots.load_earlier(&key, |version, next| limit.allows(version, next)),
+        };
+        let Snapshot { version, next, state } = found.filter(|found| found.next > after)?;
+        let state = self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state))?;
+        let state = Loaded { state: Arc::new(state), version };
+        Some(CachedAggregate { state, next, saved: version, epoch, converted: None })
+    }
+
+    /// Remembers a state, and stores it as a snapshot if one is due. With `for_repeats` it is also kept for requests
+    /// that are repeated after later events.
+    pub(super) fn remember(&self, scope: &Scope, mut known: CachedAggregate<A>, for_repeats: bool) {
+        if known.epoch.is_none() {
+            return;
+        }
+        let last = self.states.lock().get(scope).map(|other| (other.last.epoch, other.last.next));
+        if last.is_none_or(|(epoch, next)| epoch != known.epoch || next <= known.next) {
+            self.save(scope, &mut known);
+        }
+        let mut states = self.states.lock();
+        let other = states.get(scope).filter(|other| other.last.epoch == known.epoch);
+        // Another thread may have loaded a newer state.
+        let last =
+            other.map(|other| &other.last).filter(|last| last.next > known.next).unwrap_or(&known).clone();
+        let mut remembered = Remembered { last, earlier: other.and_then(|other| other.earlier.clone()) };
+        if for_repeats {
+            remembered.keep(&known);
+        }
+        states.insert(scope.clone(), remembered);
+        states.evict(|_| false);
+    }
+
+    /// Stores a snapshot if one is due. An error does not matter, because the events are stored already.
+    fn save(&self, scope: &Scope, known: &mut CachedAggregate<A>) {
+        let is_current = |epoch| self.epoch(scope).is_ok_and(|now| now == epoch);
+        // A snapshot would not show which kinds were converted, and the ids of requests depend on that.
+        if known.state.version >= known.saved.saturating_add(self.every)
+            && known.converted.is_none()
+            && let Some((snapshots, key)) = self.snapshot_key(scope)
             && let Some(state) = self.encode(&known.state)
+            && is_current(known.epoch)
         {
-            // An error does not matter, because the events are stored already.
             let _ = snapshots.write(
-                stream,
+                &key,
                 &Snapshot { version: known.state.version, next: known.next, state },
                 None,
             );
             known.saved = known.state.version;
-        }
-        let mut states = self.states.lock();
-        // Another thread may have loaded a newer state.
-        if states.get(stream).is_none_or(|other| other.next <= known.next) {
-            states.insert(stream.to_owned(), known);
-            states.evict(|_| false);
+            if !is_current(known.epoch) {
+                // An erasure has run meanwhile, and may have missed this snapshot.
+                let _ = snapshot::erase(&self.events, &[&key]);
+            }
         }
     }
 

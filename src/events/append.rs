@@ -39,6 +39,10 @@ impl Expected {
 pub struct Append {
     pub(super) parts: Vec<Part>,
     pub(super) conditions: Vec<Condition>,
+    /// For each event, the other kinds that it is read as. Empty until a condition needs them.
+    pub(super) later_kinds: Vec<Vec<String>>,
+    /// The number of types that were asked for these.
+    pub(super) types: usize,
 }
 
 /// The events for one stream.
@@ -134,6 +138,12 @@ impl Append {
         if self.parts.iter().any(|part| part.has_stream && part.stream.is_empty()) {
             return refuse("a stream of an event store needs a name");
         }
+        let has_subject = |part: &Part| part.events.iter().any(|event| event.subject.is_some());
+        if self.parts.iter().any(|part| part.has_stream && has_subject(part)) {
+            return refuse(
+                "an event of a stream belongs to the subject of that stream, and cannot have another one",
+            );
+        }
         let mut added: HashMap<Arc<str>, u64> = HashMap::new();
         for part in self.parts.iter_mut().filter(|part| part.has_stream) {
             let added = added.entry(Arc::clone(&part.stream)).or_default();
@@ -150,6 +160,10 @@ impl Append {
                 expected => expected,
             };
         }
-        self.parts.iter().flat_map(|part| &part.events).try_for_each(Event::check)
+        self.events().try_for_each(Event::check)
+    }
+
+    pub(super) fn events(&self) -> impl Iterator<Item = &Event> {
+        self.parts.iter().flat_map(|part| &part.events)
     }
 }

@@ -4,27 +4,43 @@
 //! - The events of a command are appended only if no event that the state depends on was appended since it was read.
 //! - The id of a request is looked up after the state was read. So a state that includes the first attempt is never
 //!   used to decide the second one. If the first attempt comes later, the append fails, and the id is looked up again.
+//! - A command first waits until the events are committed that were written for its state or its id before it began. So
+//!   a refusal, which appends nothing and has no condition, does not miss a request whose future was dropped.
+//! - A command that needs several turns takes them in the order of the streams' names, while it has none.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::{Deref, Range};
 
-use super::aggregate::{CachedAggregate, decode};
+use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Scope, decode_into};
+use super::kinds::Selector;
+use super::others::Touched;
+use super::turns::Turn;
 use super::wait::{Wait, on_this_thread};
-use super::{Aggregate, Aggregates, Append, Event, Loaded, Query, RecordedEvent};
+use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
+use crate::sync::{Arc, callback};
 use crate::{Error, ErrorKind, Offset, Result};
+
+/// The beginning of the tag with the id of a request, on its events in other streams.
+const ONCE_ACROSS: &str = "once-across:";
+
+/// A command fails when its decision has outdated its own state this many times.
+const OWN_CONFLICTS_MAX: u32 = 3;
+
+/// The maximum number of forms that the query of a request can have had before its kinds were renamed.
+const QUERY_FORMS_MAX: usize = 4_096;
 
 impl<A: Aggregate> Aggregates<A> {
     /// Begins a command on the state of a stream. Its events are appended to this stream.
     pub fn command(&self, stream: impl Into<String>) -> Command<'_, A> {
-        let stream = stream.into();
-        Command::new(self, Query::stream(&stream), Some(stream))
+        Command::new(self, Scope::stream(stream))
     }
 
     /// Begins a command on the state that follows from the events of a query, whatever their streams. Its events belong
-    /// to no stream, and are appended only if the query has matched nothing new since. Each such command reads all
-    /// events of the query.
+    /// to no stream, and are appended only if the query has matched nothing new since. The state of a query is
+    /// remembered like that of a stream, so the next command reads only newer events.
     pub fn command_over(&self, query: Query) -> Command<'_, A> {
-        Command::new(self, query, None)
+        Command::new(self, Scope::query(query))
     }
 
     /// Executes a command: loads the state, lets `decide` return the events that happen or an error, and appends the
@@ -72,14 +88,44 @@ impl<A: Aggregate> Aggregates<A> {
 #[must_use = "a command does nothing until `run` or `execute` is called"]
 pub struct Command<'a, A> {
     aggregates: &'a Aggregates<A>,
-    /// The events that make up the state.
-    query: Query,
-    stream: Option<String>,
+    scope: Scope,
+    subject: Option<String>,
     headers: Vec<(String, Vec<u8>)>,
     tags: Vec<String>,
     /// An append with only the caller's conditions.
     conditions: Append,
     request: Option<String>,
+    /// Whether the decision gets other streams.
+    is_across: bool,
+}
+
+/// What follows from one decision.
+enum Step<A: Aggregate> {
+    Done(Outcome<A>),
+    /// The request has appended these events before.
+    Repeated(Vec<RecordedEvent>),
+    /// Nothing is to be appended, but these other streams have changed or are going to.
+    Outdated(BTreeSet<String>),
+    Append(Append, Decided<A>),
+}
+
+/// The events of a decision, before they are appended.
+struct Decided<A: Aggregate> {
+    known: CachedAggregate<A>,
+    events: Vec<A::Event>,
+    /// Those that the state includes, as they are going to be read.
+    meant: Meant<A::Event>,
+    /// The other streams that the decision has loaded.
+    others: BTreeSet<String>,
+    /// What the decision has appended by calls of its own.
+    appended: Vec<Range<Offset>>,
+}
+
+enum Meant<E> {
+    Decoded(Vec<E>),
+    /// The aggregate may use their positions and times, so they are read after the commit. These are used if that
+    /// fails.
+    Previews(Vec<RecordedEvent>),
 }
 
 /// The result of a [`Command`]. It dereferences to the state after the command.
@@ -91,9 +137,9 @@ pub struct Outcome<A: Aggregate> {
 }
 
 impl<'a, A: Aggregate> Command<'a, A> {
-    fn new(aggregates: &'a Aggregates<A>, query: Query, stream: Option<String>) -> Self {
-        let (headers, tags, conditions) = Default::default();
-        Command { aggregates, query, stream, headers, tags, conditions, request: None }
+    fn new(aggregates: &'a Aggregates<A>, scope: Scope) -> Self {
+        let (subject, headers, tags, conditions, request) = Default::default();
+        Command { aggregates, scope, subject, headers, tags, conditions, request, is_across: false }
     }
 
     /// Adds metadata to each event of the command. See [`Event::header`].
@@ -105,6 +151,12 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// Adds a tag to each event of the command.
     pub fn tag(mut self, tag: impl Into<String>) -> Self {
         self.tags.push(tag.into());
+        self
+    }
+
+    /// Says to whom the events of a command over a query belong. See [`Event::subject`].
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.subject = Some(subject.into());
         self
     }
 
@@ -120,7 +172,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     ///
     /// An id counts for one stream or for one query, so a repeated request must use the same one. It is stored with the
     /// events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was refused or had no
-    /// events is decided again.
+    /// events is decided again. It still counts after a kind of the query was renamed.
     pub fn once(mut self, id: impl Into<String>) -> Self {
         self.request = Some(id.into());
         self
@@ -132,12 +184,15 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// # Errors
     /// Returns the error of `decide`, [`ErrorKind::InvalidRecord`] if the id of the request is empty, and the errors of
     /// [`Aggregates::load`] and [`Events::commit`](super::Events::commit) except for [`ErrorKind::VersionConflict`].
-    pub fn execute<D, E>(self, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
+    ///
+    /// A command that `decide` executes on the same stream or query returns [`ErrorKind::WouldWaitForItself`]. So does
+    /// this one if `decide` keeps appending events that change its state.
+    pub fn execute<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
         E: From<Error>,
     {
-        on_this_thread(self.run_with(decide, Wait::Thread))
+        on_this_thread(self.run_with(move |state, _| decide(state), Wait::Thread))
     }
 
     /// Executes the command like [`Command::execute`], from a task of any async runtime.
@@ -148,17 +203,51 @@ impl<'a, A: Aggregate> Command<'a, A> {
     ///
     /// # Errors
     /// Returns the errors of [`Command::execute`].
-    pub async fn run<D, E>(self, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
+    pub async fn run<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
         E: From<Error>,
     {
-        self.run_with(decide, Wait::Task).await
+        self.run_with(move |state, _| decide(state), Wait::Task).await
+    }
+
+    /// Executes the command like [`Command::execute`], and lets `decide` load and append to [`OtherStreams`] of any
+    /// type. All events are appended together or not at all, and the [id](Command::once) counts for all of them. The
+    /// [guide](crate::guide::events) has an example.
+    ///
+    /// The outcome has the state and the events of the command's own stream or query, and the positions of all events.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Command::execute`].
+    pub fn execute_across<D, E>(
+        self,
+        decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+    ) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        on_this_thread(Command { is_across: true, ..self }.run_with(decide, Wait::Thread))
+    }
+
+    /// Executes the command like [`Command::execute_across`], from a task like [`Command::run`].
+    ///
+    /// # Errors
+    /// Returns the errors of [`Command::execute`].
+    pub async fn run_across<D, E>(
+        self,
+        decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+    ) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        Command { is_across: true, ..self }.run_with(decide, Wait::Task).await
     }
 
     async fn run_with<D, E>(
         self,
-        mut decide: impl FnMut(&A) -> Result<D, E>,
+        mut decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
         wait: Wait,
     ) -> Result<Outcome<A>, E>
     where
@@ -166,99 +255,284 @@ impl<'a, A: Aggregate> Command<'a, A> {
         E: From<Error>,
     {
         let store = &self.aggregates.events;
-        let _turn = store.inner.turns.take(&self.query, wait).await;
+        if self.request.as_ref().is_some_and(String::is_empty) {
+            return Err(Error::from(ErrorKind::InvalidRecord {
+                why: "the id of a request must not be empty",
+            })
+            .into());
+        }
+        let (mut others, mut own_conflicts) = (BTreeSet::new(), 0);
+        let mut turns = self.take_turns(&others, wait).await?;
         loop {
-            let known = self.load()?;
-            if let Some(outcome) = self.first_outcome()? {
-                self.remember(known);
-                return Ok(outcome);
+            self.wait_for_written(&others, wait).await?;
+            let step = self.step(&mut decide, &others)?;
+            let loaded = match step {
+                Step::Done(outcome) => return Ok(outcome),
+                Step::Repeated(first) => {
+                    drop(turns);
+                    return Ok(self.first_outcome(&first)?);
+                }
+                Step::Outdated(loaded) => loaded,
+                Step::Append(append, decided) => match store.commit_with(append, wait).await {
+                    Ok(positions) => return Ok(self.outcome(decided, positions)?),
+                    Err(error) if self.is_outdated(&error, decided.known.next)? => {
+                        own_conflicts += u32::from(self.has_outdated_itself(&decided)?);
+                        if own_conflicts == OWN_CONFLICTS_MAX {
+                            return Err(deciding::nested().into());
+                        }
+                        self.remember(decided.known);
+                        decided.others
+                    }
+                    Err(error) => return Err(error.into()),
+                },
+            };
+            if !loaded.is_subset(&others) {
+                others.extend(loaded);
+                turns.clear();
+                turns = self.take_turns(&others, wait).await?;
             }
-            let events = Vec::from_iter(decide(&known.state).inspect_err(|_| self.remember(known.clone()))?);
-            if events.is_empty() {
+        }
+    }
+
+    async fn take_turns(&self, others: &BTreeSet<String>, wait: Wait) -> Result<Vec<Turn<'a>>> {
+        let store = &self.aggregates.events;
+        let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
+        let before = |own| others.iter().filter(|other| other.as_str() < own).count();
+        queries.insert(self.scope.stream_name().map_or(0, before), Arc::clone(&self.scope.query));
+        let mut turns = Vec::with_capacity(queries.len());
+        for query in queries {
+            deciding::check_outside(store, &query)?;
+            turns.push(store.inner.turns.take(query, wait).await);
+        }
+        Ok(turns)
+    }
+
+    /// Waits for the commit of the events that were written for the state, the id and these other streams.
+    async fn wait_for_written(&self, others: &BTreeSet<String>, wait: Wait) -> Result<()> {
+        let store = &self.aggregates.events;
+        // The events of a request on one stream are in that stream.
+        let own = self.own_tag().filter(|_| self.scope.stream_name().is_none());
+        let tags = own.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
+        let mut end = store.uncommitted_end(&self.scope.query)?;
+        for query in tags.chain(others.iter().map(Query::stream)) {
+            end = end.max(store.uncommitted_end(&query)?);
+        }
+        let Some(end) = end else { return Ok(()) };
+        callback::check_outside("Command::execute")?;
+        wait.until_committed(&store.inner.partition, end).await
+    }
+
+    /// Loads the state, and decides unless the request is repeated. `awaited` are the other streams whose written
+    /// events were waited for.
+    fn step<D, E>(
+        &self,
+        decide: &mut impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+        awaited: &BTreeSet<String>,
+    ) -> Result<Step<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        let store = &self.aggregates.events;
+        let known = self.aggregates.known(&self.scope, Limit::NONE)?;
+        let first = self.first_events()?;
+        if !first.is_empty() {
+            self.remember(known);
+            return Ok(Step::Repeated(first));
+        }
+        self.check_converted(&known)?;
+        let across_tag = self.across_tag();
+        let complete = |event: &mut Event| self.complete(event, across_tag.as_ref());
+        let mut others = OtherStreams::new(store, self.scope.stream_name(), &complete);
+        let (decided, appended) =
+            deciding::run(store, &self.scope.query, || decide(&known.state, &mut others).map(Vec::from_iter));
+        let touched = others.into_touched();
+        match decided {
+            Ok(events) if !events.is_empty() || touched.has_events() => {
+                let others = touched.loaded_names();
+                let (encoded, meant) = self.encode(&known, &events, &touched)?;
+                let append = touched.add_to(self.append(&known, encoded));
+                Ok(Step::Append(append, Decided { known, events, meant, others, appended }))
+            }
+            decided => {
+                self.remember(known.clone());
+                if appended.is_empty() && self.have_changed(&known, &touched, awaited)? {
+                    return Ok(Step::Outdated(touched.loaded_names()));
+                }
                 let positions = known.next..known.next;
-                return Ok(self.outcome(known, events, &[], positions));
-            }
-            let encoded: Vec<Event> = events.iter().map(|event| self.encode(event)).collect();
-            let left_out = self.left_out(&encoded);
-            match store.commit_with(self.append(&known, encoded), wait).await {
-                Ok(positions) => return Ok(self.outcome(known, events, &left_out, positions)),
-                Err(error) if self.is_outdated(&error, known.next)? => self.remember(known),
-                Err(error) => return Err(error.into()),
+                Ok(Step::Done(Outcome {
+                    state: known.state,
+                    events: decided?,
+                    positions,
+                    is_repeated: false,
+                }))
             }
         }
     }
 
-    fn load(&self) -> Result<CachedAggregate<A>> {
-        match &self.stream {
-            Some(stream) => self.aggregates.known(stream),
-            None => self.follow(CachedAggregate::default(), Offset::MAX),
+    /// Returns whether the states of a decision over several streams may not be those of one moment, or may lack events
+    /// that were written before the command began.
+    fn have_changed(
+        &self,
+        known: &CachedAggregate<A>,
+        touched: &Touched,
+        awaited: &BTreeSet<String>,
+    ) -> Result<bool> {
+        let store = &self.aggregates.events;
+        for (stream, version) in touched.loaded() {
+            let is_open =
+                !awaited.contains(stream) && store.uncommitted_end(&Query::stream(stream))?.is_some();
+            if is_open || store.version(stream)? != version {
+                return Ok(true);
+            }
         }
+        Ok(touched.loaded().next().is_some()
+            && self.has_events_at(&self.scope.query, known.next..Offset::MAX)?)
     }
 
-    /// Applies the committed events of the query before `end`. Afterwards `next` is the end of what was searched.
-    fn follow(&self, mut known: CachedAggregate<A>, end: Offset) -> Result<CachedAggregate<A>> {
-        let events = &self.aggregates.events;
-        let end = end.min(events.inner.partition.try_high_watermark()?);
-        events.read(&self.query, known.next..end)?.try_for_each(|event| known.apply(&event?))?;
-        known.next = end;
-        Ok(known)
+    fn has_events_at(&self, query: &Query, positions: Range<Offset>) -> Result<bool> {
+        Ok(self.aggregates.events.read(query, positions)?.next().transpose()?.is_some())
     }
 
     fn remember(&self, known: CachedAggregate<A>) {
-        if let Some(stream) = &self.stream {
-            self.aggregates.remember(stream, known);
-        }
+        self.aggregates.remember(&self.scope, known, self.request.is_some());
     }
 
-    fn request_tag(&self) -> Option<String> {
-        self.request.as_ref().map(|id| match self.stream {
+    /// Returns the tag with the id of the request, for the events that `decide` returns.
+    fn own_tag(&self) -> Option<String> {
+        self.request.as_ref().map(|id| match self.scope.stream_name() {
             Some(_) => format!("once:{id}"),
-            None => format!("once-over:{:016x}:{id}", self.query.stable_hash()),
+            None => request_tag(ONCE_OVER, &self.scope.query, id),
         })
+    }
+
+    /// Returns the tag for the events in other streams. It does not make the id count for commands on those streams.
+    fn across_tag(&self) -> Option<String> {
+        let id = self.request.as_ref().filter(|_| self.is_across)?;
+        Some(request_tag(ONCE_ACROSS, &self.scope.query, id))
+    }
+
+    /// Returns the query of the command in each form that it can have had before its kinds were renamed.
+    fn query_forms(&self) -> Result<Vec<Query>> {
+        let (query, types) = (&*self.scope.query, self.aggregates.events.inner.types.now());
+        let mut forms = vec![query.clone()];
+        for kind in BTreeSet::from_iter(query.items.iter().flat_map(|item| &item.kinds)) {
+            let names = types.names_in_queries(kind);
+            if forms.len() * names.len() > QUERY_FORMS_MAX {
+                let why =
+                    "too many of its kinds were renamed to look up the id of a request; use fewer kinds";
+                return Err(
+                    ErrorKind::InvalidConfig { name: "query", value: format!("{query:?}"), why }.into()
+                );
+            }
+            if names.len() > 1 {
+                forms =
+                    forms.iter().flat_map(|form| names.iter().map(|name| form.renamed(kind, name))).collect();
+            }
+        }
+        Ok(forms)
     }
 
     /// Returns the committed events of an earlier command with the same id.
     fn first_events(&self) -> Result<Vec<RecordedEvent>> {
-        let Some(tag) = self.request_tag() else { return Ok(Vec::new()) };
-        if self.request.as_ref().is_some_and(String::is_empty) {
-            return Err(ErrorKind::InvalidRecord { why: "the id of a request must not be empty" }.into());
-        }
-        let scope = self.stream.as_ref().map_or_else(Query::all, Query::stream);
-        self.aggregates.events.read(&scope.with_tags([tag]), ..)?.collect()
-    }
-
-    fn first_outcome(&self) -> Result<Option<Outcome<A>>> {
-        let recorded = self.first_events()?;
-        let (Some(first), Some(last)) = (recorded.first(), recorded.last()) else { return Ok(None) };
-        let positions = first.position()..last.position() + 1;
-        let state = match &self.stream {
-            Some(stream) => self.aggregates.load_at_version(stream, last.version())?,
-            None => self.follow(CachedAggregate::default(), positions.end)?.state,
+        let Some(id) = &self.request else { return Ok(Vec::new()) };
+        let with_tag = |tag| Query::tags([tag]);
+        let query = match self.scope.stream_name() {
+            Some(stream) => {
+                let own = Query::stream(stream).with_tags(self.own_tag());
+                self.across_tag().into_iter().map(with_tag).fold(own, Query::or)
+            }
+            None => {
+                let (forms, prefixes) =
+                    (self.query_forms()?, [Some(ONCE_OVER), self.is_across.then_some(ONCE_ACROSS)]);
+                let tags = |prefix| forms.iter().map(move |form| request_tag(prefix, form, id));
+                let items = prefixes.into_iter().flatten().flat_map(tags).flat_map(|tag| with_tag(tag).items);
+                Query { items: items.collect() }
+            }
         };
-        let events = recorded.iter().map(decode::<A>).collect::<Result<_>>()?;
-        Ok(Some(Outcome { state, events, positions, is_repeated: true }))
+        self.aggregates.events.read(&query, ..)?.collect()
     }
 
-    fn encode(&self, event: &A::Event) -> Event {
-        let mut event = A::encode(event);
+    /// Returns an error if the id is on an event of an earlier kind, and belongs to none of the known forms of the
+    /// query.
+    fn check_converted(&self, known: &CachedAggregate<A>) -> Result<()> {
+        match (&self.request, &known.converted) {
+            (Some(id), Some(converted)) if converted.contains(id) => {
+                let why = "a request with this id has stored an event whose kind has changed since, perhaps for this \
+                           query; list all earlier kinds of the query in EventType::RENAMED, or use another id";
+                Err(ErrorKind::InvalidConfig { name: "once", value: id.clone(), why }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn first_outcome(&self, recorded: &[RecordedEvent]) -> Result<Outcome<A>> {
+        let position = |event: Option<&RecordedEvent>| event.map_or(0, RecordedEvent::position);
+        let positions = position(recorded.first())..position(recorded.last()) + 1;
+        let known = self.aggregates.known(&self.scope, Limit::end(positions.end))?;
+        let (state, mut events) = (known.state.clone(), Vec::new());
+        self.remember(known);
+        for event in recorded.iter().filter(|event| event.stream() == self.scope.stream_name().unwrap_or(""))
+        {
+            decode_into::<A>(event, &mut events)?;
+        }
+        Ok(Outcome { state, events, positions, is_repeated: true })
+    }
+
+    fn complete(&self, event: &mut Event, request_tag: Option<&String>) {
         event.headers.extend_from_slice(&self.headers);
-        event.tags.extend(self.tags.iter().cloned().chain(self.request_tag()));
-        event
+        event.tags.extend(self.tags.iter().chain(request_tag).cloned());
     }
 
-    /// Returns the numbers of the new events that the query does not mean, so that the state does not include them.
-    fn left_out(&self, events: &[Event]) -> Vec<usize> {
-        let is_left_out = |event| self.stream.is_none() && !self.query.matches(event);
-        events.iter().enumerate().filter(|(_, event)| is_left_out(*event)).map(|(number, _)| number).collect()
+    /// Encodes the events of a decision. Returns an error if the state could not be loaded with them.
+    fn encode(
+        &self,
+        known: &CachedAggregate<A>,
+        events: &[A::Event],
+        touched: &Touched,
+    ) -> Result<(Vec<Event>, Meant<A::Event>)> {
+        let (stream, tag) = (self.scope.stream_name(), self.own_tag());
+        let selector =
+            stream.is_none().then(|| Selector::new(&self.aggregates.events, (*self.scope.query).clone()));
+        let is_meant =
+            |event: &Event| selector.as_ref().is_none_or(|query| query.matches(event, || &event.data));
+        // A query can mean the events in other streams too.
+        let mut decoded = (stream.is_some() || !touched.has_events()).then(Vec::new);
+        let mut encoded = Vec::with_capacity(events.len());
+        for event in events {
+            let (mut event, read) = A::encode_and_decode(event);
+            self.complete(&mut event, tag.as_ref());
+            event.subject = self.subject.clone().or(event.subject);
+            if is_meant(&event) {
+                decoded = decoded.zip(read).map(|(mut all, read)| {
+                    all.push(read);
+                    all
+                });
+            }
+            encoded.push(event);
+        }
+        if let Some(decoded) = decoded {
+            return Ok((encoded, Meant::Decoded(decoded)));
+        }
+        let preview = |(event, version)| match stream {
+            Some(stream) => self.aggregates.readable(stream, version, event),
+            None => self.aggregates.readable("", 0, event),
+        };
+        let meant = encoded.iter().filter(|event| is_meant(event));
+        let previews = meant.zip(known.state.version() + 1..).map(preview).collect::<Result<_>>()?;
+        Ok((encoded, Meant::Previews(previews)))
     }
 
     fn append(&self, known: &CachedAggregate<A>, events: Vec<Event>) -> Append {
-        let append = self.conditions.clone();
-        if let Some(stream) = &self.stream {
+        let mut append = self.conditions.clone();
+        if let Some(tag) = self.across_tag() {
+            append = append.unless(Query::tags([tag]), None);
+        }
+        if let Some(stream) = self.scope.stream_name() {
             return append.to(stream, known.state.version(), events);
         }
         let read =
-            self.request_tag().iter().fold(self.query.clone(), |read, tag| read.or(Query::tags([tag])));
+            self.own_tag().iter().fold((*self.scope.query).clone(), |read, tag| read.or(Query::tags([tag])));
         append.without_stream(events).unless(read, known.next - 1)
     }
 
@@ -268,36 +542,61 @@ impl<'a, A: Aggregate> Command<'a, A> {
         Ok(match error.kind() {
             ErrorKind::VersionConflict { .. } => true,
             ErrorKind::ConditionFailed { .. } => {
-                let has_news = || self.aggregates.events.read(&self.query, next..)?.next().transpose();
-                !self.first_events()?.is_empty() || has_news()?.is_some()
+                !self.first_events()?.is_empty()
+                    || self.has_events_at(&self.scope.query, next..Offset::MAX)?
             }
             _ => false,
         })
     }
 
-    /// Reads nothing, so that a command whose events are committed cannot fail any more.
-    fn outcome(
-        &self,
-        mut known: CachedAggregate<A>,
-        events: Vec<A::Event>,
-        left_out: &[usize],
-        positions: Range<Offset>,
-    ) -> Outcome<A> {
-        if !events.is_empty() {
-            let meant =
-                events.iter().enumerate().filter(|(number, _)| left_out.binary_search(number).is_err());
-            known.apply_new(meant.map(|(_, event)| event), positions.end);
+    /// Returns whether a decision has appended events that change a state which it has read.
+    fn has_outdated_itself(&self, decided: &Decided<A>) -> Result<bool> {
+        for positions in &decided.appended {
+            let read = decided.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
+            if self.has_events_at(&read, positions.clone())? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Depends on no read, so that a command whose events are committed does not fail any more.
+    fn outcome(&self, decided: Decided<A>, positions: Range<Offset>) -> Result<Outcome<A>> {
+        let Decided { mut known, events, meant, .. } = decided;
+        let outcome = |state| Outcome { state, events, positions: positions.clone(), is_repeated: false };
+        match meant {
+            // The events for the stream come first.
+            Meant::Decoded(decoded) => match self.scope.stream_name() {
+                Some(_) if decoded.is_empty() => {}
+                Some(_) => known.apply_new(&decoded, positions.start + decoded.len() as Offset),
+                None => known.apply_new(&decoded, positions.end),
+            },
+            Meant::Previews(previews) => {
+                match self.aggregates.follow(&self.scope, known.clone(), Limit::end(positions.end)) {
+                    Ok(Some(read)) => known = read,
+                    _ => {
+                        previews
+                            .iter()
+                            .try_for_each(|event| known.apply(&self.scope, event, &mut Vec::new()))?;
+                        return Ok(outcome(known.state));
+                    }
+                }
+            }
         }
         let state = known.state.clone();
         self.remember(known);
-        Outcome { state, events, positions, is_repeated: false }
+        Ok(outcome(state))
     }
+}
+
+fn request_tag(prefix: &str, query: &Query, id: &str) -> String {
+    format!("{prefix}{:016x}:{id}", query.stable_hash())
 }
 
 impl<A> fmt::Debug for Command<'_, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Command")
-            .field("query", &self.query)
+            .field("query", &self.scope.query)
             .field("request", &self.request)
             .finish_non_exhaustive()
     }
@@ -315,7 +614,7 @@ impl<A: Aggregate> Outcome<A> {
         &self.events
     }
 
-    /// Returns the positions of these events.
+    /// Returns the positions of these events, and of those for [`OtherStreams`], which follow them.
     pub fn positions(&self) -> Range<Offset> {
         self.positions.clone()
     }

@@ -15,14 +15,15 @@ use std::collections::HashMap;
 use std::ops::Range;
 
 use super::append::{Append, Condition, Expected, Part};
-use super::event::{KIND, TAG, VERSION};
 use super::heads::{Head, Heads, LogEnd, RecentEvent};
+use super::query::Item;
 use super::wait::{Wait, on_this_thread};
-use super::{Event, Events, RecordedEvent};
+use super::{Event, Events, Query, RecordedEvent, deciding};
 use crate::cipher::Prepared;
+use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::time::ClockFreeze;
-use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, header};
+use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, SharedRecord};
 
 /// The locked heads. No code of the user runs until they are unlocked.
 struct HeadsGuard<'e> {
@@ -158,12 +159,13 @@ impl Events {
         append.prepare()?;
         let partition = &self.inner.partition;
         partition.topic().inner.env.check_process()?;
+        let types = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query)).max();
         let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
             if partition.log()?.are_outdated(&keys)? {
                 (keys, found) = (self.prepare_keys(&append)?, Lookups::default());
             }
-            match self.attempt(&mut append, &keys, &mut found)? {
+            match self.attempt(&mut append, types.unwrap_or(0), &keys, &mut found)? {
                 Attempt::Again => {}
                 Attempt::Behind { generation, end } => {
                     wait.until_committed(partition, end.offset).await?;
@@ -184,6 +186,7 @@ impl Events {
                     return wait.until_committed(partition, end).await.map(|()| end..end);
                 }
                 Attempt::Written(offsets) => {
+                    deciding::note_append(self, &offsets);
                     let committed = wait.until_committed(partition, offsets.end).await;
                     if committed.is_err() {
                         self.inner.heads.lock().invalidate();
@@ -194,9 +197,73 @@ impl Events {
         }
     }
 
-    /// Compares and writes, or finds out what has to be done first.
-    fn attempt(&self, append: &mut Append, keys: &Prepared, found: &mut Lookups) -> Result<Attempt> {
+    /// Adds the earlier names of its kinds to a query. Returns how many types have to be asked about an event to know
+    /// whether the query means it.
+    fn widen(&self, query: &mut Query) -> usize {
+        if !query.has_kinds() {
+            return 0;
+        }
+        let types = self.inner.types.now();
+        types.widen(query);
+        if types.converts() { types.len() } else { 0 }
+    }
+
+    /// Returns the end of the events that a query may mean, and that are written but not committed yet.
+    pub(super) fn uncommitted_end(&self, query: &Query) -> Result<Option<Offset>> {
+        let log = self.inner.partition.log()?;
+        let committed = log.high_watermark();
+        if committed >= log.log_end() {
+            return Ok(None);
+        }
+        self.inner.topic.inner.env.check_process()?;
+        let mut query = query.clone();
+        let types = self.widen(&mut query);
+        let (locked, end) = (self.lock()?, self.log_end()?);
+        let heads = &locked.heads;
+        let end = match &query.items[..] {
+            _ if heads.end != Some(end) || heads.types < types => Some(end.offset),
+            [Item { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
+            _ => heads.last_match(&query, committed).map(|last| last + 1),
+        };
+        Ok(end.filter(|end| *end > committed))
+    }
+
+    /// Returns an event as it would be read if it were appended now.
+    pub(super) fn preview(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
+        event.check()?;
+        let (log, version) = (self.inner.partition.log()?, version.to_string());
+        let time = event.timestamp_ms.unwrap_or_else(|| self.inner.topic.inner.env.clock.now_ms());
+        let headers = event.record_headers(&version);
+        let record =
+            Record::to(&self.inner.topic).key(event.key(stream)).value(&event.data).headers(&headers);
+        let mut builder = BatchBuilder::new(event.data.len());
+        builder.push(time, record.key, record.value, record.all_headers())?;
+        let mut batch = builder.seal(Compression::None, None, &mut Vec::new())?;
+        batch.place(log.log_end(), 0);
+        Ok(RecordedEvent::new(SharedRecord::unstored(&log, &batch)).expect("it has a kind and a version"))
+    }
+
+    /// Compares and writes, or finds out what has to be done first. `types` is the result of [`Events::widen`].
+    fn attempt(
+        &self,
+        append: &mut Append,
+        types: usize,
+        keys: &Prepared,
+        found: &mut Lookups,
+    ) -> Result<Attempt> {
         let mut locked = self.lock()?;
+        if locked.heads.types < types {
+            locked.heads.types = types;
+            locked.heads.invalidate();
+        }
+        if append.types < locked.heads.types {
+            drop(locked);
+            let types = self.inner.types.now();
+            append.later_kinds =
+                append.events().map(|event| types.later_kinds(&event.kind, &event.data)).collect();
+            append.types = types.len();
+            return Ok(Attempt::Again);
+        }
         // Nobody tells the heads when a key is deleted. The stream then gets another one.
         let has_other_key = |part: &Part| {
             locked.heads.of(&part.stream).is_some_and(|head| head.key != keys.id_of(part.stream.as_bytes()))
@@ -230,7 +297,9 @@ impl Events {
     }
 
     fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
-        self.inner.partition.log()?.prepare_keys(append.parts.iter().map(|part| part.stream.as_bytes()))
+        let streams = append.parts.iter().map(|part| &*part.stream);
+        let subjects = append.events().filter_map(|event| event.subject.as_deref());
+        self.inner.partition.log()?.prepare_keys(streams.chain(subjects).map(str::as_bytes))
     }
 
     fn lock(&self) -> Result<HeadsGuard<'_>> {
@@ -336,9 +405,9 @@ impl Events {
         });
         let numbered: Vec<(&Part, &Event, String)> = numbered.collect();
         let headers: Vec<Vec<Header<'_>>> =
-            numbered.iter().map(|(_, event, version)| headers(event, version)).collect();
+            numbered.iter().map(|(_, event, version)| event.record_headers(version)).collect();
         let records = numbered.iter().zip(&headers).map(|((part, event, _), headers)| {
-            let record = Record::to(topic).key(&*part.stream).value(&event.data).headers(headers);
+            let record = Record::to(topic).key(event.key(&part.stream)).value(&event.data).headers(headers);
             event.timestamp_ms.map_or(record, |timestamp| record.timestamp_ms(timestamp))
         });
         // An earlier value only makes the heads remember more.
@@ -359,10 +428,16 @@ impl Events {
                 position: 0,
                 stream: Arc::clone(stream),
                 kind: std::mem::take(&mut event.kind),
+                later_kinds: Vec::new(),
                 tags: std::mem::take(&mut event.tags),
             })
         });
-        let events = events.zip(offsets.clone()).map(|(event, position)| RecentEvent { position, ..event });
+        let mut later_kinds = append.later_kinds.drain(..);
+        let events = events.zip(offsets.clone()).map(|(event, position)| RecentEvent {
+            position,
+            later_kinds: later_kinds.next().unwrap_or_default(),
+            ..event
+        });
         let end = LogEnd { offset: offsets.end, ..end };
         locked.heads.appended(end, committed, new.into_iter(), events);
         Ok(offsets)
@@ -370,13 +445,6 @@ impl Events {
 
     /// Returns the last committed event of a stream.
     pub(super) fn last_of(&self, stream: &str) -> Result<Option<RecordedEvent>> {
-        self.read(&super::Query::stream(stream), ..)?.next_back().transpose()
+        self.read(&Query::stream(stream), ..)?.next_back().transpose()
     }
-}
-
-fn headers<'e>(event: &'e Event, version: &'e str) -> Vec<Header<'e>> {
-    let own = [header(KIND, &event.kind), header(VERSION, version)];
-    let tags = event.tags.iter().map(|tag| header(TAG, tag));
-    let more = event.headers.iter().map(|(name, value)| header(name, value));
-    own.into_iter().chain(tags).chain(more).collect()
 }

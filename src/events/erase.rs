@@ -1,18 +1,52 @@
-//! Erasing streams for good.
+//! Erasing events, and the copies that a program has made of them, for good.
 
+use std::collections::BTreeSet;
+
+use super::event::TAG;
 use super::{Events, RecordedEvent, snapshot};
-use crate::{Acks, ErrorKind, Offset, Record, Result};
+use crate::store::Attachment;
+use crate::sync::{AtomicU64, Ordering};
+use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
+
+/// Counts the erasures in one event store, for all its handles.
+#[derive(Debug, Default)]
+pub(super) struct Erasures(AtomicU64);
+
+impl Attachment for Erasures {}
+
+/// Changes whenever committed events may have been removed. A state that was calculated before must not be used after.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Epoch {
+    /// A log that was opened again can have lost events.
+    instance: u64,
+    /// A read-only store notices an erasure only by the segments that it replaces.
+    exchanges: u64,
+    erasures: u64,
+    /// See `Keyring::deletions`.
+    pub(super) deleted_keys: u64,
+}
 
 impl Events {
+    pub(super) fn epoch(&self) -> Result<Epoch> {
+        let (log, erasures) = (self.inner.partition.log()?, self.inner.erasures.0.load(Ordering::SeqCst));
+        Ok(Epoch {
+            instance: log.instance(),
+            exchanges: log.compaction.exchanges(),
+            erasures,
+            deleted_keys: 0,
+        })
+    }
+
     /// Erases all events of these streams for good, for example those of a customer who wants to be forgotten. After
-    /// this the streams do not exist, and all other events have the same positions and versions as before.
+    /// this the streams do not exist, and all other events have the same positions and versions as before. Events
+    /// without a stream are erased if one of these names is their [subject](super::Event::subject).
     ///
     /// This writes the segments again that contain such events, so it takes as long as copying them. Erase many
     /// streams with one call. If a crash interrupts it, the next call erases the rest. Events that are appended to the
     /// streams at the same time remain, with their versions. Events whose encryption key is lost are erased too.
     ///
-    /// [`guide::events`](crate::guide::events) lists the places that can still have the data, such as checkpoints,
-    /// backups, and views.
+    /// [`guide::events`](crate::guide::events) has the steps for the other places that can have the data, such as
+    /// views, timers, dead letters and backups.
     ///
     /// ```
     /// use logstead::Store;
@@ -28,22 +62,71 @@ impl Events {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Corrupt`] if a segment with such events is damaged, and the
-    /// errors of [`Events::append`]. Some of the events may be erased then.
+    /// Returns [`ErrorKind::InvalidConfig`] and erases nothing if a name is empty, as that of all events without a
+    /// stream is. Returns [`ErrorKind::Corrupt`] if a segment with such events is damaged, and the errors of
+    /// [`Events::append`]. Some of the events may be erased then.
     pub fn erase<'s>(&self, streams: impl IntoIterator<Item = &'s str>) -> Result<()> {
+        let streams: Vec<&str> = streams.into_iter().collect();
+        if streams.contains(&"") {
+            let why = "all events without a stream have this name; erase those of one customer with \
+                       Events::erase_tagged";
+            return Err(ErrorKind::InvalidConfig { name: "stream", value: String::new(), why }.into());
+        }
         // With a wrong key all events would look lost, and the last step would fail.
         self.inner.partition.log()?.prepare_keys([])?;
-        let streams: Vec<&str> = streams.into_iter().collect();
         let mut positions: Vec<Offset> = Vec::new();
         for stream in &streams {
             self.find_for_erasure(stream, &mut positions)?;
         }
+        self.erase_at(positions, &streams)
+    }
+
+    /// Erases all events that have one of these tags, like [`Events::erase`], whether they have a stream or not.
+    ///
+    /// The other events of their streams stay, with their versions. Such a stream has the version of its last event
+    /// that is left, and its state follows from the events that are left.
+    ///
+    /// ```
+    /// use logstead::Store;
+    /// use logstead::events::{Append, Event, Events, Query};
+    ///
+    /// let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let welcome = |name: &str| Event::new("welcomed", name).tag(format!("customer:{name}"));
+    /// events.commit(Append::new().without_stream([welcome("ada"), welcome("bob")]))?;
+    /// events.erase_tagged(["customer:ada"])?;
+    /// assert_eq!(events.read(&Query::all(), ..)?.count(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::read`] and [`Events::erase`]. The tags of an event are encrypted with it, so an
+    /// event whose key is lost is an error here, and one whose key was deleted is not found.
+    pub fn erase_tagged<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Result<()> {
+        self.inner.partition.log()?.prepare_keys([])?;
+        let (mut positions, mut streams) = (Vec::new(), BTreeSet::new());
+        for tag in tags {
+            for record in self.inner.partition.of_header(TAG, tag, ..)? {
+                if let Some(event) = RecordedEvent::new(record?) {
+                    positions.push(event.position());
+                    streams.insert(event.stream().to_owned());
+                }
+            }
+        }
+        self.erase_at(positions, &Vec::from_iter(streams.iter().map(String::as_str)))
+    }
+
+    /// Erases events, and the snapshots of their streams.
+    fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
-        self.inner.partition.log()?.compactor().erase("Events::erase", &positions)?;
-        snapshot::erase(self, &streams)?;
+        positions.dedup();
+        // After a crash, the next call could no longer tell from the events which snapshots have their data.
+        snapshot::erase(self, streams)?;
+        let erased = self.inner.partition.log()?.compactor().erase("Events::erase", &positions);
+        self.inner.erasures.0.fetch_add(1, Ordering::SeqCst);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
-        self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All)?;
-        Ok(())
+        let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
+        // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
+        erased.and(moved).and_then(|_| snapshot::erase(self, streams))
     }
 
     /// Adds the positions of a stream's events, including those that cannot be decrypted.
@@ -71,5 +154,53 @@ impl Events {
             }
         }
         Ok(())
+    }
+}
+
+impl Store {
+    /// Erases the committed records of a topic for which `is_erased` returns `true`, and returns their number. This is
+    /// for the copies of personal data in outboxes and dead-letter topics: see [`guide::events`](crate::guide::events).
+    /// It needs the feature `events`.
+    ///
+    /// It reads the whole topic, including aborted records, and writes the segments again that have such records. The
+    /// other records keep their offsets. If a crash interrupts it, the next call erases the rest. In a compacted topic,
+    /// erase all records of a key or none, because an earlier value would count again.
+    ///
+    /// ```
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.create_topic("letters", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all(["7", "8"].map(|customer| Record::to("letters").key(customer).value("Hello")))?;
+    /// assert_eq!(store.erase_records("letters", |letter| letter.key() == Some(b"7"))?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::InvalidTopic`] for an event store and for the topics of groups and transactions, and the
+    /// errors of [`Partition::read`](crate::Partition::read) and [`Store::compact_now`].
+    pub fn erase_records(
+        &self,
+        topic: &str,
+        mut is_erased: impl FnMut(RecordRef<'_>) -> bool,
+    ) -> Result<u64> {
+        let topic = self.topic(topic)?;
+        topic.inner.check_user_topic()?;
+        if topic.config().get_append_only() {
+            let why = "it is append-only; erase events with Events::erase or Events::erase_tagged";
+            return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
+        }
+        let mut count = 0;
+        for partition in (0..).take(topic.partitions() as usize) {
+            let (partition, mut offsets) = (topic.partition(partition)?, Vec::new());
+            for records in partition.scan(partition.try_log_start_offset()?) {
+                offsets.extend(
+                    records?.iter().filter(|record| is_erased(*record)).map(|record| record.offset()),
+                );
+            }
+            partition.log()?.compactor().erase("Store::erase_records", &offsets)?;
+            count += offsets.len() as u64;
+        }
+        Ok(count)
     }
 }

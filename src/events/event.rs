@@ -2,9 +2,12 @@
 //!
 //! An event is a record of the topic. Its key is the stream, its value the data. The headers `type`, `version`
 //! and `tag` have the kind, the number in the stream, and the tags, as text. So any program that reads Kafka's
-//! format can read an event store. An event without a stream has an empty key and the version 0.
+//! format can read an event store. An event without a stream has the version 0 and an empty key. If it has a
+//! subject, that is its key and the value of the header `logstead-subject`.
 
-use crate::{Error, ErrorKind, Offset, RecordRef, Result, SharedRecord};
+use super::kinds::{KindFilter, Selector};
+use crate::sync::Arc;
+use crate::{Error, ErrorKind, Header, Offset, RecordRef, Result, SharedRecord, header};
 
 /// The header with the kind of an event, which many programs call its type.
 pub(super) const KIND: &str = "type";
@@ -12,6 +15,8 @@ pub(super) const KIND: &str = "type";
 pub(super) const VERSION: &str = "version";
 /// The header with a tag. An event has one for each tag.
 pub(super) const TAG: &str = "tag";
+/// The header that says that the key of an event with the version 0 is a subject, and no stream.
+const SUBJECT: &str = "logstead-subject";
 
 /// An event to be appended: something that has happened.
 ///
@@ -28,6 +33,7 @@ pub struct Event {
     pub(super) tags: Vec<String>,
     pub(super) headers: Vec<(String, Vec<u8>)>,
     pub(super) timestamp_ms: Option<i64>,
+    pub(super) subject: Option<String>,
     /// The type of a value that could not be encoded, and the reason. The append returns this as its error.
     pub(super) unencodable: Option<(&'static str, String)>,
 }
@@ -41,6 +47,7 @@ impl Event {
             tags: Vec::new(),
             headers: Vec::new(),
             timestamp_ms: None,
+            subject: None,
             unencodable: None,
         }
     }
@@ -68,6 +75,29 @@ impl Event {
         self
     }
 
+    /// Says to whom an event without a stream belongs. The subject takes the place of a stream's name for the keyring
+    /// of an [encrypted](crate::guide::encryption) event store, and for [`Events::erase`](super::Events::erase). Like
+    /// that name it is not encrypted. An event for a stream cannot have one.
+    #[must_use]
+    pub fn subject(mut self, subject: impl Into<String>) -> Event {
+        self.subject = Some(subject.into());
+        self
+    }
+
+    /// Returns the key of the event's record.
+    pub(super) fn key<'e>(&'e self, stream: &'e str) -> &'e str {
+        self.subject.as_deref().unwrap_or(stream)
+    }
+
+    /// Returns the headers of the event's record.
+    pub(super) fn record_headers<'e>(&'e self, version: &'e str) -> Vec<Header<'e>> {
+        let own = [header(KIND, &self.kind), header(VERSION, version)];
+        let subject = self.subject.iter().map(|subject| header(SUBJECT, subject));
+        let tags = self.tags.iter().map(|tag| header(TAG, tag));
+        let more = self.headers.iter().map(|(name, value)| header(name, value));
+        own.into_iter().chain(subject).chain(tags).chain(more).collect()
+    }
+
     pub(super) fn check(&self) -> Result<()> {
         if let Some((event_type, why)) = self.unencodable.clone() {
             return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
@@ -87,6 +117,8 @@ impl Event {
 pub struct RecordedEvent {
     record: SharedRecord,
     version: u64,
+    /// The query by kind that has chosen it.
+    pub(super) chosen_by: Option<Arc<KindFilter>>,
 }
 
 impl RecordedEvent {
@@ -97,7 +129,14 @@ impl RecordedEvent {
         let version = std::str::from_utf8(fields.headers().get(VERSION)?).ok()?.parse().ok()?;
         text(fields.key())?;
         text(fields.headers().get(KIND))?;
-        Some(RecordedEvent { record, version })
+        Some(RecordedEvent { record, version, chosen_by: None })
+    }
+
+    /// Returns the event if the selector chooses it.
+    pub(super) fn chosen(self, selector: &Selector) -> Option<RecordedEvent> {
+        selector
+            .matches(&self, || self.data())
+            .then(|| RecordedEvent { chosen_by: selector.filter(), ..self })
     }
 
     /// Returns the position among all events of the store, which is the offset in its topic. Positions
@@ -108,7 +147,12 @@ impl RecordedEvent {
 
     /// Returns the stream. It is empty if the event has none.
     pub fn stream(&self) -> &str {
-        text(self.record.record().key())
+        if self.subject().is_some() { "" } else { text(self.record.record().key()) }
+    }
+
+    /// Returns what [`Event::subject`] has set.
+    pub fn subject(&self) -> Option<&str> {
+        (self.version == 0 && self.header(SUBJECT).is_some()).then(|| text(self.record.record().key()))
     }
 
     /// Returns the number of the event in its stream. The first event has version 1. It is 0 if the event has no
@@ -117,7 +161,7 @@ impl RecordedEvent {
         self.version
     }
 
-    /// Returns the kind, such as `deposited`.
+    /// Returns the kind with which it was stored, such as `deposited`.
     pub fn kind(&self) -> &str {
         text(self.record.record().headers().get(KIND))
     }
@@ -136,6 +180,13 @@ impl RecordedEvent {
     /// Returns the value of a header that [`Event::header`] has added. If it was added twice, this is the last value.
     pub fn header(&self, name: &str) -> Option<&[u8]> {
         self.record.record().headers().get(name)
+    }
+
+    /// Returns the names and values of the headers that [`Event::header`] has added.
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let headers = self.record.record().headers().into_iter();
+        let added = headers.filter(|header| ![KIND, VERSION, TAG, SUBJECT].contains(&header.key));
+        added.map(|header| (header.key, header.value.unwrap_or_default()))
     }
 
     /// Returns the time in milliseconds since 1970.

@@ -8,11 +8,12 @@
 //!   not have it.
 //! - `generation` changes whenever something is forgotten. What a thread has looked up in the log is valid as
 //!   long as the generation is the same.
+//! - Each of the last events has the kinds that the first `types` known types read it as.
 
 use std::collections::VecDeque;
 
 use super::cache::TwoGenerationCache;
-use super::query::{EventFields, Query};
+use super::query::{EventFields, Query, WithKind};
 use crate::Offset;
 use crate::sync::Arc;
 
@@ -45,6 +46,8 @@ pub(super) struct RecentEvent {
     pub(super) position: Offset,
     pub(super) stream: Arc<str>,
     pub(super) kind: String,
+    /// The other kinds that it is read as. No code of the user runs while the heads are locked, so it is asked before.
+    pub(super) later_kinds: Vec<String>,
     pub(super) tags: Vec<String>,
 }
 
@@ -53,6 +56,8 @@ pub(super) struct Heads {
     /// `None` if it is not known.
     pub(super) end: Option<LogEnd>,
     pub(super) generation: u64,
+    /// How many of the known types are asked about new events. It is 0 until a condition needs that.
+    pub(super) types: usize,
     streams: TwoGenerationCache<Arc<str>, Head>,
     /// All events from `recent_from` on.
     recent: VecDeque<RecentEvent>,
@@ -64,6 +69,7 @@ impl Heads {
         Heads {
             end: None,
             generation: 0,
+            types: 0,
             streams: TwoGenerationCache::new(STREAMS),
             recent: VecDeque::new(),
             recent_from: 0,
@@ -73,7 +79,8 @@ impl Heads {
     /// Forgets everything. The log ends at `end`, and all of it is committed.
     pub(super) fn reset(&mut self, end: LogEnd) {
         let generation = self.generation + 1;
-        *self = Heads { end: Some(end), generation, recent_from: end.offset, ..Heads::new() };
+        *self =
+            Heads { end: Some(end), generation, types: self.types, recent_from: end.offset, ..Heads::new() };
     }
 
     /// Makes the next append wait for the log and forget everything. Called when it is not known what became
@@ -94,7 +101,11 @@ impl Heads {
     /// Returns the last event from `position` on that a query means.
     pub(super) fn last_match(&self, query: &Query, position: Offset) -> Option<Offset> {
         let events = self.recent.iter().rev().take_while(|event| event.position >= position);
-        events.filter(|event| query.matches(*event)).map(|event| event.position).next()
+        let matches = |event: &&RecentEvent| {
+            query.matches(*event)
+                || event.later_kinds.iter().any(|kind| query.matches(&WithKind(*event, kind)))
+        };
+        events.filter(matches).map(|event| event.position).next()
     }
 
     /// Takes in what was appended: the new head of each stream, and the events.

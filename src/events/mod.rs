@@ -31,10 +31,13 @@ mod bookmark;
 mod cache;
 mod command;
 mod commit;
+mod deciding;
 mod derived;
 mod erase;
 mod event;
 mod heads;
+mod kinds;
+mod others;
 mod query;
 mod read;
 #[cfg(feature = "serde")]
@@ -55,8 +58,11 @@ pub use aggregate::{Aggregate, Aggregates, Loaded, given};
 pub use append::{Append, Expected};
 pub use bookmark::Bookmark;
 pub use command::{Command, Outcome};
+use erase::Erasures;
 pub use event::{Event, RecordedEvent};
 use heads::Heads;
+use kinds::KnownTypes;
+pub use others::OtherStreams;
 pub use query::Query;
 pub use read::EventIter;
 pub use snapshot::{Snapshot, Snapshots};
@@ -88,6 +94,10 @@ struct EventsInner {
     partition: Partition,
     /// Whether the index also knows the kinds of events.
     kinds_are_indexed: bool,
+    /// Whether the events are encrypted, and what follows from them must be, too. This never changes.
+    is_encrypted: bool,
+    types: Arc<KnownTypes>,
+    erasures: Arc<Erasures>,
     heads: Mutex<Heads>,
     turns: Turns,
     stream_names: Mutex<StreamNames>,
@@ -130,9 +140,19 @@ impl Events {
         let config = config.clone().append_only().partitions(1).index_keys(true).index_headers(headers);
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
-        let heads = Mutex::ranked(Rank::EventHeads, Heads::new());
-        let (store, turns, stream_names) = (store.clone(), Turns::default(), Mutex::default());
-        let inner = EventsInner { store, topic, partition, kinds_are_indexed, heads, turns, stream_names };
+        let key = Arc::as_ptr(&topic.inner).addr();
+        let inner = EventsInner {
+            store: store.clone(),
+            is_encrypted: topic.config().get_encrypted(),
+            topic,
+            partition,
+            kinds_are_indexed,
+            types: store.attached(key, || Ok(KnownTypes::default()))?,
+            erasures: store.attached(key, || Ok(Erasures::default()))?,
+            heads: Mutex::ranked(Rank::EventHeads, Heads::new()),
+            turns: Turns::default(),
+            stream_names: Mutex::default(),
+        };
         Ok(Events { inner: Arc::new(inner) })
     }
 
@@ -141,9 +161,8 @@ impl Events {
         self.inner.topic.name()
     }
 
-    /// Whether the events are encrypted, and what follows from them must be, too.
     fn is_encrypted(&self) -> bool {
-        self.inner.topic.config().get_encrypted()
+        self.inner.is_encrypted
     }
 
     /// Returns the version of a stream, which is the number of its events. It is 0 if the stream does not exist.

@@ -44,6 +44,23 @@ pub(super) trait EventFields {
     fn has_tag(&self, tag: &str) -> bool;
 }
 
+/// An event with another kind.
+pub(super) struct WithKind<'e, E>(pub(super) &'e E, pub(super) &'e str);
+
+impl<E: EventFields> EventFields for WithKind<'_, E> {
+    fn stream(&self) -> &str {
+        self.0.stream()
+    }
+
+    fn kind(&self) -> &str {
+        self.1
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.0.has_tag(tag)
+    }
+}
+
 impl Query {
     /// Means all events.
     pub fn all() -> Query {
@@ -62,6 +79,9 @@ impl Query {
     }
 
     /// Means the events that have one of these kinds. Without kinds, all events are meant.
+    ///
+    /// This includes events that were stored with another kind, and are one of these today: see
+    /// [`guide::changing_events`](crate::guide::changing_events).
     pub fn kinds(kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         Query::all().with_kinds(kinds)
     }
@@ -112,8 +132,29 @@ impl Query {
         self.items.iter().any(|item| item.matches(event))
     }
 
-    /// Returns a hash that does not depend on the order of items, kinds and tags. It is stored, so it must not change.
+    pub(super) fn has_kinds(&self) -> bool {
+        self.items.iter().any(|item| !item.kinds.is_empty())
+    }
+
+    pub(super) fn without_kinds(&self) -> Query {
+        Query { items: self.items.iter().map(|item| Item { kinds: Vec::new(), ..item.clone() }).collect() }
+    }
+
+    /// Returns the query with another name for a kind.
+    pub(super) fn renamed(&self, kind: &str, name: &str) -> Query {
+        let mut query = self.clone();
+        let kinds = query.items.iter_mut().flat_map(|item| &mut item.kinds);
+        kinds.filter(|own| *own == kind).for_each(|own| name.clone_into(own));
+        query
+    }
+
+    /// Returns a hash of [`Query::stable_text`]. It is stored, so it must not change.
     pub(super) fn stable_hash(&self) -> u64 {
+        SipHasher13::new().hash(self.stable_text().as_bytes())
+    }
+
+    /// Returns a text that does not depend on the order of items, kinds and tags. It is stored, so it must not change.
+    pub(super) fn stable_text(&self) -> String {
         let describe = |item: &Item| -> BTreeSet<String> {
             let parts = [
                 ('s', item.stream.as_slice()),
@@ -126,7 +167,7 @@ impl Query {
         };
         let items: BTreeSet<String> =
             self.items.iter().map(|item| String::from_iter(describe(item)) + ";").collect();
-        SipHasher13::new().hash(String::from_iter(items).as_bytes())
+        String::from_iter(items)
     }
 }
 

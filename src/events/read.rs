@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::ops::{Bound, Range, RangeBounds};
 
 use super::event::{KIND, TAG};
+use super::kinds::Selector;
 use super::query::Item;
 use super::{Events, Query, RecordedEvent};
 use crate::log::SearchTerm;
@@ -47,19 +48,24 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Partition::read`]. The iterator ends after an error.
     pub fn read(&self, query: &Query, positions: impl RangeBounds<Offset>) -> Result<EventIter> {
+        self.read_with(Selector::new(self, query.clone()), offset_range(&positions))
+    }
+
+    pub(super) fn read_with(&self, mut selector: Selector, positions: Range<Offset>) -> Result<EventIter> {
         let partition = &self.inner.partition;
-        let Range { start, end } = offset_range(&positions);
+        let Range { start, end } = positions;
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
+        selector.begin(self, &positions)?;
         let mut lists = Vec::new();
-        for item in &query.items {
+        for item in &selector.candidates().items {
             self.lists(item, &positions, &mut lists)?;
         }
         // One list of all events contains the others.
         if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::FullScan(_))) {
             lists = vec![lists.swap_remove(all)];
         }
-        Ok(EventIter { query: query.clone(), lists, failed: false })
+        Ok(EventIter { selector, lists, failed: false })
     }
 
     fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
@@ -81,7 +87,9 @@ impl Events {
     fn searches(&self, item: &Item) -> Vec<Vec<SearchTerm>> {
         let header =
             |name: &str, value: &String| SearchTerm::Header(name.to_owned(), value.as_bytes().to_vec());
-        let stream = item.stream.iter().map(|stream| vec![SearchTerm::Key(stream.as_bytes().to_vec())]);
+        // An event without a stream can have any subject as its key.
+        let stream = item.stream.iter().filter(|stream| !stream.is_empty());
+        let stream = stream.map(|stream| vec![SearchTerm::Key(stream.as_bytes().to_vec())]);
         let tags = item.tags.iter().map(|tag| vec![header(TAG, tag)]);
         let has_kinds = self.inner.kinds_are_indexed && !item.kinds.is_empty();
         let kinds = has_kinds.then(|| item.kinds.iter().map(|kind| header(KIND, kind)).collect());
@@ -197,7 +205,7 @@ impl Events {
 /// An iterator over events, returned by [`Events::read`] and [`Events::read_stream`].
 #[derive(Debug)]
 pub struct EventIter {
-    query: Query,
+    selector: Selector,
     lists: Vec<List>,
     failed: bool,
 }
@@ -271,7 +279,7 @@ impl EventIter {
             for slot in self.lists.iter_mut().map(|list| list.slot(end)) {
                 found = slot.take_if(|event| event.position() == next).or(found);
             }
-            if let Some(event) = found.filter(|event| self.query.matches(event)) {
+            if let Some(event) = found.and_then(|event| event.chosen(&self.selector)) {
                 return Ok(Some(event));
             }
         }

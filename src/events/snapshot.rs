@@ -5,13 +5,17 @@
 //! | not encrypted | `<event store>.snapshots` | the stream, a zero byte, and the name of the snapshots |
 //! | encrypted | `<event store>.snapshots.<name>` | the stream, so that its snapshots are forgotten with it |
 //!
+//! The snapshot of a query has a zero byte and the text of the query in place of a stream. It can include the events of
+//! any stream, so each erasure removes it, and an encrypted event store has none.
+//!
 //! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
 //! compared with the event store. Snapshots of earlier versions of this crate have no checksum.
 
-use super::Events;
+use super::{Events, Query};
 use crate::sync::Arc;
 use crate::{
-    Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig, header,
+    Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic,
+    TopicConfig, header,
 };
 
 const VERSION: &str = "version";
@@ -88,12 +92,25 @@ impl Snapshots {
     /// Returns the last snapshot of a key. Returns `None` if there is none that can be read, or if the event store has
     /// lost events that it had when the snapshot was saved. Read the events instead then.
     pub fn load(&self, key: &str) -> Option<Snapshot> {
-        let found = self.partition.last_of(&self.key(key)).ok()??;
-        let record = found.record();
+        self.decode(&self.partition.last_of(&self.key(key)).ok()??.record(), &|_, _| true)
+    }
+
+    /// Returns the last snapshot of a key whose version and `next` fit. Earlier ones exist until a compaction.
+    pub(super) fn load_earlier(&self, key: &str, fits: impl Fn(u64, Offset) -> bool) -> Option<Snapshot> {
+        let all = self.partition.of_key(&self.key(key), ..).ok()?;
+        all.rev().map_while(Result::ok).find_map(|found| self.decode(&found.record(), &fits))
+    }
+
+    /// Returns the key for the snapshots of a query, if it can have some.
+    pub(super) fn key_of(&self, query: &Query) -> Option<String> {
+        (!self.events.is_encrypted()).then(|| format!("\0{}", query.stable_text()))
+    }
+
+    fn decode(&self, record: &RecordRef<'_>, fits: &dyn Fn(u64, Offset) -> bool) -> Option<Snapshot> {
         let number =
             |name: &str| std::str::from_utf8(record.headers().get(name)?).ok()?.parse::<Offset>().ok();
         let version = std::str::from_utf8(record.headers().get(VERSION)?).ok()?.parse().ok()?;
-        let next = number(NEXT).filter(|next| *next >= 0)?;
+        let next = number(NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
         if record.headers().get(SUM).is_some() && number(SUM)? != i64::from(self.sum_before(next).ok()??) {
             return None;
         }
@@ -137,12 +154,12 @@ impl Snapshots {
     }
 }
 
-/// Erases all snapshots of these streams.
+/// Erases all snapshots of these streams, and those of queries.
 pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
     let all = format!("{}.snapshots", events.name());
     let is_erased = |key: &[u8]| {
         let mut behind = streams.iter().filter_map(|stream| key.strip_prefix(stream.as_bytes()));
-        behind.any(|behind| behind.first().is_none_or(|byte| *byte == 0))
+        key.first() == Some(&0) || behind.any(|behind| behind.first().is_none_or(|byte| *byte == 0))
     };
     for topic in events.inner.store.topics() {
         let has_snapshots =

@@ -53,7 +53,7 @@ impl Events {
         for records in keys_only.scan(from) {
             for record in &records? {
                 let name = record.key().and_then(|key| std::str::from_utf8(key).ok());
-                if let Some(name) = name.filter(|name| !new.contains(*name)) {
+                if let Some(name) = name.filter(|name| !name.is_empty() && !new.contains(*name)) {
                     new.insert(name.into());
                 }
             }

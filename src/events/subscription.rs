@@ -5,14 +5,17 @@
 //!   they are reported by [`Progress`].
 //! - No event is left out: the consumer reads the log in order, up to the high watermark.
 //! - Nothing is committed before the subscription has read its position from the group.
+//! - While the outcome of a transaction is not known, no event is returned and no position is stored.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
-use std::task::{Context, Poll};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use super::append::first_after;
+use super::kinds::Selector;
 use super::read::shared;
 use super::{Bookmark, Events, Query, RecordedEvent};
 use crate::group::OFFSETS_TOPIC;
@@ -28,14 +31,18 @@ const POLL: Duration = Duration::from_secs(1);
 /// How often the position is stored while the events of one poll are handled.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// After so many events in a row, an awaited subscription lets the other tasks of its thread run.
+const EVENTS_PER_TURN: u32 = 32;
+
 /// Follows the events that a query means: first those that exist, then new ones as they are committed. Created by
 /// [`Events::subscribe`] and [`Events::follow`].
 ///
-/// As an iterator it waits for events. It ends when its [`Waker`] is used or the store is closed. Asking for the next
-/// event says that the previous one is handled. Async code uses [`Subscription::into_async`].
+/// As an iterator it waits for events. It ends when its [`Waker`] is used, also if more events are waiting, or when the
+/// store is closed. Asking for the next event says that the previous one is handled. Async code uses
+/// [`Subscription::into_async`].
 pub struct Subscription {
     events: Events,
-    query: Query,
+    selector: Selector,
     progress: ProgressGuard,
     consumer: Consumer,
     /// Whether a group keeps the position.
@@ -171,7 +178,7 @@ impl Subscription {
     fn new(events: &Events, query: Query, consumer: Consumer, is_named: bool) -> Subscription {
         Subscription {
             events: events.clone(),
-            query,
+            selector: Selector::new(events, query),
             consumer,
             is_named,
             ready: VecDeque::new(),
@@ -194,6 +201,9 @@ impl Subscription {
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
         let deadline = Instant::now().checked_add(timeout);
         self.begin_next()?;
+        if self.is_woken() {
+            return Ok(None);
+        }
         // The first poll does not wait, so that the progress is right while the others do.
         let mut wait = Duration::ZERO;
         while self.ready.is_empty() {
@@ -202,7 +212,7 @@ impl Subscription {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
                 records => records?,
             };
-            self.take_in(&records);
+            self.take_in(&records)?;
             wait = deadline.map_or(POLL, |end| end.saturating_duration_since(Instant::now())).min(POLL);
             if records.is_empty() && wait.is_zero() {
                 return Ok(None);
@@ -244,23 +254,65 @@ impl Subscription {
         timeout: Duration,
         handler: impl FnOnce(&RecordedEvent, &Transaction) -> Result<(), E>,
     ) -> Result<bool, E> {
-        if !self.is_named {
-            return Err(Error::from(ErrorKind::NoGroup).into());
-        }
-        let Some(event) = self.next_within(timeout)? else { return Ok(false) };
-        // The event counts as not returned until its transaction is committed.
-        self.ready.push_front(event.clone());
-        let txn = self.begin_transaction()?;
-        handler(&event, &txn)?;
-        let (member, next) = (self.consumer.group_metadata()?, event.position() + 1);
+        let handled = self.next_batch_transactional(1, timeout, |events, txn| handler(&events[0], txn));
+        handled.map(|count| count > 0)
+    }
+
+    /// Like [`Subscription::next_transactional`], with up to `max` events in one transaction. This is the fast way
+    /// through a backlog, because each transaction waits for syncs. It waits only for the first event.
+    ///
+    /// Returns the number of events. It is 0 if there was none in time, or if the [`Waker`] was used.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::next_transactional`]. After an error of `handler`, none of the events is
+    /// handled.
+    pub fn next_batch_transactional<E: From<Error>>(
+        &mut self,
+        max: usize,
+        timeout: Duration,
+        handler: impl FnOnce(&[RecordedEvent], &Transaction) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        self.check_named()?;
+        let Some(first) = self.next_within(timeout)? else { return Ok(0) };
+        let (txn, count) = self.fill_transaction(first, max, handler)?;
+        txn.commit()?;
+        self.end_transaction(count);
+        Ok(count)
+    }
+
+    fn check_named(&self) -> Result<()> {
+        if self.is_named { Ok(()) } else { Err(ErrorKind::NoGroup.into()) }
+    }
+
+    /// Returns a transaction with the results of the next events and the position after them, and their number.
+    fn fill_transaction<E: From<Error>>(
+        &mut self,
+        first: RecordedEvent,
+        max: usize,
+        handler: impl FnOnce(&[RecordedEvent], &Transaction) -> Result<(), E>,
+    ) -> Result<(Transaction, usize), E> {
+        // The events count as not returned until their transaction is committed.
+        self.ready.push_front(first);
+        let (txn, count) = (self.begin_transaction()?, self.ready.len().min(max.max(1)));
+        handler(&self.ready.make_contiguous()[..count], &txn)?;
+        let (member, next) = (self.consumer.group_metadata()?, self.ready[count - 1].position() + 1);
         (self.must_seek, self.handled) = (true, None);
         txn.commit_offsets_of(&member, [(self.events.name(), 0, next)])?;
-        txn.commit()?;
+        Ok((txn, count))
+    }
+
+    /// The transaction for this number of events is committed.
+    fn end_transaction(&mut self, count: usize) {
+        let next = self.ready.drain(..count).next_back().map(|last| last.position() + 1);
         self.must_seek = false;
-        self.ready.pop_front();
         self.mark_handled();
-        (self.committed, self.committed_at) = (Some(next), self.events.now());
-        Ok(true)
+        (self.committed, self.committed_at) = (next, self.events.now());
+    }
+
+    /// Returns `true` once after the waker was used, if events are left from a poll. Otherwise the next poll notices
+    /// it.
+    fn is_woken(&self) -> bool {
+        !self.ready.is_empty() && self.consumer.take_wake()
     }
 
     fn begin_transaction(&mut self) -> Result<Transaction> {
@@ -273,7 +325,7 @@ impl Subscription {
 
     /// Returns the subscription in the form that async code awaits.
     pub fn into_async(self) -> AsyncSubscription {
-        AsyncSubscription(self)
+        AsyncSubscription { inner: self, in_a_row: 0, committing: None }
     }
 
     /// Marks the previous event as handled, and stores the position if that is due.
@@ -289,23 +341,35 @@ impl Subscription {
     }
 
     /// Keeps the events of a poll that the query means.
-    fn take_in(&mut self, records: &Records) {
-        self.read_to = self.consumer.position(self.events.name(), 0).ok();
+    fn take_in(&mut self, records: &Records) -> Result<()> {
+        let read_to = self.consumer.position(self.events.name(), 0).ok();
+        if let Some(first) = records.iter().next().map(|first| first.offset())
+            && let Err(error) = self.selector.begin(&self.events, &(first..read_to.unwrap_or(first)))
+        {
+            // The next call must not continue after these records.
+            self.consumer.seek(self.events.name(), 0, first)?;
+            return Err(error);
+        }
+        self.read_to = read_to;
         let events = shared(records).filter_map(RecordedEvent::new);
-        self.ready.extend(events.filter(|event| self.query.matches(event)));
+        self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
         self.mark_handled();
+        Ok(())
     }
 
     /// Returns the next event, or wakes the task when there may be one.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Result<Option<RecordedEvent>> {
         self.begin_next()?;
+        if self.is_woken() {
+            return Err(ErrorKind::Woken.into());
+        }
         if self.ready.is_empty() {
             self.store_position()?;
             let records = match self.consumer.poll_ready(cx) {
                 Poll::Ready(records) => records?,
                 Poll::Pending => Records::default(),
             };
-            self.take_in(&records);
+            self.take_in(&records)?;
             if self.ready.is_empty() && records.is_empty() {
                 self.store_position()?;
             } else if self.ready.is_empty() {
@@ -387,12 +451,16 @@ impl Drop for Subscription {
 
 impl fmt::Debug for Subscription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Subscription").field("query", &self.query).field("handled", &self.handled).finish()
+        f.debug_struct("Subscription")
+            .field("query", self.selector.query())
+            .field("handled", &self.handled)
+            .finish()
     }
 }
 
-/// A [`Subscription`] for a task of any async runtime, created by [`Subscription::into_async`]. It needs no thread.
-/// With the feature `futures` it is a `futures_core::Stream`.
+/// A [`Subscription`] for a task of any async runtime, created by [`Subscription::into_async`]. It needs no thread,
+/// and lets other tasks run while it works through a backlog. With the feature `futures` it is a
+/// `futures_core::Stream`.
 ///
 /// ```
 /// use logstead::events::{Events, Query};
@@ -405,8 +473,22 @@ impl fmt::Debug for Subscription {
 ///     Ok(())
 /// }
 /// ```
-#[derive(Debug)]
-pub struct AsyncSubscription(Subscription);
+pub struct AsyncSubscription {
+    inner: Subscription,
+    /// How many events were returned since the task last had to wait.
+    in_a_row: u32,
+    /// The commit of a transaction, and the number of its events. It continues when a future is dropped, so the next
+    /// call has to wait for it.
+    committing: Option<(Commit, usize)>,
+}
+
+type Commit = Pin<Box<dyn Future<Output = Result<()>> + Send>>;
+
+impl fmt::Debug for AsyncSubscription {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("AsyncSubscription").field(&self.inner).finish()
+    }
+}
 
 impl AsyncSubscription {
     /// Waits for the next event, and marks the previous one as handled. Returns `None` if the [`Waker`] was used or the
@@ -419,11 +501,64 @@ impl AsyncSubscription {
     }
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<RecordedEvent>>> {
-        match self.0.poll_event(cx) {
-            Ok(None) => Poll::Pending,
-            Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => Poll::Ready(None),
-            next => Poll::Ready(next.transpose()),
+        let committed = ready!(self.poll_commit(cx));
+        if self.in_a_row == EVENTS_PER_TURN && committed.is_ok() {
+            self.in_a_row = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
         }
+        match committed.and_then(|()| self.inner.poll_event(cx)) {
+            Ok(None) => {
+                self.in_a_row = 0;
+                Poll::Pending
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::Woken | ErrorKind::Closed) => Poll::Ready(None),
+            next => {
+                self.in_a_row = (self.in_a_row + 1).min(EVENTS_PER_TURN);
+                Poll::Ready(next.transpose())
+            }
+        }
+    }
+
+    /// Completes the commit of a transaction, if one has begun.
+    fn poll_commit(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        let Some((commit, count)) = &mut self.committing else { return Poll::Ready(Ok(())) };
+        let (committed, count) = (ready!(commit.as_mut().poll(cx)), *count);
+        self.committing = None;
+        Poll::Ready(committed.map(|()| self.inner.end_transaction(count)))
+    }
+
+    /// Waits for the next event, and handles it like [`Subscription::next_transactional`]. Returns `false` if the
+    /// [`Waker`] was used or the store is closed.
+    ///
+    /// If the future is dropped after `handler` has returned, the commit continues, and the next call waits for it.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::next_transactional`].
+    pub async fn next_transactional<E: From<Error>>(
+        &mut self,
+        handler: impl FnOnce(&RecordedEvent, &Transaction) -> Result<(), E>,
+    ) -> Result<bool, E> {
+        let handled = self.next_batch_transactional(1, |events, txn| handler(&events[0], txn)).await;
+        handled.map(|count| count > 0)
+    }
+
+    /// Like [`AsyncSubscription::next_transactional`], with up to `max` events in one transaction. Returns their
+    /// number.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Subscription::next_batch_transactional`].
+    pub async fn next_batch_transactional<E: From<Error>>(
+        &mut self,
+        max: usize,
+        handler: impl FnOnce(&[RecordedEvent], &Transaction) -> Result<(), E>,
+    ) -> Result<usize, E> {
+        self.inner.check_named()?;
+        let Some(first) = self.next().await.transpose()? else { return Ok(0) };
+        let (txn, count) = self.inner.fill_transaction(first, max, handler)?;
+        self.committing = Some((Box::pin(txn.commit_async()), count));
+        poll_fn(|cx| self.poll_commit(cx)).await?;
+        Ok(count)
     }
 
     /// Stores the position like [`Subscription::commit`]. If the future is dropped after its first poll, the position
@@ -432,7 +567,8 @@ impl AsyncSubscription {
     /// # Errors
     /// Returns the errors of [`Subscription::commit`].
     pub async fn commit(&mut self) -> Result<()> {
-        let subscription = &mut self.0;
+        poll_fn(|cx| self.poll_commit(cx)).await?;
+        let subscription = &mut self.inner;
         subscription.mark_handled();
         let Some(handled) = subscription.handled.filter(|_| subscription.is_named) else { return Ok(()) };
         subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
@@ -446,20 +582,23 @@ impl AsyncSubscription {
 
     /// Returns a handle that tells other threads which events were handled.
     pub fn progress(&self) -> Progress {
-        self.0.progress()
+        self.inner.progress()
     }
 
     /// Returns a handle with which another task or thread ends the current wait, or the next one.
     pub fn waker(&self) -> Waker {
-        self.0.waker()
+        self.inner.waker()
     }
 }
 
+/// Each poll marks the event before it as handled. Combinators such as `for_each_concurrent`, `buffered` and
+/// `ready_chunks` poll while they still work on earlier events, which a subscription with a name then does not return
+/// again after a crash. With them, use [`Events::follow_from`] and store the position yourself.
 #[cfg(feature = "futures")]
 impl futures_core::Stream for AsyncSubscription {
     type Item = Result<RecordedEvent>;
 
-    fn poll_next(self: std::pin::Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.get_mut().poll_event(cx)
     }
 }

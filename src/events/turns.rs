@@ -1,7 +1,7 @@
 //! Lets commands that read the same events take turns, in the order of their arrival, so that each is decided once.
 //!
 //! A turn only saves work: each append still has its condition. So a thread can take the turn from a command that has
-//! had it for too long. That command may be waiting for this very thread, as a task on it or as its caller.
+//! had it for too long. That command may be waiting for this very thread, as a task on it.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ const TURN_MAX: Duration = Duration::from_secs(1);
 type Ticket = Arc<Oneshot<()>>;
 
 #[derive(Debug, Default)]
-pub(super) struct Turns(Mutex<HashMap<Query, Queue>>);
+pub(super) struct Turns(Mutex<HashMap<Arc<Query>, Queue>>);
 
 #[derive(Debug)]
 struct Queue {
@@ -29,12 +29,12 @@ struct Queue {
 /// The place of a command in its queue. Dropping it gives up the place or the turn.
 pub(super) struct Turn<'t> {
     turns: &'t Turns,
-    query: &'t Query,
+    query: Arc<Query>,
     ticket: Ticket,
 }
 
 impl Turns {
-    pub(super) async fn take<'t>(&'t self, query: &'t Query, wait: Wait) -> Turn<'t> {
+    pub(super) async fn take(&self, query: Arc<Query>, wait: Wait) -> Turn<'_> {
         let turn = Turn { turns: self, query, ticket: Ticket::default() };
         match wait {
             _ if turn.join() => {}
@@ -51,12 +51,12 @@ impl Turn<'_> {
     /// Returns `true` if no other command has the turn.
     fn join(&self) -> bool {
         let (mut queues, ticket) = (self.turns.0.lock(), Arc::clone(&self.ticket));
-        if let Some(queue) = queues.get_mut(self.query) {
+        if let Some(queue) = queues.get_mut(&self.query) {
             queue.waiting.push_back(ticket);
             return false;
         }
         queues.insert(
-            self.query.clone(),
+            Arc::clone(&self.query),
             Queue { holder: ticket, since: Instant::now(), waiting: VecDeque::new() },
         );
         true
@@ -65,7 +65,7 @@ impl Turn<'_> {
     /// Takes the turn if its holder has had it for too long.
     fn take_over(&self) -> bool {
         let mut queues = self.turns.0.lock();
-        let Some(queue) = queues.get_mut(self.query) else { return true };
+        let Some(queue) = queues.get_mut(&self.query) else { return true };
         let is_overdue = queue.since.elapsed() >= TURN_MAX;
         if is_overdue {
             queue.waiting.retain(|other| !Arc::ptr_eq(other, &self.ticket));
@@ -78,11 +78,11 @@ impl Turn<'_> {
 impl Drop for Turn<'_> {
     fn drop(&mut self) {
         let mut queues = self.turns.0.lock();
-        let Some(queue) = queues.get_mut(self.query) else { return };
+        let Some(queue) = queues.get_mut(&self.query) else { return };
         if !Arc::ptr_eq(&queue.holder, &self.ticket) {
             return queue.waiting.retain(|other| !Arc::ptr_eq(other, &self.ticket));
         }
-        let Some(next) = queue.waiting.pop_front() else { return drop(queues.remove(self.query)) };
+        let Some(next) = queue.waiting.pop_front() else { return drop(queues.remove(&self.query)) };
         (queue.holder, queue.since) = (Arc::clone(&next), Instant::now());
         drop(queues);
         next.set(());

@@ -2,21 +2,26 @@
 
 use std::any::type_name;
 use std::error::Error as StdError;
+use std::panic::catch_unwind;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::serde_form::Form;
-use super::{Aggregate, Event, RecordedEvent};
+use super::kinds::{Changes, Convert};
+use super::serde_form::{Form, name_of};
+use super::{Aggregate, Event, Events, RecordedEvent};
 use crate::Result;
-use crate::codec::{Codec, CodecError, Json};
+use crate::codec::{Codec, CodecError, Json, json};
 
 /// A type whose values are events. It needs the feature `serde`.
 ///
 /// For an enum, the kind of an event is the name of its variant, which `#[serde(rename)]` can change. The data is the
-/// content of the variant as JSON, or the whole value if the enum has `#[serde(tag)]`. Other types, including enums
-/// with `#[serde(untagged)]`, are stored whole, with the name of the type as their kind.
+/// content of the variant as JSON, or the whole value if the enum has `#[serde(tag)]`. Other types, and variants with
+/// `#[serde(untagged)]`, are stored whole, with the name of the type as their kind. A struct is decoded only from
+/// events of its kind.
+///
+/// [`guide::changing_events`](crate::guide::changing_events) shows how a type can change after events were stored.
 ///
 /// ```
 /// use logstead::events::{Event, EventType, Events};
@@ -44,15 +49,36 @@ use crate::codec::{Codec, CodecError, Json};
 /// # Ok::<(), logstead::Error>(())
 /// ```
 pub trait EventType: Serialize + DeserializeOwned {
+    /// Kinds that earlier versions of the program have stored, each with the kind that has replaced it. Such events are
+    /// decoded with the new kind, queries for it find them, and the ids of their requests still count.
+    const RENAMED: &'static [(&'static str, &'static str)] = &[];
+
     /// Returns the tags of this event. By default it has none.
     fn tags(&self) -> Vec<String> {
         Vec::new()
     }
 
     /// Converts an event that an earlier version of the program has stored into the current form. It is called for each
-    /// event before it is decoded. The stored event does not change.
+    /// event before it is decoded, with the stored kind. The stored event does not change.
+    ///
+    /// It can change the kind. So queries by kind call it too, for events of any type, and once with an empty kind.
     fn upgrade(kind: &mut String, data: &mut Value) {
-        let _ = (kind, data);
+        // This answer shows that the type has no function of its own.
+        if kind.is_empty() {
+            *data = type_name::<Self>().into();
+        }
+    }
+
+    /// Returns the events that take the place of a stored one: several, or none to skip it. With `None` the event is
+    /// decoded as usual. Queries by kind call this like [`EventType::upgrade`].
+    ///
+    /// # Errors
+    /// Return an error if the data cannot be read. The caller gets
+    /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
+    fn split(kind: &str, data: &[u8]) -> Result<Option<Vec<Self>>, CodecError> {
+        let _ = data;
+        // This answer shows that the type has no function of its own.
+        if kind.is_empty() { Err(type_name::<Self>().into()) } else { Ok(None) }
     }
 }
 
@@ -78,21 +104,49 @@ impl<A: TypedAggregate> Aggregate for A {
     }
 
     fn decode(event: &RecordedEvent) -> Result<Self::Event, Box<dyn StdError + Send + Sync>> {
-        decode(event)
+        decode_one(event)
+    }
+
+    fn decode_into(
+        event: &RecordedEvent,
+        events: &mut Vec<Self::Event>,
+    ) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        match Self::Event::split(event.kind(), event.data())? {
+            Some(parts) => events.extend(parts),
+            None => events.push(decode(event)?),
+        }
+        Ok(())
+    }
+
+    fn encode_and_decode(event: &Self::Event) -> (Event, Option<Self::Event>) {
+        encode_and_decode(event)
+    }
+
+    fn changes() -> Changes {
+        changes::<Self::Event>()
+    }
+}
+
+impl Events {
+    /// Tells the store about a type of its events. From now on, queries by kind also mean the events that this type
+    /// reads as one of their kinds, in all handles of the event store that exist together with this one.
+    ///
+    /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
+    /// open a view. A reader that has left out such events gets an error when the type becomes known, at the latest
+    /// from [`RecordedEvent::decode`].
+    #[must_use]
+    pub fn with_type<T: EventType>(self) -> Events {
+        self.inner.types.add(changes::<T>());
+        self
     }
 }
 
 impl Event {
-    /// Creates an event from a value, with its tags. If the value cannot be encoded, or could not be decoded again, the
-    /// append returns [`ErrorKind::UnencodableEvent`](crate::ErrorKind::UnencodableEvent). An example is a float that
-    /// is NaN.
+    /// Creates an event from a value, with its tags. If the value cannot be encoded, or would not be read back the
+    /// same, the append returns [`ErrorKind::UnencodableEvent`](crate::ErrorKind::UnencodableEvent). [`Json`] has
+    /// examples.
     pub fn encode<T: EventType>(value: &T) -> Event {
-        match encode(value) {
-            Ok(event) => Event { tags: value.tags(), ..event },
-            Err(why) => {
-                Event { unencodable: Some((type_name::<T>(), why.to_string())), ..Event::new("", "") }
-            }
-        }
+        encode_and_decode(value).0
     }
 }
 
@@ -100,34 +154,153 @@ impl RecordedEvent {
     /// Returns the event as a value, after [`EventType::upgrade`].
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if it is no value of this type.
+    /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if it is no value of this type, or if
+    /// [`EventType::split`] makes several or none of it. For
+    /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) see [`Events::with_type`].
     pub fn decode<T: EventType>(&self) -> Result<T> {
-        decode(self).map_err(|why| self.undecodable(&why))
+        self.check_query::<T>()?;
+        decode_one(self).map_err(|why| self.undecodable(&why))
+    }
+
+    /// Returns the values that the event stands for. That is one, unless [`EventType::split`] returns others.
+    ///
+    /// # Errors
+    /// Returns the errors of [`RecordedEvent::decode`], except for the number of values.
+    pub fn decode_all<T: EventType>(&self) -> Result<Vec<T>> {
+        self.check_query::<T>()?;
+        let parts = T::split(self.kind(), self.data());
+        let all = parts.and_then(|parts| parts.map_or_else(|| Ok(vec![decode(self)?]), Ok));
+        all.map_err(|why| self.undecodable(&why))
+    }
+
+    fn check_query<T: EventType>(&self) -> Result<()> {
+        self.chosen_by.as_ref().map_or(Ok(()), |filter| filter.check_type(changes::<T>()))
     }
 }
 
-fn encode<T: EventType>(value: &T) -> Result<Event, CodecError> {
-    let json = serde_json::to_value(value)?;
-    // An event that cannot be decoded would make its stream unreadable for ever.
-    T::deserialize(&json).map_err(|why| format!("its JSON could not be read again ({why})"))?;
-    let variant = match (Form::of::<T>(), json) {
-        (Form::Enum(_), Value::String(kind)) => return Ok(Event::new(kind, "")),
-        (Form::Enum(_), Value::Object(variant)) => variant.into_iter().next(),
-        (Form::Enum(_), _) => None,
-        (Form::Tagged(tag), json) => json[tag].as_str().map(str::to_owned).map(|kind| (kind, json)),
-        (Form::Other, json) => {
-            let path = type_name::<T>().split('<').next().unwrap_or_default();
-            Some((path.rsplit("::").next().unwrap_or(path).to_owned(), json))
-        }
-    };
-    let (kind, data) = variant.ok_or("its JSON does not name a variant")?;
-    Ok(Event::new(kind, Json.to_vec(&data)?))
+/// Returns the event, and the value that it is going to be read as, unless that is not one value.
+fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
+    encode(value).unwrap_or_else(|why| {
+        (Event { unencodable: Some((type_name::<T>(), why.to_string())), ..Event::new("", "") }, None)
+    })
 }
 
+fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
+    let form = Form::of::<T>();
+    let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
+    let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
+    // Except for its depth, the text of a `Value` is always parsed to the same `Value`.
+    json::check_levels(&bytes)?;
+    let read = match T::split(&kind, &bytes).map_err(json::unreadable)? {
+        Some(_) => None,
+        None => Some(decode_json(&form, &kind, data.unwrap_or_default()).map_err(json::unreadable)?),
+    };
+    let compare = |read: &T| {
+        json::compare(value, read)?;
+        if form.is_untagged { json::compare_variants(value, read) } else { Ok(()) }
+    };
+    if read.as_ref().is_none_or(|read| compare(read).is_err()) {
+        // What `upgrade` and `split` change is the program's choice. Only JSON must not change anything.
+        compare(&form.value(&kind, parse(&bytes)?).map_err(json::unreadable)?)?;
+    }
+    Ok((Event { tags: value.tags(), ..Event::new(kind, bytes) }, read))
+}
+
+fn parse(data: &[u8]) -> Result<Value, CodecError> {
+    if data.is_empty() { Ok(Value::Null) } else { Json.decode(data) }
+}
+
+fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
+    match T::split(event.kind(), event.data())?.map(<[T; 1]>::try_from) {
+        None => decode(event),
+        Some(Ok([one])) => Ok(one),
+        Some(Err(parts)) => Err(format!(
+            "it is split into {} events, which only RecordedEvent::decode_all returns",
+            parts.len()
+        )
+        .into()),
+    }
+}
+
+/// Decodes an event that is not split.
 fn decode<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
-    let mut kind = event.kind().to_owned();
-    let mut data: Value = if event.data().is_empty() { Value::Null } else { Json.decode(event.data())? };
-    T::upgrade(&mut kind, &mut data);
-    let is_enum = matches!(Form::of::<T>(), Form::Enum(_));
-    Ok(T::deserialize(if is_enum { Value::Object(Map::from_iter([(kind, data)])) } else { data })?)
+    decode_json(&Form::of::<T>(), event.kind(), parse(event.data())?)
+}
+
+fn decode_json<T: EventType>(form: &Form, stored: &str, mut data: Value) -> Result<T, CodecError> {
+    let kind = upgrade::<T>(form, stored, &mut data);
+    form.value(&kind, data)
+}
+
+/// Converts the data of an event to the current form, and returns the current kind.
+fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String {
+    let tag_in = |data: &Value| Some(data.get(form.tag()?)?.as_str()?.to_owned());
+    let (mut kind, tag_before) = (stored.to_owned(), tag_in(data));
+    // No event has an empty kind, unless another program has written it.
+    if !kind.is_empty() {
+        T::upgrade(&mut kind, data);
+    }
+    // The kind of a tagged enum is in its data too, and `upgrade` can change either.
+    if let Some(tag) = tag_in(data).filter(|tag| kind == stored || Some(tag) != tag_before.as_ref()) {
+        kind = tag;
+    }
+    for _ in T::RENAMED {
+        if let Some((_, later)) = T::RENAMED.iter().find(|(earlier, _)| *earlier == kind) {
+            kind = (*later).to_owned();
+        }
+    }
+    // An untagged variant has the name of the type as its kind, and no tag.
+    if let Some(tag) = form.tag().filter(|_| !form.is_untagged || kind != name_of::<T>())
+        && (data.is_object() || data.is_null())
+        && data[tag] != kind
+    {
+        data[tag] = kind.as_str().into();
+    }
+    kind
+}
+
+fn changes<T: EventType>() -> Changes {
+    Changes { renamed: T::RENAMED, converter: converter::<T> }
+}
+
+/// Returns `None` if each event of the type is read as its stored kind, or as [`EventType::RENAMED`] says.
+fn converter<T: EventType>() -> Option<Convert> {
+    let has_no_functions = || {
+        let (mut kind, mut data) = (String::new(), Value::Object(Map::new()));
+        T::upgrade(&mut kind, &mut data);
+        data == type_name::<T>() && T::split("", b"{}").is_err_and(|why| why.to_string() == type_name::<T>())
+    };
+    let form = Form::of::<T>();
+    let converts =
+        form.has_aliases || form.is_partly_untagged() || !catch_unwind(has_no_functions).unwrap_or(false);
+    converts.then_some(later_kinds::<T>)
+}
+
+/// Returns the other kinds that the type reads an event as. An event that it fails for belongs to another type.
+fn later_kinds<T: EventType>(stored: &str, data: &[u8]) -> Vec<String> {
+    let find = || -> Result<Vec<String>, CodecError> {
+        let form = Form::of::<T>();
+        let kind_of = |value: &T| Ok(form.divide::<T>(serde_json::to_value(value)?)?.0);
+        if let Some(parts) = T::split(stored, data)? {
+            return parts.iter().map(kind_of).collect();
+        }
+        let mut data = parse(data)?;
+        // The event of another type can have a field with the name of the tag.
+        let unchanged = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
+        let kind = upgrade::<T>(&form, stored, &mut data);
+        let mut kinds = Vec::from_iter((Some(&kind) != unchanged.as_ref()).then(|| kind.clone()));
+        if form.is_partly_untagged() {
+            // Such a type had one kind for all its events, with the whole value as their data.
+            match stored == name_of::<T>() {
+                true => kinds.extend(form.variant_in(&data).map(str::to_owned)),
+                false => kinds.extend(form.has_variant(&kind).then(|| name_of::<T>().to_owned())),
+            }
+        } else if form.has_aliases {
+            kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());
+        }
+        Ok(kinds)
+    };
+    let mut kinds = catch_unwind(find).ok().and_then(Result::ok).unwrap_or_default();
+    kinds.retain(|kind| kind != stored);
+    kinds
 }

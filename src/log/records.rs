@@ -535,6 +535,16 @@ impl SharedRecord {
     }
 }
 
+#[cfg(feature = "events")]
+impl SharedRecord {
+    /// Returns the first record of a batch that is not compressed, as it would be read from this log.
+    pub(crate) fn unstored(log: &super::Log, batch: &crate::record::Sealed) -> SharedRecord {
+        let (header, records) = (*batch.header(), &batch.bytes()[crate::limits::BATCH_HEADER_BYTES..]);
+        let (section, start) = (Region::heap(records.to_vec()), RecordStart::default());
+        SharedRecord::first_of(Part::new(&log.source, (0, header), section, header.base_offset, start))
+    }
+}
+
 impl fmt::Debug for SharedRecord {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.record().fmt(f)

@@ -15,3 +15,4 @@ mod events;
 mod figures;
 mod stream;
 mod typed;
+mod values;

@@ -1,13 +1,15 @@
 //! Commands that are executed, awaited or dropped, and a power cut at any disk operation. Afterwards the clients repeat
-//! all requests: each one has happened once, and those that were acknowledged have the same outcome as before.
+//! all requests: each one has happened once, and those that were acknowledged have the same outcome as before. The same
+//! for commands across streams, and for an erasure by tag.
 
 use std::ops::Range;
 
-use logstead::events::{Aggregates, Command, EventType, Events, Query, TypedAggregate};
+use logstead::codec::Json;
+use logstead::events::{Aggregates, Command, EventType, Events, OtherStreams, Query, TypedAggregate};
 use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
-use crate::common::{Random, cases, crash_disk, in_parallel, manual, seed, telling};
+use crate::common::{Random, cases, crash_disk, in_parallel, manual, sample, seed, telling};
 use crate::tasks::poll;
 
 #[derive(Serialize, Deserialize)]
@@ -18,7 +20,7 @@ enum Step {
 
 impl EventType for Step {}
 
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Steps(u64);
 
 impl TypedAggregate for Steps {
@@ -102,6 +104,42 @@ fn each_request_happens_once_whichever_futures_are_dropped_and_whenever_the_powe
         for (n, disk) in points[i].states(cases(2, 10), seed).enumerate() {
             let op = points[i].op();
             telling(|| format!("LOGSTEAD_SEED={seed}, state {n} at operation {op}"), || check(&disk, op));
+        }
+    });
+}
+
+#[test]
+fn a_command_across_streams_and_an_erasure_by_tag_are_completed_by_repeating_them_after_a_power_cut() {
+    const REQUESTS: u64 = 4;
+    /// Each request counts in a stream of its own and in a shared one. The last one is erased.
+    fn work(disk: &SimDisk) {
+        let (_store, events, steps) = open(disk);
+        let steps = steps.snapshots_with("steps", 1, Json).unwrap();
+        for request in 0..REQUESTS {
+            let command = steps.command(format!("s{request}")).tag(request.to_string()).once("r");
+            let decide = |own: &Steps, others: &mut OtherStreams<'_>| {
+                let before = others.load(&steps, "shared")?.0;
+                others.append(&steps, "shared", [Step::Taken(request, before)])?;
+                Ok::<_, Error>([Step::Taken(request, own.0)])
+            };
+            assert_eq!(command.execute_across(decide).unwrap().version(), 1);
+        }
+        assert_eq!(steps.load("shared").unwrap().0, REQUESTS);
+        events.erase_tagged([(REQUESTS - 1).to_string().as_str()]).unwrap();
+        assert_eq!(events.read(&Query::all(), ..).unwrap().count() as u64, 2 * (REQUESTS - 1));
+        assert_eq!(steps.load("shared").unwrap().0, REQUESTS - 1);
+    }
+    let disk = crash_disk(seed());
+    drop(open(&disk));
+    disk.record_states(true);
+    work(&disk);
+    let points = sample(disk.crash_points(), 8);
+    in_parallel(points.len(), |i| {
+        for (n, disk) in points[i].states(cases(1, 10), seed()).enumerate() {
+            telling(
+                || format!("LOGSTEAD_SEED={}, state {n} at operation {}", seed(), points[i].op()),
+                || work(&disk),
+            );
         }
     });
 }

@@ -19,6 +19,7 @@ mod position;
 mod range;
 mod replica;
 mod rows;
+mod status;
 mod typed;
 
 use std::collections::BTreeMap;
@@ -28,6 +29,7 @@ use std::ops::RangeBounds;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::kinds::Selector;
 use super::{Events, Query, RecordedEvent};
 use crate::codec::{Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
@@ -45,6 +47,7 @@ use rows::value_of;
 pub use codecs::AsKey;
 pub use range::{PageCursor, RowIter, RowRange};
 pub use rows::Rows;
+pub use status::ViewStatus;
 pub use typed::{TypedRows, TypedView, ViewConfig};
 
 /// How many bytes of changed values are written at once, about. One event can change more.
@@ -70,7 +73,6 @@ pub struct View {
 
 struct ViewInner {
     events: Events,
-    query: Query,
     topic: Topic,
     partition: Partition,
     state: Mutex<ViewState>,
@@ -108,6 +110,7 @@ struct Unstored {
 /// The function of the user, with the state that it needs to apply events.
 struct Projector {
     apply: Box<Apply>,
+    selector: Selector,
     /// `None` if it must be read.
     cursor: Option<Cursor>,
     rows: Rows,
@@ -190,13 +193,13 @@ impl Events {
             }
         }
         let partition = topic.partition(0)?;
-        let rows = Rows::new(&partition);
-        let projector = Some(Box::new(Projector { apply, cursor: None, rows, no_space: None }));
+        let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
+        let projector = Some(Box::new(Projector { apply, selector, cursor: None, rows, no_space: None }));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
         let (moved, replica) = (Condvar::new(), parking_lot::Mutex::new(None));
-        let inner = ViewInner { events, query, topic, partition, state, moved, settings, replica };
+        let inner = ViewInner { events, topic, partition, state, moved, settings, replica };
         Ok(View { inner: Arc::new(inner) })
     }
 
@@ -446,7 +449,9 @@ impl Projector {
             view.reach(cursor.seen, None);
         }
         let mut stored_at = view.events.now();
-        for event in view.events.read(&view.query, cursor.seen..end.max(cursor.seen))? {
+        let positions = cursor.seen..end.max(cursor.seen);
+        self.selector.begin(&view.events, &positions)?;
+        for event in view.events.read_with(self.selector.clone(), positions)? {
             let event = event?;
             self.apply(view, &event)?;
             let now = view.events.now();

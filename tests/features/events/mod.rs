@@ -1,8 +1,13 @@
 //! Event stores and their views.
 
 mod awaited;
+mod changes;
 mod commands;
+mod deciding;
+mod erasing;
+mod following;
 mod load;
+mod model;
 mod ordered;
 mod panics;
 mod reading;

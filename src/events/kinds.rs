@@ -1,0 +1,275 @@
+//! Queries by kind, when the kinds of stored events are no longer those of the program.
+//!
+//! A store knows the types of events that its handles have used. A query gets the earlier names of its kinds from them.
+//! If a type converts events with code, that code is asked about each event that only its kind keeps out of the query.
+//!
+//! Invariants:
+//! - The list of known types only grows, so its length identifies it.
+//! - A reader that has left out an event which it would take with the types that are known now gets an error.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::ops::Range;
+use std::sync::OnceLock;
+
+use super::query::{EventFields, Query, WithKind};
+use super::{Events, EventsInner};
+use crate::store::Attachment;
+use crate::sync::{Arc, Mutex, Weak};
+use crate::{ErrorKind, Offset, Result};
+
+/// Earlier kinds, each with the kind that has replaced it.
+pub(super) type Renamed = &'static [(&'static str, &'static str)];
+
+/// Returns the other kinds that an event with this kind and data is read as.
+pub(super) type Convert = fn(&str, &[u8]) -> Vec<String>;
+
+/// What a type of events has changed since its first version.
+#[derive(Clone, Copy, Debug)]
+pub struct Changes {
+    pub(super) renamed: Renamed,
+    /// Returns `None` if the type has no code that can change a kind. This runs code of the user.
+    pub(super) converter: fn() -> Option<Convert>,
+}
+
+impl Changes {
+    fn is(&self, other: &Changes) -> bool {
+        std::ptr::fn_addr_eq(self.converter, other.converter) && self.renamed == other.renamed
+    }
+}
+
+#[derive(Debug)]
+struct KnownType {
+    changes: Changes,
+    convert: OnceLock<Option<Convert>>,
+    /// The stored kinds that `convert` was seen to change, each with the result.
+    seen: Mutex<BTreeSet<(String, String)>>,
+}
+
+impl KnownType {
+    fn convert(&self) -> Option<Convert> {
+        *self.convert.get_or_init(self.changes.converter)
+    }
+}
+
+/// The types of one event store, for all its handles.
+#[derive(Debug, Default)]
+pub(super) struct KnownTypes(Mutex<Types>);
+
+impl Attachment for KnownTypes {}
+
+impl KnownTypes {
+    pub(super) fn add(&self, changes: Changes) {
+        let Types(types) = &mut *self.0.lock();
+        if !types.iter().any(|known| known.changes.is(&changes)) {
+            let new = Arc::new(KnownType { changes, convert: OnceLock::new(), seen: Mutex::default() });
+            *types = Arc::new(types.iter().cloned().chain([new]).collect());
+        }
+    }
+
+    pub(super) fn now(&self) -> Types {
+        self.0.lock().clone()
+    }
+}
+
+/// The types that were known at one moment.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Types(Arc<Vec<Arc<KnownType>>>);
+
+impl Types {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether the kind of an event can depend on its data.
+    pub(super) fn converts(&self) -> bool {
+        self.0.iter().any(|known| known.convert().is_some())
+    }
+
+    /// Returns the other kinds that an event is read as. This runs code of the user.
+    pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
+        let mut all = Vec::new();
+        for known in self.0.iter() {
+            for later in known.convert().into_iter().flat_map(|convert| convert(kind, data)) {
+                known.seen.lock().insert((kind.to_owned(), later.clone()));
+                all.push(later);
+            }
+        }
+        all
+    }
+
+    /// Returns a kind and all earlier ones that were renamed to it.
+    fn names(&self, kind: &str) -> Vec<String> {
+        let (mut names, mut next) = (vec![kind.to_owned()], 0);
+        while let Some(name) = names.get(next).cloned() {
+            let renamed = self.0.iter().flat_map(|known| known.changes.renamed);
+            for (earlier, _) in renamed.filter(|(_, later)| *later == name) {
+                if !names.iter().any(|known| known == earlier) {
+                    names.push((*earlier).to_owned());
+                }
+            }
+            next += 1;
+        }
+        names
+    }
+
+    /// Returns the names that a query for this kind can have had in earlier versions of the program, and this one.
+    pub(super) fn names_in_queries(&self, kind: &str) -> BTreeSet<String> {
+        let mut names = BTreeSet::from_iter(self.names(kind));
+        for known in self.0.iter() {
+            names.extend(known.seen.lock().iter().filter(|seen| seen.1 == kind).map(|seen| seen.0.clone()));
+        }
+        names
+    }
+
+    /// Adds the earlier names of its kinds to a query.
+    pub(super) fn widen(&self, query: &mut Query) {
+        for item in &mut query.items {
+            for name in Vec::from_iter(item.kinds.iter().flat_map(|kind| self.names(kind))) {
+                if !item.kinds.contains(&name) {
+                    item.kinds.push(name);
+                }
+            }
+        }
+    }
+}
+
+/// Chooses the events that a query means.
+#[derive(Clone, Debug)]
+pub(super) enum Selector {
+    /// The query names no kinds.
+    Plain(Query),
+    ByKind(Arc<KindFilter>),
+}
+
+/// A query with kinds, and the types that were known when a reader began to use it.
+pub(super) struct KindFilter {
+    /// It includes the earlier names of its kinds.
+    query: Query,
+    /// The query without its kinds, if a type converts events.
+    candidates: Option<Query>,
+    types: Types,
+    events: Weak<EventsInner>,
+    read: Mutex<Read>,
+}
+
+#[derive(Clone)]
+struct Read {
+    /// The positions at which the reader has chosen events.
+    positions: Range<Offset>,
+    /// With this number of types, it would have chosen the same ones.
+    checked: usize,
+}
+
+// Events refer to their filter, and each change of it is a single assignment.
+impl std::panic::RefUnwindSafe for KindFilter {}
+
+impl Selector {
+    pub(super) fn new(events: &Events, mut query: Query) -> Selector {
+        if !query.has_kinds() {
+            return Selector::Plain(query);
+        }
+        let types = events.inner.types.now();
+        types.widen(&mut query);
+        let candidates = types.converts().then(|| query.without_kinds());
+        let (events, read) = (Arc::downgrade(&events.inner), Read { positions: 0..0, checked: types.len() });
+        Selector::ByKind(Arc::new(KindFilter { query, candidates, types, events, read: Mutex::new(read) }))
+    }
+
+    /// Returns the query that means the events whose stored kinds are enough to choose them.
+    pub(super) fn query(&self) -> &Query {
+        match self {
+            Selector::Plain(query) => query,
+            Selector::ByKind(filter) => &filter.query,
+        }
+    }
+
+    /// Returns a query that means at least the chosen events.
+    pub(super) fn candidates(&self) -> &Query {
+        match self {
+            Selector::Plain(query) => query,
+            Selector::ByKind(filter) => filter.candidates.as_ref().unwrap_or(&filter.query),
+        }
+    }
+
+    /// Notes that the events at these positions are chosen next. Returns an error if a type has become known for which
+    /// earlier events should have been chosen.
+    pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
+        let Selector::ByKind(filter) = self else { return Ok(()) };
+        let mut all = filter.read.lock().positions.clone();
+        if filter.types.len() != events.inner.types.now().len() {
+            let renewed = Selector::new(events, filter.query.clone());
+            filter.check(events)?;
+            *self = renewed;
+        }
+        if !positions.is_empty() {
+            let start = if all.is_empty() { positions.start } else { all.start.min(positions.start) };
+            all = start..all.end.max(positions.end);
+        }
+        if let Selector::ByKind(filter) = self {
+            filter.read.lock().positions = all;
+        }
+        Ok(())
+    }
+
+    pub(super) fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
+        match self {
+            Selector::Plain(query) => query.matches(event),
+            Selector::ByKind(filter) => filter.matches(event, data),
+        }
+    }
+
+    pub(super) fn filter(&self) -> Option<Arc<KindFilter>> {
+        match self {
+            Selector::Plain(_) => None,
+            Selector::ByKind(filter) => Some(Arc::clone(filter)),
+        }
+    }
+}
+
+impl KindFilter {
+    fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
+        self.query.matches(event)
+            || self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event))
+                && (self.types.later_kinds(event.kind(), data()).iter())
+                    .any(|kind| self.query.matches(&WithKind(event, kind)))
+    }
+
+    /// Called when one of the chosen events is decoded as a type. Returns an error if the reader has left out events,
+    /// because that type was not known.
+    #[cfg(feature = "serde")]
+    pub(super) fn check_type(&self, changes: Changes) -> Result<()> {
+        if self.types.0.iter().any(|known| known.changes.is(&changes)) {
+            return Ok(());
+        }
+        let Some(inner) = self.events.upgrade() else { return Ok(()) };
+        inner.types.add(changes);
+        self.check(&Events { inner })
+    }
+
+    /// Returns an error if the types that are known now choose an event that was left out.
+    fn check(&self, events: &Events) -> Result<()> {
+        let (types, Read { positions, checked }) = (events.inner.types.now(), self.read.lock().clone());
+        let changes = |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
+        if types.0.iter().skip(checked).any(changes) {
+            for event in events.read(&self.query, positions)? {
+                let event = event?;
+                if !self.matches(&event, || event.data()) {
+                    let value =
+                        format!("{}: {} at position {}", events.name(), event.kind(), event.position());
+                    let why = "it has left out this event, which is one of its kinds today; call Events::with_type \
+                               before you read, and give a view a new version or set a subscription back";
+                    return Err(ErrorKind::InvalidConfig { name: "query", value, why }.into());
+                }
+            }
+        }
+        self.read.lock().checked = types.len();
+        Ok(())
+    }
+}
+
+impl fmt::Debug for KindFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.query.fmt(f)
+    }
+}

@@ -1,0 +1,180 @@
+//! Erasing one customer: by stream, tag or subject, and from every place to which a program has copied the data.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use logstead::archive::{ArchiveConfig, Directory};
+use logstead::codec::{Json, Plain};
+use logstead::encryption::{Key, SubjectKeys};
+use logstead::events::{Append, Event, EventType, Events, Query, TypedAggregate, TypedView, ViewConfig};
+use logstead::state::StateStorage;
+use logstead::{Error, ErrorKind, HandlerError, OnError, PoolConfig, Record, SimDisk, Store, TopicConfig};
+use serde::{Deserialize, Serialize};
+
+use super::room::open_manual;
+
+#[derive(Serialize, Deserialize)]
+struct Moved(String);
+
+impl EventType for Moved {}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Addresses(Vec<String>);
+
+impl TypedAggregate for Addresses {
+    type Event = Moved;
+
+    fn apply(&mut self, Moved(address): &Moved) {
+        self.0.push(address.clone());
+    }
+}
+
+fn moved(address: &str) -> impl Fn(&Addresses) -> Result<[Moved; 1], Error> {
+    move |_| Ok([Moved(address.to_owned())])
+}
+
+fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+        if path.is_dir() {
+            found.extend(files_with(&path, text));
+        } else if std::fs::read(&path).unwrap().windows(text.len()).any(|bytes| bytes == text.as_bytes()) {
+            found.push(path);
+        }
+    }
+    found
+}
+
+#[test]
+fn the_empty_name_of_the_events_without_a_stream_erases_nothing() {
+    let (store, events) = open_manual(&SimDisk::new(1));
+    let event = || [Event::new("happened", "")];
+    events.commit(Append::new().to("ada", 0, event()).without_stream(event())).unwrap();
+    let error = events.erase(["ada", ""]).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "stream", .. }), "{error}");
+    let error = store.erase_records("hotel", |_| true).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::InvalidTopic { .. }), "{error}");
+    assert_eq!(events.read(&Query::all(), ..).unwrap().count(), 2);
+}
+
+#[test]
+fn an_event_without_a_stream_is_forgotten_and_erased_with_its_subject() {
+    let disk = SimDisk::new(1);
+    let vault = Store::options().disk(&disk).keyring(Key::from_bytes([7; 32])).open("/vault").unwrap();
+    let keys = SubjectKeys::open(&vault).unwrap();
+    let store = Store::options().disk(&disk).keyring(keys.clone()).open("/data").unwrap();
+    let events = Events::open_with(&store, "shop", TopicConfig::default().encrypted()).unwrap();
+    let all = events.aggregates::<Addresses>().snapshots_with("all", 1, Json).unwrap();
+    for subject in ["7", "8", "9"] {
+        all.command_over(Query::all()).subject(subject).execute(moved(subject)).unwrap();
+    }
+    let known = || all.command_over(Query::all()).execute(|_| Ok::<_, Error>([])).unwrap().0.concat();
+    let first = events.get(0).unwrap().unwrap();
+    assert_eq!(
+        (first.stream(), first.subject(), first.version(), first.headers().count()),
+        ("", Some("7"), 0, 0)
+    );
+    assert_eq!((events.version("7").unwrap(), events.streams("").unwrap().count()), (0, 0));
+    assert_eq!((events.read(&Query::stream(""), ..).unwrap().count(), known()), (3, "789".to_owned()));
+    let in_stream = all.command("7").subject("8").execute(moved("x")).map(drop).unwrap_err();
+    assert!(matches!(in_stream.kind(), ErrorKind::InvalidRecord { .. }), "{in_stream}");
+
+    keys.forget("7").unwrap();
+    assert_eq!(known(), "89");
+    events.erase(["7", "8"]).unwrap();
+    assert_eq!(known(), "9");
+    assert!(store.topic("shop").unwrap().last_of("7").unwrap().is_none());
+    assert!(store.topic("shop.snapshots.all").unwrap().partition(0).unwrap().last(1).unwrap().is_empty());
+}
+
+#[test]
+fn after_the_steps_of_the_guide_no_file_has_the_address_of_the_customer() {
+    const ADDRESSES: [(&str, &str); 2] = [("7", "12 Lovelace Lane"), ("8", "3 Babbage Road")];
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path().join("data")).unwrap();
+    let archiver =
+        store.archive_to(Directory::new(dir.path().join("archive")), ArchiveConfig::default()).unwrap();
+    let (events, timers) = (Events::open(&store, "shop").unwrap(), store.timers("reminders").unwrap());
+    for topic in ["outbox", "dead"] {
+        store.create_topic(topic, TopicConfig::keep_all().partitions(2)).unwrap();
+    }
+    let customers = events.aggregates::<Addresses>().snapshots_with("customers", 1, Json).unwrap();
+    let config = ViewConfig::new(Plain).storage(StateStorage::database(1 << 20));
+    let view: TypedView<String, String> =
+        (events.view_with("addresses", Query::all(), config, |event, rows| {
+            let customer = event.tags().next().unwrap();
+            match event.kind() {
+                "Forgotten" => Ok(rows.delete(customer)?),
+                _ => Ok(rows.put(customer, &event.decode::<Moved>()?.0)?),
+            }
+        }))
+        .unwrap();
+    for (customer, address) in ADDRESSES {
+        let own = customers.command(format!("customer-{customer}"));
+        for command in [own, customers.command("deliveries"), customers.command_over(Query::all())] {
+            command.tag(customer).execute(moved(address)).unwrap();
+        }
+    }
+    view.update().unwrap();
+    // The first transaction is aborted after its letter was written.
+    let mut letters = events.subscribe("letters", Query::kinds(["Moved"])).unwrap();
+    for attempt in 0..7 {
+        let written = letters.next_transactional(Duration::ZERO, |event, txn| {
+            let (customer, address) = (event.tags().next().unwrap(), event.data());
+            let letter = Record::to("outbox").key(customer).value(address);
+            txn.send(letter)?.wait()?;
+            timers.within(txn).send_after(customer, Duration::from_secs(86_400), letter)?;
+            if attempt == 0 { Err(Error::from(ErrorKind::Closed)) } else { Ok(()) }
+        });
+        assert_eq!(written.ok(), (attempt > 0).then_some(true));
+    }
+    let group = store.group("post").from_beginning();
+    let mut consumer = group.consumer().unwrap();
+    consumer.subscribe(["outbox"]).unwrap();
+    let config = PoolConfig::default().on_error(OnError::dead_letter("dead"));
+    let pool = group.run_with(consumer, config, |_| Err(HandlerError::permanent("no stamp"))).unwrap();
+    assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
+    pool.stop().unwrap();
+    archiver.wait().unwrap();
+    store.checkpoint(dir.path().join("checkpoint")).unwrap();
+    let places = |address| {
+        let files = files_with(dir.path(), address).into_iter();
+        String::from_iter(files.map(|file| format!("{}\n", file.strip_prefix(&dir).unwrap().display())))
+    };
+    let all = [
+        "shop-0",
+        "snapshots",
+        ".view.",
+        "logstead-state",
+        ".timers",
+        "outbox",
+        "dead",
+        "archive",
+        "checkpoint",
+    ];
+    let before = places(ADDRESSES[0].1);
+    assert!(all.iter().all(|place| before.contains(place)), "{before}");
+
+    events.commit(Append::new().without_stream([Event::new("Forgotten", "").tag("7")])).unwrap();
+    view.update().unwrap();
+    timers.cancel("7").unwrap();
+    events.erase(["customer-7"]).unwrap();
+    events.erase_tagged(["7"]).unwrap();
+    for topic in ["outbox", "dead"] {
+        assert!(store.erase_records(topic, |record| record.key() == Some(b"7")).unwrap() >= 3);
+    }
+    for topic in ["shop.view.addresses", "reminders.timers"] {
+        store.compact_now(topic).unwrap();
+    }
+    view.update().unwrap();
+    archiver.drop_history().unwrap();
+    store.checkpoint(dir.path().join("checkpoint")).unwrap();
+
+    assert_eq!(customers.load("deliveries").unwrap().0, [ADDRESSES[1].1]);
+    drop((view, timers, letters));
+    store.close().unwrap();
+    assert_eq!(places(ADDRESSES[0].1), "");
+    let other = places(ADDRESSES[1].1);
+    assert!(all.iter().all(|place| other.contains(place)), "{other}");
+    assert!(Store::verify(dir.path().join("data")).unwrap().damaged.is_empty());
+}
