@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::PathBuf;
 
+use logstead::Store;
 use logstead::events::{self, Query, Recorded};
 use serde_json::json;
 
 use crate::Common;
-use crate::decode::{Decoder, Decoding};
+use crate::decode::{Decoded, Decoder, Decoding};
 use crate::failure::{Done, Failure};
 use crate::output;
 use crate::settings::Settings;
@@ -17,7 +18,7 @@ use crate::when::Times;
 /// List the streams of an event store with their versions, or print events
 ///
 /// A stream, --kind, --tag or --last chooses events. Each is printed on one line: position, time, stream, version,
-/// kind, tags and data.
+/// kind, tags, data, and its headers if it has any.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data events bank                         the streams
@@ -45,13 +46,7 @@ pub(crate) struct Events {
 impl Events {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
-        if !Settings::of(&store.topic(&self.name)?.config()).is_event_store() {
-            let name = &self.name;
-            return Err(Failure::Usage(format!(
-                "{name} is no event store; \"logstead read {name}\" prints its records"
-            )));
-        }
-        let events = events::Events::open(&store, &self.name)?;
+        let events = open_event_store(&store, &self.name)?;
         let query = match &self.stream {
             Some(stream) if events.version(stream)? == 0 => {
                 let name = &self.name;
@@ -94,17 +89,37 @@ impl Events {
     }
 }
 
+pub(crate) fn open_event_store(store: &Store, name: &str) -> Result<events::Events, Failure> {
+    if !Settings::of(&store.topic(name)?.config()).is_event_store() {
+        return Err(Failure::Usage(format!(
+            "{name} is no event store; \"logstead read {name}\" prints its records"
+        )));
+    }
+    Ok(events::Events::open(store, name)?)
+}
+
 fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
     let tags = event.tags().collect::<Vec<_>>().join(",");
     let [stream, kind, tags] =
         [event.stream(), event.kind(), &tags].map(|text| output::text(text.as_bytes()));
     let (time, data) = (times.show(event.timestamp_ms()), decoder.value_line(&event.record()));
-    format!("{}\t{time}\t{stream}\t{}\t{kind}\t{tags}\t{data}", event.position(), event.version())
+    let mut line =
+        format!("{}\t{time}\t{stream}\t{}\t{kind}\t{tags}\t{data}", event.position(), event.version());
+    for (number, (name, value)) in event.headers().enumerate() {
+        line.push(if number == 0 { '\t' } else { ',' });
+        line.extend([&*output::text(name.as_bytes()), "=", &output::text(value)]);
+    }
+    line
 }
 
 fn event_json(event: &Recorded, decoder: &Decoder) -> String {
     let (data, data_as) = decoder.value(event.data()).json();
+    let header = |(name, value)| {
+        let (value, value_as) = Decoded::Bytes(value).json();
+        json!({ "name": name, "value": value.parse::<serde_json::Value>().ok(), "value_as": value_as })
+    };
     let fields = json!({
+        "headers": event.headers().map(header).collect::<Vec<_>>(), "subject": event.subject(),
         "position": event.position(), "timestamp": event.timestamp_ms(), "stream": event.stream(),
         "version": event.version(), "kind": event.kind(), "tags": event.tags().collect::<Vec<_>>(), "data_as": data_as,
     });

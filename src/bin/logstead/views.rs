@@ -1,0 +1,167 @@
+//! The command `views`, which lists the views of event stores with their lag, and finds a row by its key.
+
+use std::path::PathBuf;
+
+use logstead::Store;
+use logstead::codec::{Key, Plain};
+use logstead::events::{Events, Query, ViewConfig, ViewStatus};
+use serde_json::json;
+
+use crate::Common;
+use crate::decode::{Decoder, Decoding};
+use crate::events::open_event_store;
+use crate::failure::{Done, Failure, Problems};
+use crate::output::{self, count, or_dash};
+use crate::settings::Settings;
+
+/// List the views of event stores with their lag, or print a row of one
+///
+/// The command applies no events: it shows what the program has stored. The lag is the number of positions after the
+/// one that a view has stored. Events that change nothing count until 10,000 of them have come.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:
+  logstead -d data views
+  logstead -d data views bank balances account-1
+  logstead -d data views hotel guests 7 31 --key-as u32,u32")]
+pub(crate) struct Views {
+    /// Only the views of this event store
+    name: Option<String>,
+    /// Only this view
+    view: Option<String>,
+    /// Print the row with this key. A tuple has one argument for each part
+    #[arg(allow_negative_numbers = true)]
+    key: Vec<String>,
+    /// The type of each part of the key [default: text]
+    #[arg(long, value_name = "TYPES", value_delimiter = ',', requires = "key")]
+    key_as: Vec<Part>,
+    /// The store with the keys of the subjects, if each has a key. --key-file has the keys of that store
+    #[arg(long, value_name = "DIR")]
+    vault: Option<PathBuf>,
+}
+
+/// The types that the codec `Ordered` encodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum Part {
+    Text,
+    Bool,
+    U8,
+    U16,
+    U32,
+    U64,
+    U128,
+    I8,
+    I16,
+    I32,
+    I64,
+    I128,
+}
+
+impl Part {
+    /// Appends the bytes of a part of a tuple. Returns `None` if the text is no value of this type.
+    fn write(self, text: &str, out: &mut Vec<u8>) -> Option<()> {
+        fn write<K: Key + std::str::FromStr>(text: &str, out: &mut Vec<u8>) -> Option<()> {
+            text.parse::<K>().ok().map(|key| key.write(out))
+        }
+        let write = match self {
+            Part::Text => write::<String>,
+            Part::Bool => write::<bool>,
+            Part::U8 => write::<u8>,
+            Part::U16 => write::<u16>,
+            Part::U32 => write::<u32>,
+            Part::U64 => write::<u64>,
+            Part::U128 => write::<u128>,
+            Part::I8 => write::<i8>,
+            Part::I16 => write::<i16>,
+            Part::I32 => write::<i32>,
+            Part::I64 => write::<i64>,
+            Part::I128 => write::<i128>,
+        };
+        write(text, out)
+    }
+}
+
+impl Views {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let store = common.open_with_vault(self.vault.as_deref())?;
+        let Some(name) = &self.name else {
+            let topics =
+                store.topics().into_iter().filter(|topic| Settings::of(&topic.config()).is_event_store());
+            let all = topics.map(|topic| Events::open(&store, topic.name()));
+            return list(common, &all.collect::<Result<Vec<_>, _>>()?, None);
+        };
+        let events = open_event_store(&store, name)?;
+        match &self.view {
+            Some(view) if !events.view_names().contains(view) => Err(Failure::Usage(format!(
+                "there is no view {view:?}; \"logstead views {name}\" lists them"
+            ))),
+            Some(view) if !self.key.is_empty() => self.row(common, &store, &events, view),
+            view => list(common, &[events], view.as_ref()),
+        }
+    }
+
+    fn key_bytes(&self) -> Result<Vec<u8>, Failure> {
+        let types =
+            if self.key_as.is_empty() { vec![Part::Text; self.key.len()] } else { self.key_as.clone() };
+        if types.len() != self.key.len() {
+            let (types, parts) = (types.len(), self.key.len());
+            return Err(Failure::Usage(format!(
+                "--key-as names {types} types for {parts} parts; name one for each"
+            )));
+        }
+        if let ([Part::Text], [whole]) = (&types[..], &self.key[..]) {
+            return Ok(whole.clone().into_bytes());
+        }
+        let mut bytes = Vec::new();
+        for (part, text) in types.iter().zip(&self.key) {
+            let wrong =
+                || format!("{text:?} is no {}; correct it or --key-as", format!("{part:?}").to_lowercase());
+            part.write(text, &mut bytes).ok_or_else(|| Failure::Usage(wrong()))?;
+        }
+        Ok(bytes)
+    }
+
+    fn row(&self, common: &Common, store: &Store, events: &Events, name: &str) -> Done {
+        let status = events.view_status(name)?;
+        let config = ViewConfig::<Vec<u8>, Vec<u8>>::with_keys(Plain, Plain).version(status.version);
+        // A read-only store never calls the function.
+        let view = events.view_with(name, Query::all(), config, |_, _| Ok(()))?;
+        let Some(value) = view.get(self.key_bytes()?)? else {
+            let (key, lag) = (self.key.join(" "), status.lag);
+            return Err(Failure::Data(format!(
+                "view {name:?} has no row {key:?} (its lag is {lag}); if its keys have numbers, name their types with \
+                 --key-as"
+            )));
+        };
+        let value = Decoder::new(store, events.name(), &Decoding::readable()).value(&value);
+        if !common.json {
+            return output::line(output::text(&value.bytes()));
+        }
+        // The value is added as text, so that its numbers keep all their digits.
+        let (value, value_as) = value.json();
+        let (position, lag) = (json!(status.position), status.lag);
+        let row = format!(r#"{{"value":{value},"value_as":"{value_as}","position":{position},"lag":{lag}}}"#);
+        output::line(output::json_text(&row))
+    }
+}
+
+fn list(common: &Common, stores: &[Events], only: Option<&String>) -> Done {
+    let (mut problems, mut all) = (Problems::default(), Vec::new());
+    for events in stores {
+        for view in events.view_names().into_iter().filter(|view| only.is_none_or(|only| only == view)) {
+            all.extend(problems.ok(events.view_status(&view)).map(|status| (events.name(), view, status)));
+        }
+    }
+    if common.json {
+        let object = |(store, view, status)| {
+            let ViewStatus { version, position, lag, .. } = status;
+            json!({ "event_store": store, "view": view, "version": version, "position": position, "lag": lag })
+        };
+        output::json(&all.into_iter().map(object).collect())?;
+    } else {
+        let row = |(store, view, status): (&str, String, ViewStatus)| {
+            [store.to_owned(), view, status.version.to_string(), or_dash(status.position), count(status.lag)]
+        };
+        output::table(["EVENT STORE", "VIEW", ">VERSION", ">POSITION", ">LAG"], all.into_iter().map(row))?;
+    }
+    problems.end()
+}
