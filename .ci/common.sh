@@ -9,8 +9,8 @@ export CARGO_INCREMENTAL=0
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
-shared=$(cd .. && pwd)/shared
-oracle=$shared/tools/kafka/oracle.sh
+kafka_tools=$PWD/tests/kafka/oracle
+oracle=$kafka_tools/oracle.sh
 host=$(rustc -vV | sed -n 's/^host: //p')
 work=$(mktemp -d "${TMPDIR:-/tmp}/logstead-ci.XXXXXX")
 groups=()
@@ -120,12 +120,18 @@ component() {
   cargo "$1" --version >/dev/null 2>&1 || rustup component add "$2"
 }
 
-# Kafka's own classes, if `../shared` exists.
+# Kafka's own classes.
 need_oracle() {
-  [ -x "$oracle" ] || skip "../shared/tools/kafka does not exist"
-  need java default-jdk-headless
+  need javac default-jdk-headless
   need mvn maven
-  "$shared/tools/kafka/setup.sh"
+  "$kafka_tools/setup.sh"
+}
+
+# Sets `kafka_data` to the directory with what real brokers, Kafka's log classes and Kafka Streams have written.
+need_kafka_data() {
+  need_oracle
+  need zstd zstd
+  kafka_data=$("$kafka_tools/data.sh")
 }
 
 # python_with NAME PACKAGE…: prints the path of a Python that has these packages. NAME is its directory.
@@ -211,13 +217,12 @@ test_program() {
     sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
 }
 
-# same_as_kafka_streams COUNT [OPTION]…: random topologies must give the results of Kafka Streams: a stored set, and
+# same_as_kafka_streams COUNT [OPTION]…: random topologies must give the results of Kafka Streams: a fixed set, and
 # COUNT more that follow from the seed.
 same_as_kafka_streams() {
-  need_oracle
-  need zstd zstd
+  need_kafka_data
   echo "-- replay with LOGSTEAD_SEED=$LOGSTEAD_SEED"
-  zstd -dc "$shared/data/streams/random-400.jsonl.zst" >"$work/streams.jsonl"
+  cp "$kafka_data/streams-400.jsonl" "$work/streams.jsonl"
   "$oracle" streams-random --seed "$LOGSTEAD_SEED" --count "$1" "$work/more.jsonl"
   cat "$work/more.jsonl" >>"$work/streams.jsonl"
   built run --example topology -- "${@:2}" "$work/streams.jsonl" >"$work/answers" || {

@@ -1,4 +1,4 @@
-# Runs the tests on real Windows and macOS machines. On Linux, .ci/platforms can only imitate these systems.
+# Runs all checks on Linux, and the tests on real Windows and macOS machines, which .ci/platforms can only imitate.
 name: platforms
 
 on:
@@ -11,6 +11,15 @@ permissions:
   contents: read
 
 jobs:
+  linux:
+    runs-on: ubuntu-latest
+    # .ci/run installs Debian's packages, as root.
+    container: rust:1.90-bookworm
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run
+
   test:
     strategy:
       fail-fast: false

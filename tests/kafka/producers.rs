@@ -2,7 +2,7 @@
 //! wrote, logstead must find the same producers and committed records, with and without their indexes and
 //! snapshots. For the same batches, both must write the same files.
 //!
-//! The tests need the directory `../shared` next to the crate, and some of them Kafka's classes, see
+//! The tests need the data of `oracle/data.sh`, and some of them Kafka's classes, see
 //! `tests/kafka/support/oracle.rs`. They print a message when they skip.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,4 +1,4 @@
-//! Runs Kafka's own classes with `../shared/tools/kafka/oracle.sh`, if everything that it needs is installed.
+//! Runs Kafka's own classes with `tests/kafka/oracle/oracle.sh`, if everything that it needs is installed.
 //!
 //! If something is missing, the test prints that and passes. With the environment variable
 //! `LOGSTEAD_ORACLE=required` it fails instead, and with `LOGSTEAD_ORACLE=never` Kafka's classes are not
@@ -20,9 +20,16 @@ pub(crate) struct Oracle {
     line: &'static str,
 }
 
-/// The directory with Kafka's tools and data.
-pub(crate) fn shared() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared")
+/// The directory in which the scripts keep Kafka's jars, and the data that they have made.
+fn cache() -> Option<PathBuf> {
+    let default = || Some(Path::new(&std::env::var_os("HOME")?).join(".cache/kafka-oracle"));
+    std::env::var_os("KAFKA_ORACLE_HOME").map(PathBuf::from).or_else(default)
+}
+
+/// Says why a test is skipped, or fails if that is not allowed.
+fn skip(why: &str) {
+    assert!(std::env::var("LOGSTEAD_ORACLE").as_deref() != Ok("required"), "required, but {why}");
+    eprintln!("skipped: {why}");
 }
 
 impl Oracle {
@@ -37,21 +44,18 @@ impl Oracle {
     }
 
     pub(crate) fn of_line(line: &'static str) -> Option<Oracle> {
-        let tools = shared().join("tools/kafka");
+        let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kafka/oracle");
         let wanted = std::env::var("LOGSTEAD_ORACLE").unwrap_or_default();
         let why = if wanted == "never" {
             "LOGSTEAD_ORACLE=never".to_owned()
-        } else if !tools.join("oracle.sh").exists() {
-            "../shared/tools/kafka is not here".to_owned()
         } else if !has_jars(line) {
-            format!("Kafka {line} is not here: run ../shared/tools/kafka/setup.sh")
+            format!("Kafka {line} is not here: run tests/kafka/oracle/setup.sh")
         } else if Command::new("java").arg("-version").stderr(Stdio::null()).status().is_err() {
             "there is no java".to_owned()
         } else {
             return Some(Oracle { tools, line });
         };
-        assert!(wanted != "required", "required, but {why}");
-        eprintln!("skipped: {why}");
+        skip(&why);
         None
     }
 
@@ -231,12 +235,9 @@ pub(crate) fn problems(verdict: &Value) -> String {
 
 /// Whether the jars of this Kafka version are installed.
 fn has_jars(line: &str) -> bool {
-    let home = std::env::var_os("KAFKA_ORACLE_HOME").map(PathBuf::from).or_else(|| {
-        let cache = std::env::var_os("HOME")?;
-        Some(Path::new(&cache).join(".cache/kafka-oracle"))
-    });
     let first = line.trim_end_matches('x');
-    let entries = home.into_iter().flat_map(|home| std::fs::read_dir(home).into_iter().flatten().flatten());
+    let entries =
+        cache().into_iter().flat_map(|home| std::fs::read_dir(home).into_iter().flatten().flatten());
     entries.into_iter().any(|entry| {
         entry.file_name().to_string_lossy().starts_with(first) && entry.path().join(".jars").exists()
     })
@@ -259,15 +260,14 @@ pub(crate) fn keep(dir: &Path, name: &str) -> PathBuf {
     kept
 }
 
-/// Unpacks one of the archives in `../shared/data/kafka`. Prints a message and returns `None` if they are
-/// missing.
-pub(crate) fn unpacked(archive: &str, into: &Path) -> Option<PathBuf> {
-    let archive = shared().join("data/kafka").join(archive);
-    if !archive.exists() {
-        eprintln!("skipped: {} is not here", archive.display());
+/// Unpacks one of the archives that `data.sh` makes. Prints a message and returns `None` if it is missing.
+pub(crate) fn unpacked(name: &str, into: &Path) -> Option<PathBuf> {
+    let Some(archive) = cache().map(|cache| cache.join("data").join(name)).filter(|file| file.exists())
+    else {
+        skip(&format!("{name} is not here: run tests/kafka/oracle/data.sh"));
         return None;
-    }
-    let home = into.join(archive.file_name().unwrap().to_str().unwrap().trim_end_matches(".tar.zst"));
+    };
+    let home = into.join(name.trim_end_matches(".tar.zst"));
     std::fs::create_dir(&home).unwrap();
     let tar =
         Command::new("tar").arg("-C").arg(&home).args(["--zstd", "-xSf"]).arg(&archive).status().unwrap();

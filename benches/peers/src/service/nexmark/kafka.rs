@@ -9,9 +9,10 @@ use logstead::Topic;
 
 use super::Results;
 
-/// Returns the directory with the scripts that start a broker, if there is one.
+/// Returns the directory with the scripts that start a broker, if Java is installed.
 pub fn tools() -> Option<PathBuf> {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/tools/kafka").canonicalize().ok()
+    Command::new("java").arg("-version").output().ok()?;
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/kafka/oracle").canonicalize().ok()
 }
 
 /// A directory with a file for each query. Its first line is the rate, and the others are the results.

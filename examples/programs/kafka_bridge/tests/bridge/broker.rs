@@ -42,12 +42,12 @@ impl Broker {
     }
 
     fn start() -> Option<Broker> {
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../../shared/tools/kafka/broker.sh");
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/kafka/oracle/broker.sh");
         let wanted = std::env::var("LOGSTEAD_ORACLE").unwrap_or_default();
         let java = Command::new("java").arg("-version").stderr(Stdio::null()).status().is_ok();
         if wanted == "never" || !script.exists() || !java {
             assert!(wanted != "required", "required, but java or {} is missing", script.display());
-            eprintln!("skipped: this needs java and ../shared/tools/kafka");
+            eprintln!("skipped: this needs java and tests/kafka/oracle");
             return None;
         }
         let home = tempfile::tempdir().unwrap().keep();
