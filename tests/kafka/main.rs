@@ -23,6 +23,7 @@ mod assignors;
 #[cfg(feature = "cli")]
 mod brokers;
 mod compaction;
+mod consumers;
 #[cfg(feature = "cli")]
 mod dump_log;
 mod golden;
