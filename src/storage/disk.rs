@@ -221,7 +221,13 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(dir)?)?;
         let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error));
         let handle = self.pool.with_spare(|| patiently(open))?;
-        sys::fs::sync_once(&handle, true).map_err(|error| sync_error(dir, "sync directory", &error))
+        let is_impossible = |error: &io::Error| {
+            error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
+        };
+        match sys::fs::sync_once(&handle, true) {
+            Err(error) if is_impossible(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
+            synced => synced.map_err(|error| sync_error(dir, "sync directory", &error)),
+        }
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
@@ -238,6 +244,10 @@ impl Storage for RawDisk {
     fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
         self.check_locks(&absolute(dir)?)?;
         self.pool.access.foreign_owner(&absolute(dir)?)
+    }
+
+    fn use_for_copy(&self, dir: &Path) {
+        self.pool.access.copies.add(dir);
     }
 
     fn check_process(&self) -> Result<()> {

@@ -159,6 +159,9 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     fn foreign_owner(&self, _dir: &Path) -> Result<Option<(u32, u32)>> {
         Ok(None)
     }
+    /// Says that a directory gets a backup, or a store that is made of one. A process of root gives new files there the
+    /// owner of their directory. And it may be on a file server that cannot sync directories.
+    fn use_for_copy(&self, _dir: &Path) {}
     /// Returns an error in a process that was forked from the one that opened the disk. Such a process has
     /// neither the lock of the directory nor the other threads, so it must not write. Calls that write, and
     /// drops, check this before they lock anything: see [`Process`](crate::sync::Process).

@@ -331,6 +331,10 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         self.raw.foreign_owner(dir)
     }
 
+    fn use_for_copy(&self, dir: &Path) {
+        self.raw.use_for_copy(dir);
+    }
+
     fn check_process(&self) -> Result<()> {
         self.raw.check_process()
     }

@@ -22,6 +22,11 @@ impl StoreInner {
         if !self.env.is_read_only() || self.closed.load(Ordering::Acquire) {
             return Ok(());
         }
+        self.follow_topics_while_closing(name)
+    }
+
+    /// Does the same for the last round of an archiver, which ends before the topics are closed.
+    pub(super) fn follow_topics_while_closing(&self, name: Option<&str>) -> Result<()> {
         let mut catalog = self.catalog.lock();
         let now = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
         let is_same = now.topics == catalog.topics;

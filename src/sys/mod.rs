@@ -28,7 +28,11 @@ pub(crate) use system::{
     Notifier, WipedPage, access, code, fs, lock, monotonic, now_ms, open_files_max, since_boot,
 };
 
+use std::collections::BTreeSet;
 use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::sync::RwLock;
 
 /// Whether the system refuses to delete, replace or cut files that are in use, and reserves names for devices.
 pub(crate) const HAS_WINDOWS_RULES: bool = cfg!(windows);
@@ -112,6 +116,21 @@ impl DirUse {
             DirUse::Linked => &[DirUse::Linked],
             DirUse::HoldsLinked => &[DirUse::Store],
         }
+    }
+}
+
+/// The directories that get a backup, or a store that is made of one.
+#[derive(Debug, Default)]
+pub(crate) struct Copies(RwLock<BTreeSet<PathBuf>>);
+
+impl Copies {
+    pub(crate) fn add(&self, dir: &Path) {
+        self.0.write().insert(dir.to_owned());
+    }
+
+    /// Returns true if the path is in one of them, or leads to one.
+    pub(crate) fn is_near(&self, path: &Path) -> bool {
+        self.0.read().iter().any(|dir| path.starts_with(dir) || dir.starts_with(path))
     }
 }
 

@@ -11,14 +11,16 @@ use std::path::Path;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::OpenHints;
+use crate::log::encryption::TOPIC_KEYS;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
+use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
-use crate::store::partitions::check_empty;
+use crate::store::partitions::{check_empty, partition_dir};
 use crate::store::{Store, StoreInner};
 use crate::sync::{Arc, in_parallel};
 use crate::topic::TopicInner;
@@ -34,6 +36,9 @@ impl Store {
     /// directory, so they are taken from `config`. Note that the default `retention.ms` soon deletes records
     /// that are older than seven days. Offsets may have gaps, as in Kafka (transaction markers, compaction).
     /// No topic can be created or deleted during this call.
+    ///
+    /// If the directory is that of a store, the topic stays encrypted or append-only, whatever `config` says.
+    /// [`Store::restore_topic`] keeps all its settings.
     ///
     /// If a transaction was open when the broker stopped, it cannot be ended here.
     /// [`TransferReport::open_transaction`] reports it, because consumers that read only committed records would
@@ -80,75 +85,87 @@ impl StoreInner {
     fn take_from_broker(&self, dir: &Path, name: &TopicName, config: TopicConfig) -> Result<TransferReport> {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
-        self.groups.forget_topic(name.as_str())?;
         let broker = Broker::lock(&self.env, dir, name)?;
         let partitions = broker.check_source()?;
-        let config = config.partitions(partitions);
+        let config = broker.protected(config.partitions(partitions))?;
         config.validate()?;
-        check_empty(&self.env, name, 0..partitions)?;
         let id = read_small(broker.storage, &broker.dir(0).join(METADATA))?;
         let id = id.and_then(|text| TopicId::of_metadata(&text)).map_or_else(TopicId::random, Ok)?;
-        let entry = CatalogEntry { id, state: TopicState::Deleting, config };
-        catalog.topics.insert(name.clone(), entry.clone());
-        let taken = catalog.write(broker.storage).and_then(|()| {
-            let mut done = TransferReport { partitions, ..TransferReport::default() };
-            let topic = self.take(&broker, &entry, &mut done)?;
-            let entry = CatalogEntry { state: TopicState::Foreign, ..entry.clone() };
-            catalog.topics.insert(name.clone(), entry);
-            catalog.write(broker.storage)?;
-            Ok((topic, done))
-        });
-        match taken {
-            Ok((topic, done)) => {
-                let bytes = topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum();
-                self.env.quota.add(bytes);
-                self.topics.insert(&topic);
-                Ok(done)
-            }
-            Err(error) => {
-                self.undo_import(&mut catalog, name, entry);
-                Err(error)
-            }
-        }
+        let mut done = TransferReport { partitions, ..TransferReport::default() };
+        let entry = CatalogEntry { id, state: TopicState::Foreign, config };
+        let open_transaction = self.import(&mut catalog, name, entry, || {
+            let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
+            let take = |partition: u32| {
+                let log_start = starts.get(&(name.to_string(), partition.cast_signed())).copied();
+                broker.take_one(
+                    partition,
+                    log_start,
+                    &id,
+                    &partition_dir(&self.env, name, partition),
+                    &mut done,
+                )?;
+                // The broker's offset files are not trusted, so opening the copy checks every byte.
+                Ok(OpenHints { log_start, ..OpenHints::default() })
+            };
+            (0..partitions).map(take).collect()
+        })?;
+        Ok(TransferReport { open_transaction, ..done })
     }
 
-    fn take(
+    /// Adds a topic whose directories `copy` fills. Returns the first transaction that is open in it.
+    pub(in crate::store) fn import(
         &self,
-        broker: &Broker<'_>,
+        catalog: &mut Catalog,
+        name: &TopicName,
+        entry: CatalogEntry,
+        copy: impl FnOnce() -> Result<Vec<OpenHints>>,
+    ) -> Result<Option<OpenTransaction>> {
+        let storage = self.env.storage.as_ref();
+        check_empty(&self.env, name, 0..entry.config.partitions)?;
+        self.groups.forget_topic(name.as_str())?;
+        let unfinished = CatalogEntry { state: TopicState::Deleting, ..entry.clone() };
+        catalog.topics.insert(name.clone(), unfinished.clone());
+        let opened = catalog.write(storage).and_then(|()| {
+            let opened = self.open_imported(name, &entry, copy()?)?;
+            catalog.topics.insert(name.clone(), entry);
+            catalog.write(storage).map(|()| opened)
+        });
+        let (topic, open) = opened.inspect_err(|_| self.undo_import(catalog, name, unfinished))?;
+        self.env.quota.add(topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum());
+        self.topics.insert(&topic);
+        Ok(open)
+    }
+
+    fn open_imported(
+        &self,
+        name: &TopicName,
         entry: &CatalogEntry,
-        done: &mut TransferReport,
-    ) -> Result<Arc<TopicInner>> {
-        let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
-        let mut kept = Offsets::new();
-        let mut hints = Vec::new();
-        for partition in 0..entry.config.partitions {
-            let key = (broker.topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
-            let log_start = starts.get(&key).copied();
-            kept.extend(log_start.map(|start| (key, start)));
-            let to = self.env.root.join(format!("{}-{partition}", broker.topic));
-            broker.take_one(partition, log_start, &entry.id, &to, done)?;
-            // The broker's offset files are not trusted, so opening the copy checks every byte.
-            hints.push(Some(OpenHints { log_start, ..OpenHints::default() }));
-        }
-        broker.storage.sync_dir(&self.env.root)?;
-        self.offset_files.forget(&broker.topic)?;
-        self.offset_files.raise_log_starts(kept, || ())?;
+        hints: Vec<OpenHints>,
+    ) -> Result<(Arc<TopicInner>, Option<OpenTransaction>)> {
+        let start =
+            |(partition, hints): (i32, &OpenHints)| Some(((name.to_string(), partition), hints.log_start?));
+        let starts: Offsets = (0..).zip(&hints).filter_map(start).collect();
+        self.env.storage.sync_dir(&self.env.root)?;
+        self.offset_files.forget(name)?;
+        self.offset_files.raise_log_starts(starts, || ())?;
         let (index, env) = (self.topics.next_index(), Arc::clone(&self.env));
-        let topic = TopicInner::new(index, broker.topic.clone(), None, entry.config.clone(), env, hints);
+        let (id, hints) =
+            ((entry.state == TopicState::Ready).then_some(entry.id), hints.into_iter().map(Some));
+        let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
         let partitions: Vec<u32> = (0..entry.config.partitions).collect();
         in_parallel(self.env.pool.threads_max(), &partitions, |partition| {
             topic.open(i32::try_from(*partition).unwrap_or(i32::MAX)).map(drop)
         })?;
+        let mut first = None;
         for (partition, log) in topic.opened_logs() {
             let open = log.producers.open_transactions()?.into_iter().next();
-            let open = open.map(|(producer_id, first_offset)| OpenTransaction {
+            first = first.or(open.map(|(producer_id, first_offset)| OpenTransaction {
                 partition,
                 producer_id,
                 first_offset,
-            });
-            done.open_transaction = done.open_transaction.or(open);
+            }));
         }
-        Ok(Arc::new(topic))
+        Ok((Arc::new(topic), first))
     }
 
     /// Removes what was copied. If this fails, the next open does it.
@@ -164,6 +181,15 @@ impl StoreInner {
 }
 
 impl Broker<'_> {
+    /// If the directory is that of a store in which the topic is encrypted or append-only, adds these settings.
+    fn protected(&self, mut config: TopicConfig) -> Result<TopicConfig> {
+        if let Some(entry) = Catalog::read(self.storage, &self.root)?.topics.get(&self.topic) {
+            config.encrypted |= entry.config.encrypted;
+            config = if entry.config.append_only { config.append_only() } else { config };
+        }
+        Ok(config)
+    }
+
     /// Checks that the topic can be copied. Returns the number of its partitions.
     fn check_source(&self) -> Result<u32> {
         let partitions = self.partitions()?;
@@ -225,6 +251,11 @@ impl Broker<'_> {
         let start = log_start.unwrap_or(first).max(first);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
         write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
+        for name in [PARTITION_COUNTS, TOPIC_KEYS] {
+            if let Some(bytes) = read_small(storage, &from.join(name))? {
+                write_new(storage, &to.join(name), &bytes)?;
+            }
+        }
         storage.sync_dir(to)
     }
 }

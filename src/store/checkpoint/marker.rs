@@ -10,7 +10,8 @@
 //! crc32 0a1b2c3d
 //! ```
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
-//! that segment are known to be correct.
+//! that segment are known to be correct. A line `logstead-topics <time> 0` says when this file of the store was
+//! written.
 //!
 //! Invariants:
 //! - While the file says `incomplete`, the directory cannot be used as a store.
@@ -32,6 +33,9 @@ use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::{Offset, TopicName};
 
 pub(in crate::store) use crate::log::checkpoint::MARKER as FILE_NAME;
+
+/// The entry with the time of the store's catalog, in milliseconds since 1970. No partition has this name.
+pub(super) const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
 
 const VERSION_LINE: &str = "logstead-checkpoint 1";
 

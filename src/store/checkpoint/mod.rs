@@ -23,6 +23,7 @@ mod cut;
 pub(super) mod marker;
 pub(super) mod partition;
 mod target;
+mod topic;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -36,7 +37,7 @@ use crate::group::OFFSETS_TOPIC;
 use crate::log::{LogEnv, LogSnapshot};
 use crate::storage::read_small;
 use crate::sync::{Arc, callback};
-use crate::topic::catalog::{CatalogEntry, TopicId, TopicState};
+use crate::topic::catalog::{self, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
 use crate::types::TopicName;
 pub(crate) use cut::{ChangingPartitions, Cut};
@@ -123,15 +124,17 @@ impl Store {
     ///   first one. **Everything else is in the copy**, which can be opened. The partition and the offsets of groups
     ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
     ///   cannot be opened. So if the damage cannot be repaired, continue with a new directory.
+    /// - [`ErrorKind::Damaged`] if the store lacks a topic of the copy and seems to be set back to an older state: it
+    ///   also lacks records of another topic, or its list of topics is older than before. Then nothing was changed.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
         Checkpointer::new(self.shared()).checkpoint(dir.as_ref())
     }
 }
 
 impl StoreInner {
-    /// Takes a cut for a copy that is no checkpoint.
+    /// Takes a cut for an archiver. Closing the store waits for that.
     pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
-        Checkpointer::new(self).cut(busy)
+        Checkpointer { outlasts_close: true, ..Checkpointer::new(self) }.cut(busy)
     }
 }
 
@@ -206,11 +209,13 @@ struct Checkpointer<'s> {
     store: &'s StoreInner,
     env: &'s Arc<LogEnv>,
     topics: &'s Topics,
+    /// Whether it goes on when the store has begun to close.
+    outlasts_close: bool,
 }
 
 impl<'s> Checkpointer<'s> {
     fn new(store: &'s StoreInner) -> Self {
-        Checkpointer { store, env: &store.env, topics: &store.topics }
+        Checkpointer { store, env: &store.env, topics: &store.topics, outlasts_close: false }
     }
 
     fn checkpoint(&self, dir: &Path) -> Result<Checkpoint> {
@@ -220,6 +225,7 @@ impl<'s> Checkpointer<'s> {
         let storage = self.env.storage.as_ref();
         let root = super::absolute(dir)?;
         let root = resolved(storage, &self.env.root, root)?;
+        storage.use_for_copy(&root);
         let meta = read_small(storage, &self.env.root.join(meta::FILE_NAME))?.unwrap_or_default();
         // Check the directory before anything is written to it, including the lock file.
         match storage.list(&root) {
@@ -247,6 +253,7 @@ impl<'s> Checkpointer<'s> {
         busy: &mut ChangingPartitions,
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
+        let catalog_ms = self.catalog_ms()?;
         let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
         for (topic, _) in &topics {
             // If the source has lost the settings of a topic, the copy keeps them.
@@ -258,6 +265,7 @@ impl<'s> Checkpointer<'s> {
             }
         }
         self.check_no_topic_is_lost(&target, &catalog)?;
+        self.check_not_rolled_back(&target, &topics, &catalog)?;
         target.prepare(&catalog, meta, clean)?;
         // The directory can be opened as a store at any time. A named producer that has written new records must not
         // get an epoch there that it already had.
@@ -309,7 +317,8 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
-        let CheckpointWriter { mut target, copier, ends, tails, stale, left, damage } = writer;
+        let CheckpointWriter { mut target, copier, ends, mut tails, stale, left, damage } = writer;
+        tails.extend(catalog_ms.map(|ms| (marker::CATALOG_TIME.to_owned(), (ms, 0))));
         if copier.unfinished {
             target.marker = Marker::default();
         }
@@ -334,6 +343,60 @@ impl<'s> Checkpointer<'s> {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns when the topics of the store were changed last, if it has a catalog.
+    fn catalog_ms(&self) -> Result<Option<i64>> {
+        let files = self.env.storage.list(&self.env.root)?;
+        Ok(files.iter().find(|file| file.name == catalog::FILE_NAME).map(|file| file.modified_ms))
+    }
+
+    /// Returns an error if the store lacks a topic of the copy, and has an older catalog than then or also lacks
+    /// records of another topic. Then it may be an older state of the store, which has never had the topic.
+    fn check_not_rolled_back(
+        &self,
+        target: &Target<'_>,
+        topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)],
+        kept: &BTreeMap<TopicName, CatalogEntry>,
+    ) -> Result<()> {
+        let stays = |name: &TopicName| {
+            target.catalog.topics.get(name).map(|entry| entry.id) == kept.get(name).map(|entry| entry.id)
+        };
+        let has_fewer = |name: &TopicName, entry: &CatalogEntry| {
+            kept.get(name).is_some_and(|now| now.config.partitions < entry.config.partitions)
+        };
+        let refuse = |topic: &TopicName, why: String| {
+            let why = format!(
+                "{why}, as if the store was set back to an older state, so the checkpoint was not changed; restore \
+                 what is missing from it, or make checkpoints in a new directory"
+            );
+            Err(ErrorKind::Damaged { topic: topic.to_string(), partition: 0, why }.into())
+        };
+        let mut copied = target.catalog.topics.iter();
+        if let Some((name, _)) = copied.find(|(name, entry)| stays(name) && has_fewer(name, entry)) {
+            return refuse(name, "the topic has fewer partitions than in the checkpoint".to_owned());
+        }
+        let Some(gone) = target.catalog.topics.keys().find(|name| !stays(name)) else { return Ok(()) };
+        let copied_ms = target.marker.tails.get(marker::CATALOG_TIME);
+        if self.catalog_ms()?.zip(copied_ms).is_some_and(|(now, (then, _))| now < *then) {
+            let why =
+                "the store lacks this topic, and its logstead-topics is older than at the last checkpoint";
+            return refuse(gone, why.to_owned());
+        }
+        let copier = PartitionCopier::new(target.storage, &target.root);
+        for (topic, snapshots) in topics.iter().filter(|(topic, _)| stays(&topic.name)) {
+            for snapshot in snapshots.iter().flatten() {
+                let dir = format!("{}-{}", topic.name, snapshot.partition());
+                let Some(known) = target.marker.tails.get(&dir) else { continue };
+                // Other errors come again when the partition is copied.
+                if let Err(error) = copier.check_continues(&target.root.join(&dir), snapshot, *known)
+                    && matches!(error.kind(), ErrorKind::Damaged { .. })
+                {
+                    return refuse(gone, format!("the store lacks this topic and also records of {dir}"));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if a topic was deleted after the cut.

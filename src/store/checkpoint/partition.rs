@@ -81,6 +81,17 @@ impl<'s> PartitionCopier<'s> {
         PartitionCopier { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
     }
 
+    pub(super) fn without_links(self) -> Self {
+        PartitionCopier { links: false, ..self }
+    }
+
+    /// Returns an error if the store lacks records that the directory `to` has of the same topic. Nothing is changed.
+    pub(super) fn check_continues(&self, to: &Path, snapshot: &LogSnapshot, known: Tail) -> Result<()> {
+        let (here, there) = (Names::new(), names(self.storage, to)?);
+        DirectoryPair { here: &here, storage: self.storage, to, there: &there, known: Some(known) }
+            .check_continues(snapshot)
+    }
+
     /// Marks the checkpoint as incomplete. A compacted segment lacks records that later segments replace, so
     /// the directory is not a valid store until these are copied too.
     fn begin_exchanges(&mut self) -> Result<()> {

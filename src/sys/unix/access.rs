@@ -3,6 +3,9 @@
 //! New files get the owner and mode that the existing files have, so that a store or a broker's directory
 //! stays readable for the account that it belongs to, whoever opens it. A new store is readable only for the
 //! account of the process, unless a mode is set.
+//!
+//! Where there are no files to go by, a process of root goes by the directory: that of a new store if it exists, and
+//! for a backup or a restore also the one in which it is created.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
@@ -14,7 +17,7 @@ use rustix::io::Errno;
 
 use crate::error::{Error, Result};
 use crate::sync::{OnceLock, RwLock};
-use crate::sys::{OpenMode, uninterrupted};
+use crate::sys::{Copies, OpenMode, uninterrupted};
 
 /// The mode of a file, and its owner if known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +36,7 @@ pub(crate) struct AccessRules {
     /// The first entry is the directory of the store itself. It also applies to paths that are in none of the
     /// directories, such as copies of the store.
     places: RwLock<Vec<(PathBuf, Access)>>,
+    pub(crate) copies: Copies,
 }
 
 impl AccessRules {
@@ -42,12 +46,15 @@ impl AccessRules {
     }
 
     fn of(&self, path: &Path) -> Access {
-        let places = self.places.read();
-        let place = places.iter().rev().find(|(dir, _)| path.starts_with(dir)).or(places.first());
-        place.map_or(
-            Access { mode: self.mode.get().copied().unwrap_or(PRIVATE.mode), ..PRIVATE },
-            |(_, access)| *access,
-        )
+        let place = {
+            let places = self.places.read();
+            let place = places.iter().rev().find(|(dir, _)| path.starts_with(dir)).or(places.first());
+            place.map(|(_, access)| *access)
+        };
+        place.unwrap_or_else(|| Access {
+            owner: path.parent().filter(|_| self.copies.is_near(path)).and_then(owner_for_root),
+            mode: self.mode.get().copied().unwrap_or(PRIVATE.mode),
+        })
     }
 
     pub(crate) fn give(&self, path: &Path, file: &File) -> Result<()> {
@@ -63,7 +70,10 @@ impl AccessRules {
     pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
         let is_own = self.places.read().iter().all(|(place, _)| place == dir);
-        let mut access = most_common(&files).unwrap_or_else(|| self.of(dir));
+        let mut access = most_common(&files).unwrap_or_else(|| {
+            let access = self.of(dir);
+            Access { owner: owner_for_root(dir).or(access.owner), ..access }
+        });
         if let (Some(&mode), true) = (self.mode.get(), is_own) {
             access.mode = mode;
             // `spread` changes these files last, so if all have the mode, the partitions have it too.
@@ -162,6 +172,12 @@ impl Access {
         let now = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
         Access { owner: None, mode: self.mode | now }.give(dir, &file, true)
     }
+}
+
+/// Returns the user and the group of a directory if this process is root's, and the directory is not.
+fn owner_for_root(dir: &Path) -> Option<(u32, u32)> {
+    let meta = rustix::process::geteuid().is_root().then(|| std::fs::metadata(dir).ok())??;
+    (meta.uid() != 0).then(|| (meta.uid(), meta.gid()))
 }
 
 /// Returns the mode of a directory whose files have this mode, so that their readers can list it.

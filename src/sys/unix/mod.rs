@@ -28,6 +28,8 @@ pub(crate) mod code {
     pub(crate) const TOO_MANY_FILES: &[i32] = &[libc::EMFILE, libc::ENFILE];
     /// Another handle or a map of the file prevents the call.
     pub(crate) const IN_USE: &[i32] = &[];
+    /// The file system cannot sync a directory.
+    pub(crate) const NO_DIRECTORY_SYNC: &[i32] = &[libc::EINVAL, libc::ENOTSUP];
     /// A hard link is not possible here. Android refuses all of them with `EACCES`.
     pub(crate) const NO_LINK: &[i32] = &[
         libc::EXDEV,

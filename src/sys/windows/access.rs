@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::error::Result;
+use crate::sys::Copies;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Access;
@@ -15,7 +16,9 @@ impl Access {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct AccessRules {}
+pub(crate) struct AccessRules {
+    pub(crate) copies: Copies,
+}
 
 impl AccessRules {
     pub(crate) fn set_mode(&self, _mode: Option<u32>) {}

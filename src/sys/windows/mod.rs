@@ -21,6 +21,9 @@ pub(crate) mod code {
     pub(crate) const DEVICE_FAILED: &[i32] =
         &[win::ERROR_IO_DEVICE as i32, win::ERROR_CRC as i32, win::ERROR_READ_FAULT as i32];
     pub(crate) const TOO_MANY_FILES: &[i32] = &[win::ERROR_TOO_MANY_OPEN_FILES as i32];
+    /// The file system cannot sync a directory.
+    pub(crate) const NO_DIRECTORY_SYNC: &[i32] =
+        &[win::ERROR_INVALID_FUNCTION as i32, win::ERROR_NOT_SUPPORTED as i32];
     /// Another handle or a map of the file prevents the call.
     pub(crate) const IN_USE: &[i32] = &[
         win::ERROR_SHARING_VIOLATION as i32,

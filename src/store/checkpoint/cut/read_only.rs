@@ -92,7 +92,7 @@ impl Checkpointer<'_> {
         others.sort_by_cached_key(|(topic, partition)| !busy.contains(&key(topic, *partition)));
         let mut room = storage.max_open_files() / 2;
         for (topic, partition) in others {
-            self.store.check_open()?;
+            self.check_open()?;
             let (key, mut snapshot) =
                 (key(topic, partition), snapshot(topic, partition, between.as_ref(), &mut room));
             if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot
@@ -123,8 +123,15 @@ impl Checkpointer<'_> {
         Ok(Some(Cut { topics, catalog: usable(&found.catalog), clean: between.is_none() }))
     }
 
+    fn check_open(&self) -> Result<()> {
+        if self.outlasts_close { Ok(()) } else { self.store.check_open() }
+    }
+
     fn has_transactions_now(&self) -> Result<bool> {
-        self.store.follow_topics(None)?;
+        match self.outlasts_close {
+            true => self.store.follow_topics_while_closing(None)?,
+            false => self.store.follow_topics(None)?,
+        }
         Ok(self.topics.contains(STATE_TOPIC))
     }
 
@@ -134,7 +141,7 @@ impl Checkpointer<'_> {
     /// decision is known to them. So it is enough that the decisions are the same before and after.
     fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
-            self.store.check_open()?;
+            self.check_open()?;
             if attempt % 100 == 0 && !self.has_transactions_now()? {
                 return Ok(None);
             }

@@ -65,17 +65,11 @@ pub(super) struct DirectoryPair<'s> {
 impl DirectoryPair<'_> {
     /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if a sound copy would get damage, or lose records.
     pub(super) fn plan<'m>(&self, snapshot: &'m LogSnapshot) -> Result<Plan<'m>> {
-        let mut logs: Vec<(Offset, &Entry)> = Vec::new();
-        for entry in self.there.values() {
-            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
-                logs.push((base, entry));
-            }
-        }
-        logs.sort_unstable_by_key(|(base, _)| *base);
+        let logs = self.logs();
         let refuse =
             |why| snapshot.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"));
-        if let Some(base) = self.first_lost(snapshot, &logs) {
-            return Err(refuse(format!("it lacks records that the checkpoint has in {}", name::log(base))));
+        if let Some(why) = self.why_behind(snapshot, &logs)? {
+            return Err(refuse(why));
         }
         let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
         let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
@@ -102,6 +96,51 @@ impl DirectoryPair<'_> {
             plan.pieces.push(piece);
         }
         Ok(plan)
+    }
+
+    /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if the source lacks records of the copy.
+    pub(super) fn check_continues(&self, snapshot: &LogSnapshot) -> Result<()> {
+        self.why_behind(snapshot, &self.logs())?.map_or(Ok(()), |why| Err(snapshot.damaged(why)))
+    }
+
+    fn logs(&self) -> Vec<(Offset, &Entry)> {
+        let mut logs: Vec<(Offset, &Entry)> = Vec::new();
+        for entry in self.there.values() {
+            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
+                logs.push((base, entry));
+            }
+        }
+        logs.sort_unstable_by_key(|(base, _)| *base);
+        logs
+    }
+
+    /// Says so if the source lacks records of the copy, or has others in their place, as after a rollback.
+    fn why_behind(&self, snapshot: &LogSnapshot, logs: &[(Offset, &Entry)]) -> Result<Option<String>> {
+        if let Some(base) = self.first_lost(snapshot, logs) {
+            return Ok(Some(format!("it lacks records that the checkpoint has in {}", name::log(base))));
+        }
+        let Some((base, known)) = self.known else { return Ok(None) };
+        let all = || snapshot.sealed.iter().chain([&snapshot.last]);
+        let ends = all().skip(1).map(|next| next.base()).chain([snapshot.end]);
+        let same = all().zip(ends).find(|(segment, _)| segment.base() == base && segment.is_contiguous());
+        let is_there = self.there.get(&name::log(base)).is_some_and(|there| there.len >= known);
+        let Some((segment, end)) = same.filter(|_| is_there) else { return Ok(None) };
+        let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
+        // If one of the two is damaged, that explains the difference.
+        let is_other = !self.ends_alike(segment, known)?
+            && !self.is_damaged(segment)?
+            && segment.check(0..len, end)?.damage.is_none();
+        Ok(is_other.then(|| format!("it has other records than the checkpoint has in {}", name::log(base))))
+    }
+
+    /// Returns true if the copy and the source have the same bytes just before a position.
+    fn ends_alike(&self, segment: &Segment, position: u64) -> Result<bool> {
+        let copy = self.storage.open(&self.to.join(name::log(segment.base())), Open::Read)?;
+        let from = position.saturating_sub(COMPARED_BYTES);
+        let (mut ours, mut theirs) =
+            (vec![0; (position - from) as usize], vec![0; (position - from) as usize]);
+        let read = segment.file(Open::Read)?.read_at(&mut theirs, from)?;
+        Ok(copy.read_at(&mut ours, from)? == read && ours == theirs)
     }
 
     /// Returns the first segment of the copy with records that the source has neither kept, deleted nor compacted.
@@ -172,11 +211,7 @@ impl DirectoryPair<'_> {
         if !self.there.get(&log).is_some_and(|there| there.len >= known && there.links == 1) {
             return Ok(None);
         }
-        let (copy, source) = (self.storage.open(&self.to.join(log), Open::Read)?, segment.file(Open::Read)?);
-        let from = known.saturating_sub(COMPARED_BYTES);
-        let (mut ours, mut theirs) = (vec![0; (known - from) as usize], vec![0; (known - from) as usize]);
-        let is_same = copy.read_at(&mut ours, from)? == source.read_at(&mut theirs, from)? && ours == theirs;
-        Ok(is_same.then_some(known))
+        Ok(self.ends_alike(segment, known)?.then_some(known))
     }
 
     /// Returns true if the copy has this segment, and it is damaged there.

@@ -1,0 +1,108 @@
+//! Brings a topic of another store into this one, with all its settings.
+//!
+//! Its partitions are copied as for a checkpoint. The topic gets a new id, because it does not continue a deleted one
+//! of which archives, checkpoints and views may know later records.
+
+use super::partition::PartitionCopier;
+use super::{ChangingPartitions, Checkpointer, Cut};
+use crate::error::{Error, ErrorKind, Result};
+use crate::log::producers::snapshot;
+use crate::log::{LogSnapshot, OpenHints};
+use crate::store::partitions::partition_dir;
+use crate::store::{Store, StoreInner};
+use crate::sync::callback;
+use crate::topic::catalog::{CatalogEntry, TopicId, TopicState};
+use crate::types::TopicName;
+
+impl Store {
+    /// Copies a topic of another store into this one, which must lack it. The other store is usually one that
+    /// [`Archive::restore`](crate::archive::Archive::restore) has made, or a checkpoint.
+    ///
+    /// The topic keeps its offsets, its transactions and all its settings. So an encrypted topic stays encrypted, which
+    /// needs no keys here, and **retention applies to its old records**. Groups have no positions in it. If a crash
+    /// interrupts the call, the topic exists completely or not at all. No topic can be created or deleted meanwhile.
+    ///
+    /// ```
+    /// use logstead::{Record, Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    ///
+    /// let store = Store::open(dir.join("data"))?;
+    /// store.create_topic("orders", TopicConfig::keep_all().partitions(2))?;
+    /// store.producer()?.send(Record::to("orders").partition(1).value("2 apples"))?.wait()?;
+    /// store.checkpoint(dir.join("backup"))?;
+    /// store.delete_topic("orders")?;
+    ///
+    /// store.restore_topic("orders", &Store::open_read_only(dir.join("backup"))?)?;
+    /// assert_eq!(store.topic("orders")?.partition(1)?.last(10)?.len(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Nothing is changed if this returns an error:
+    ///
+    /// - [`ErrorKind::UnknownTopic`] if the other store lacks the topic, and [`ErrorKind::TopicExists`] if this one has
+    ///   it
+    /// - [`ErrorKind::TransferRefused`] if the topic is an internal one, the other store lacks its settings, or a
+    ///   transaction is open in it
+    /// - [`ErrorKind::Damaged`], [`ErrorKind::ReadOnly`] or [`ErrorKind::Full`]
+    pub fn restore_topic(&self, topic: &str, from: &Store) -> Result<()> {
+        callback::check_outside("Store::restore_topic")?;
+        self.shared().check_writable()?;
+        self.shared().restore_topic(&TopicName::new(topic)?, from.shared())?;
+        self.shared().topics.notify_change();
+        Ok(())
+    }
+}
+
+impl StoreInner {
+    fn restore_topic(&self, name: &TopicName, source: &StoreInner) -> Result<()> {
+        let refused = |why: &str| -> Error {
+            let (topic, path) = (name.to_string(), source.env.root.clone());
+            ErrorKind::TransferRefused { topic, path, why: why.to_owned() }.into()
+        };
+        if name.as_str().starts_with("__") {
+            return Err(refused("it is an internal topic"));
+        }
+        source.check_open()?;
+        let Cut { topics, catalog: settings, .. } =
+            Checkpointer::new(source).cut(&mut ChangingPartitions::new())?;
+        let found = topics.into_iter().find(|(topic, _)| topic.name == *name);
+        let (_, snapshots) = found.ok_or_else(|| ErrorKind::UnknownTopic { topic: name.to_string() })?;
+        let snapshots = snapshots.into_iter().collect::<Result<Vec<LogSnapshot>>>()?;
+        let saved = settings.get(name).ok_or_else(|| {
+            refused("that store has no settings for it; if a broker has made it, take it with Store::take_from_broker")
+        })?;
+        for snapshot in &snapshots {
+            let producers = snapshot::decode(&snapshot.producer_snapshot, snapshot.end);
+            if !producers
+                .is_ok_and(|producers| producers.open_transactions(snapshot.log_start).next().is_none())
+            {
+                return Err(refused(
+                    "a transaction is open in it; open a copy of that store for writing, which ends it",
+                ));
+            }
+        }
+        let entry = CatalogEntry { id: TopicId::random()?, ..saved.clone() };
+        let mut catalog = self.change_catalog("Store::restore_topic")?;
+        self.check_new(&mut catalog, name)?;
+        self.import(&mut catalog, name, entry.clone(), || {
+            let mut copier = PartitionCopier::new(self.env.storage.as_ref(), &self.env.root).without_links();
+            let copy = |(partition, snapshot): (u32, &LogSnapshot)| {
+                let _frozen = source.env.freeze_clock();
+                let _names = snapshot.keep_file_names()?;
+                let to = partition_dir(&self.env, name, partition);
+                let copied = copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None)?;
+                copied.damage.map_or(Ok(()), Err)?;
+                Ok(OpenHints {
+                    recovery_point: Some(snapshot.end),
+                    log_start: Some(snapshot.log_start).filter(|start| *start > 0),
+                    contiguous: entry.state == TopicState::Ready,
+                    ..OpenHints::default()
+                })
+            };
+            (0..).zip(&snapshots).map(copy).collect()
+        })
+        .map(drop)
+    }
+}
