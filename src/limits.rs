@@ -80,7 +80,7 @@ pub(crate) const ARCHIVE_OBJECT_BYTES: usize = 8 * 1024 * 1024;
 /// The largest list of changes in a round of an archive. A full round needs about 50 bytes for each object.
 pub(crate) const ARCHIVE_LIST_BYTES_MAX: u32 = 256 * 1024 * 1024;
 
-/// The most rounds of an archive that are read for one state. An archiver makes chains of at most 142.
+/// The most rounds of an archive that are read for one state. An archiver makes chains of at most 200.
 pub(crate) const ARCHIVE_CHAIN_MAX: usize = 256;
 
 const _: () = {

@@ -2,6 +2,7 @@
 //!
 //! Invariants:
 //! - A caller gets the outcome of a round that began after its call. All who wait at that time share it.
+//! - A full round that the archive does not need at once delays an ordinary one by one put at most.
 //! - The threads wait for no request longer than its timeout, so stopping them takes a limited time.
 //! - No lock is held while a caller is woken, or while the program's clock is asked.
 
@@ -13,17 +14,24 @@ use std::time::{Duration, Instant};
 
 use super::config::ArchiveConfig;
 use super::format::Header;
-use super::objects::{Objects, random_id};
+use super::keep::Keep;
+use super::objects::Objects;
 use super::prune::Pruner;
-use super::reader::{Archive, Round};
+use super::reader::{Archive, Round, is_full};
 use super::timeout::WithTimeout;
-use super::writer::{WRITERS, Wanted, Writer};
+use super::upload::Pace;
+use super::writer::{Basis, CHECK_INTERVAL, Common, Wanted, Writer};
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::LogEnv;
 use crate::store::{ArchiveStats, ArchivedStore, Store, StoreArchiver};
 use crate::sync::{Arc, Condvar, Mutex, Oneshot, callback};
+use crate::time::CheckedTime;
 
-/// How often old history is deleted.
-const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
+/// How long the statistics show that the archive has lost objects.
+const LOSS_SHOWN: Duration = Duration::from_secs(86_400);
+
+/// How often pruning begins again because the last round lacks objects.
+const PRUNE_ATTEMPTS: u32 = 3;
 
 /// The longest single wait. A longer time may not fit into an `Instant`.
 const LONG: Duration = Duration::from_secs(86_400);
@@ -35,6 +43,9 @@ impl Store {
     /// [`Durability::PageCache`](crate::Durability::PageCache) too. Appends never wait for the archive. If it is slow
     /// or away, [`Archiver::stats`] shows its age and the error, and the archiver catches up later. This also works for
     /// a store that was opened read-only, so a second process can do the archiving.
+    ///
+    /// Each round checks that the last one still exists, and every ten minutes the archiver looks for all objects that
+    /// the last round needs. It sends again what is missing, and [`Archiver::stats`] reports the loss.
     ///
     /// The archiver has threads of its own, also with [`Maintenance::Manual`](crate::admin::Maintenance::Manual). It
     /// runs until the store is closed or [`Archiver::stop`] is called, even if its handle is dropped.
@@ -52,7 +63,7 @@ impl Store {
     /// archiver.wait()?;
     ///
     /// Archive::new(Directory::new(dir.join("archive"))).restore(dir.join("new"), Restore::latest())?;
-    /// assert_eq!(Store::open(dir.join("new"))?.topic("orders")?.partition(0)?.high_watermark(), 1);
+    /// assert_eq!(Store::open(dir.join("new"))?.topic("orders")?.partition(0)?.last(10)?.len(), 1);
     /// # store.close()?;
     /// # Ok::<(), logstead::Error>(())
     /// ```
@@ -68,24 +79,30 @@ impl Store {
         let (store, objects) = (ArchivedStore::of(self), Arc::new(objects) as Arc<dyn Objects>);
         let limited = || Arc::new(WithTimeout::new(Arc::clone(&objects), config.timeout));
         let (round_requests, prune_requests) = (limited(), limited());
-        let archive = Archive::new(Arc::clone(&round_requests));
-        if Path::new(archive.location()).starts_with(&store.env().root) {
+        let through = |requests: &Arc<WithTimeout>| {
+            let mut archive = Archive::new(Arc::clone(requests));
+            archive.pauses = config.pauses;
+            archive
+        };
+        let (archive, for_pruning) = (through(&round_requests), through(&prune_requests));
+        if store.contains(Path::new(archive.location())) {
             return Err(archive.refused("it is inside the store; use another directory"));
         }
-        let name = format!("{WRITERS}/{:016x}", random_id()?);
-        let pruner = Pruner::new(Archive::new(Arc::clone(&prune_requests)), config.clone(), name.clone());
+        let (keep, (known, held)) = (Keep::new(config.keep), Default::default());
+        let common = Arc::new(Common { config, known, keep, held });
         let shared = Arc::new(Shared {
             location: archive.location().to_owned(),
-            config: config.clone(),
+            is_read_only: store.env().is_read_only(),
             round_requests,
             prune_requests,
-            pruner: Mutex::new(pruner),
+            pruner: Mutex::new(Pruner::new(for_pruning, Arc::clone(&common))),
+            common: Arc::clone(&common),
             control: Mutex::default(),
             changed: Condvar::new(),
             threads: Mutex::default(),
         });
         let archiver = Archiver { store: self.clone(), shared };
-        let checked = archiver.start(Writer::new(archive, store, config, name));
+        let checked = archiver.start(Writer::new(archive, store, common));
         match checked.and_then(|checked| receive(&checked, Duration::MAX).unwrap_or(Ok(()))) {
             Err(error) if is_permanent(&error) => {
                 // It has ended without a round.
@@ -122,7 +139,8 @@ type ThreadBody = dyn FnOnce(&Shared, &ArchivedStore) + Send;
 
 struct Shared {
     location: String,
-    config: ArchiveConfig,
+    is_read_only: bool,
+    common: Arc<Common>,
     round_requests: Arc<WithTimeout>,
     prune_requests: Arc<WithTimeout>,
     /// Held during requests. No thread waits for it while it holds another lock.
@@ -133,18 +151,40 @@ struct Shared {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// The callers that wait for a round.
+#[derive(Default)]
+struct Waiting {
+    /// Any round will do for these.
+    ordinary: Vec<Arc<Outcome>>,
+    /// These wait for a round that may be full, and `wanted` is its kind.
+    patient: Vec<Arc<Outcome>>,
+    wanted: Wanted,
+    /// Whether the last round seems to lack objects.
+    doubts: bool,
+}
+
 #[derive(Default)]
 struct Control {
-    /// Those who wait for the next round.
-    waiting: Vec<Arc<Outcome>>,
-    wanted: Wanted,
-    is_stopping: bool,
+    waiting: Waiting,
+    /// When the archiver began to stop.
+    stopping: Option<Instant>,
     /// The outcome of the last round of all.
     ended: Option<Result<Header>>,
+    /// Whether the thread that makes rounds has gone.
+    has_left: bool,
     /// The last round that has succeeded, and when it began on the store's monotonic clock.
     latest: Option<(Header, Duration)>,
+    basis: Option<Basis>,
+    /// Whether the thread that prunes has work, and when it was given work last, on the same clock.
+    is_pruning: bool,
+    pruning_began: Option<Duration>,
+    has_pruned: bool,
+    rounds_removed: u64,
+    oldest_ms: Option<i64>,
     round_failure: Option<Error>,
     prune_failure: Option<Error>,
+    /// What the archive has lost, and when that was found.
+    loss: Option<(Error, Duration)>,
 }
 
 impl Archiver {
@@ -154,7 +194,8 @@ impl Archiver {
     ///
     /// # Errors
     /// After an error the records are still in the store, and a later round archives them.
-    /// - [`ErrorKind::ArchiveUnavailable`] if a request fails, or has no answer within [`ArchiveConfig::timeout`]
+    /// - [`ErrorKind::ArchiveUnavailable`] if a request keeps failing, or has no answer within
+    ///   [`ArchiveConfig::timeout`]
     /// - [`ErrorKind::ArchiveTaken`] if another store has written to the archive
     /// - [`ErrorKind::Damaged`] or [`ErrorKind::Poisoned`] if a partition of the store cannot be read
     /// - [`ErrorKind::Closed`] if the archiver has ended, and the other errors of [`Store::archive_to`]
@@ -175,7 +216,8 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].
     pub async fn wait_async(&self) -> Result<Round> {
-        self.shared.ask(&self.store, Wanted::Any)?.receive().await.map(|header| Round::of(&header))
+        self.check_running()?;
+        self.shared.ask(Wanted::Any)?.receive().await.map(|header| Round::of(&header))
     }
 
     /// Returns the age of the archive and the last error, as in [`Stats::archives`](crate::stats::Stats::archives).
@@ -184,12 +226,15 @@ impl Archiver {
     }
 
     /// Makes a round, and deletes the history that is older than [`ArchiveConfig::keep`]. An archiver with an
-    /// [interval](ArchiveConfig::interval) does this every ten minutes.
+    /// [interval](ArchiveConfig::interval) does this after its first round, and then every ten minutes.
+    ///
+    /// Once a day this round builds on no other, so that older ones can expire. If the archive is full, the history is
+    /// deleted first. [`Archiver::stats`] tells how many rounds were deleted.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].
     pub fn prune(&self) -> Result<Round> {
-        self.round_and_prune(false)
+        self.round_and_prune(Wanted::Daily)
     }
 
     /// Makes a round that needs no earlier one, and deletes all earlier ones. Then the archive has nothing that was
@@ -198,7 +243,7 @@ impl Archiver {
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.
     pub fn drop_history(&self) -> Result<Round> {
-        self.round_and_prune(true)
+        self.round_and_prune(Wanted::Full)
     }
 
     /// Makes a round that sends the whole store again, and keeps the history. Call this after [`Archive::verify`] or a
@@ -227,19 +272,22 @@ impl Archiver {
         ended.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
     }
 
-    fn round(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
-        callback::check_outside("waiting for an archiver")?;
-        receive(self.shared.ask(&self.store, wanted)?.as_ref(), timeout).unwrap_or_else(|| {
-            let (archive, why) =
-                (self.shared.location.clone(), format!("no round has ended within {timeout:?}"));
-            Err(ErrorKind::ArchiveUnavailable { archive, why }.into())
-        })
+    fn check_running(&self) -> Result<()> {
+        // After a fork, the threads exist only in the parent process.
+        ArchivedStore::of(&self.store).env().check_process()?;
+        if self.shared.control.lock().ended.is_some() { Err(ErrorKind::Closed.into()) } else { Ok(()) }
     }
 
-    fn round_and_prune(&self, drops_history: bool) -> Result<Round> {
-        let header = self.round(if drops_history { Wanted::Full } else { Wanted::Any }, Duration::MAX)?;
-        self.shared.prune(&ArchivedStore::of(&self.store), &header, drops_history)?;
-        Ok(Round::of(&header))
+    fn round(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
+        callback::check_outside("waiting for an archiver")?;
+        self.check_running()?;
+        self.shared.wait(wanted, timeout)
+    }
+
+    fn round_and_prune(&self, wanted: Wanted) -> Result<Round> {
+        callback::check_outside("waiting for an archiver")?;
+        self.check_running()?;
+        self.shared.round_and_prune(&ArchivedStore::of(&self.store), wanted).map(|header| Round::of(&header))
     }
 
     /// Starts the threads. Returns where the outcome of [`Writer::check`] arrives.
@@ -257,11 +305,14 @@ impl Archiver {
                 .map(|thread| threads.push(thread))
                 .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
         };
-        if self.shared.config.interval.is_some() {
-            spawn("logstead-prune", Box::new(Shared::run_pruner))?;
-        }
         let told = Arc::clone(&checked);
-        spawn("logstead-rounds", Box::new(move |shared, store| shared.run_rounds(store, writer, &told)))?;
+        let mut started = Ok(());
+        if self.shared.common.config.interval.is_some() {
+            started = spawn("logstead-prune", Box::new(Shared::run_pruner));
+        }
+        let rounds =
+            Box::new(move |shared: &Shared, store: &ArchivedStore| shared.run_rounds(store, writer, &told));
+        started.and_then(|()| spawn("logstead-rounds", rounds)).inspect_err(|_| self.shared.leave())?;
         Ok(checked)
     }
 }
@@ -290,125 +341,258 @@ fn without_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(panicked)
 }
 
+fn answer(waiting: &mut Vec<Arc<Outcome>>, outcome: &Result<Header>) {
+    waiting.drain(..).for_each(|waiting| waiting.set(outcome.clone()));
+}
+
 impl Shared {
-    fn ask(&self, store: &Store, wanted: Wanted) -> Result<Arc<Outcome>> {
-        // After a fork, the threads exist only in the parent process.
-        ArchivedStore::of(store).env().check_process()?;
+    fn ask(&self, wanted: Wanted) -> Result<Arc<Outcome>> {
         let outcome = Arc::new(Outcome::default());
         let mut control = self.control.lock();
-        if control.ended.is_some() {
+        if control.has_left {
             return Err(ErrorKind::Closed.into());
         }
-        control.waiting.push(Arc::clone(&outcome));
-        control.wanted = control.wanted.max(wanted);
+        let waiting = &mut control.waiting;
+        if wanted == Wanted::Any { &mut waiting.ordinary } else { &mut waiting.patient }
+            .push(Arc::clone(&outcome));
+        waiting.wanted = waiting.wanted.max(wanted);
         self.changed.notify_all();
         Ok(outcome)
     }
 
+    fn wait(&self, wanted: Wanted, timeout: Duration) -> Result<Header> {
+        receive(self.ask(wanted)?.as_ref(), timeout).unwrap_or_else(|| {
+            let (archive, why) = (self.location.clone(), format!("no round has ended within {timeout:?}"));
+            Err(ErrorKind::ArchiveUnavailable { archive, why }.into())
+        })
+    }
+
     fn run_rounds(&self, store: &ArchivedStore, mut writer: Writer, checked: &Oneshot<Result<()>>) {
-        let outcome = without_panic(|| writer.check());
+        let outcome = without_panic(|| {
+            let outcome = writer.check();
+            let now = store.env().clock.monotonic();
+            self.control.lock().loss = writer.loss.take().map(|loss| (loss, now));
+            outcome
+        });
+        self.common.held.release(store.env());
         let is_useless = outcome.as_ref().is_err_and(is_permanent);
         self.control.lock().round_failure = outcome.clone().err();
         checked.set(outcome);
-        let mut due = self.config.interval.map(|_| Instant::now());
-        let last = loop {
-            let (waiting, wanted, is_last) = {
-                let mut control = self.control.lock();
-                while control.waiting.is_empty() && !control.is_stopping && !is_useless {
-                    if !self.changed.wait_until(&mut control, due) {
-                        break;
-                    }
-                }
-                (
-                    std::mem::take(&mut control.waiting),
-                    std::mem::take(&mut control.wanted),
-                    control.is_stopping,
-                )
-            };
-            if is_useless {
-                break Err(ErrorKind::Closed.into());
-            }
-            due = self.config.interval.and_then(|interval| Instant::now().checked_add(interval));
-            let outcome = self.round(store, &mut writer, wanted);
-            waiting.iter().for_each(|waiting| waiting.set(outcome.clone()));
-            if is_last {
-                break outcome;
-            }
-        };
-        let late = {
-            let mut control = self.control.lock();
-            control.ended = Some(last);
-            std::mem::take(&mut control.waiting)
-        };
-        // These have asked after the last round began.
-        late.iter().for_each(|waiting| waiting.set(Err(ErrorKind::Closed.into())));
+        if !is_useless {
+            self.serve(store, &mut writer);
+        }
+        self.leave();
         writer.leave();
     }
 
-    fn round(&self, store: &ArchivedStore, writer: &mut Writer, wanted: Wanted) -> Result<Header> {
+    /// Makes rounds until the last one is made, and the thread that prunes needs no more.
+    fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
+        let interval = self.common.config.interval;
+        let (mut due, mut patient, mut wanted) = (interval.map(|_| Instant::now()), Vec::new(), Wanted::Any);
+        loop {
+            let mut control = self.control.lock();
+            let is_last = |control: &Control| control.stopping.is_some() && control.ended.is_none();
+            let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= Instant::now());
+            let is_asked = |control: &Control| !control.waiting.ordinary.is_empty() || is_last(control);
+            while patient.is_empty()
+                && control.waiting.patient.is_empty()
+                && !is_asked(&control)
+                && !is_due(due)
+            {
+                if control.ended.is_some() && !control.is_pruning {
+                    return;
+                }
+                self.changed.wait_until(&mut control, due);
+            }
+            let (mut waiting, is_last) = (std::mem::take(&mut control.waiting), is_last(&control));
+            drop(control);
+            if waiting.doubts {
+                writer.doubt();
+            }
+            if is_last || is_due(due) || !waiting.ordinary.is_empty() {
+                due = due.and(interval).filter(|_| !is_last).and_then(|it| Instant::now().checked_add(it));
+                let outcome = self.round(store, writer, Wanted::Any, &|| Pace::Steady);
+                let outcome = outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into()));
+                if is_last {
+                    self.control.lock().ended = Some(outcome.clone());
+                }
+                answer(&mut waiting.ordinary, &outcome);
+            }
+            patient.append(&mut waiting.patient);
+            wanted = wanted.max(waiting.wanted);
+            let pace = || {
+                let control = self.control.lock();
+                match control.stopping {
+                    _ if is_asked(&control) || is_due(due) => Pace::Interrupt,
+                    Some(since) if since.elapsed() >= self.common.config.close_timeout / 4 => Pace::Hurry,
+                    _ => Pace::Steady,
+                }
+            };
+            if !patient.is_empty()
+                && let Some(outcome) = self.round(store, writer, wanted, &pace)
+            {
+                if std::mem::take(&mut wanted) >= Wanted::Full && outcome.is_ok() {
+                    self.control.lock().loss = None;
+                }
+                answer(&mut patient, &outcome);
+            }
+        }
+    }
+
+    /// Answers those who have asked too late, and ends the thread that prunes.
+    fn leave(&self) {
+        let mut late = {
+            let mut control = self.control.lock();
+            control.has_left = true;
+            self.changed.notify_all();
+            std::mem::take(&mut control.waiting)
+        };
+        late.ordinary.append(&mut late.patient);
+        answer(&mut late.ordinary, &Err(ErrorKind::Closed.into()));
+    }
+
+    /// Returns `None` if `pace` has interrupted the round.
+    fn round(
+        &self,
+        store: &ArchivedStore,
+        writer: &mut Writer,
+        wanted: Wanted,
+        pace: &dyn Fn() -> Pace,
+    ) -> Option<Result<Header>> {
+        let mut began = Duration::ZERO;
         let outcome = without_panic(|| {
-            let began = store.env().clock.monotonic();
-            Ok((writer.round(wanted)?, began))
+            began = store.env().clock.monotonic();
+            writer.round(wanted, pace)
         });
+        // After a panic the cut is still held.
+        self.common.held.release(store.env());
         let mut control = self.control.lock();
-        if control.latest.is_none() {
-            // The first pruning waits for this.
+        control.loss = writer.loss.take().map(|loss| (loss, began)).or(control.loss.take());
+        let outcome = outcome.transpose()?;
+        control.basis = writer.basis.clone();
+        control.latest = outcome.as_ref().ok().map(|header| (*header, began)).or(control.latest);
+        if control.ended.is_none() {
+            control.round_failure = outcome.as_ref().err().cloned();
+        }
+        // While rounds fail for other reasons, the history may be all that is left of the store.
+        let may_prune = self.common.config.interval.is_some() && outcome.as_ref().err().is_none_or(is_full);
+        let is_due =
+            |last: Duration| control.stopping.is_none() && began.saturating_sub(last) >= CHECK_INTERVAL;
+        if may_prune && !control.is_pruning && control.pruning_began.is_none_or(is_due) {
+            (control.is_pruning, control.pruning_began) = (true, Some(began));
             self.changed.notify_all();
         }
-        control.latest = outcome.as_ref().ok().copied().or(control.latest);
-        control.round_failure = outcome.as_ref().err().cloned();
-        outcome.map(|(header, _)| header)
+        Some(outcome)
     }
 
     fn run_pruner(&self, store: &ArchivedStore) {
-        let mut due = None;
         loop {
-            let own = {
+            {
                 let mut control = self.control.lock();
-                while !control.is_stopping && due.map_or(control.latest.is_none(), |due| Instant::now() < due)
-                {
-                    self.changed.wait_until(&mut control, due);
+                while !control.is_pruning {
+                    if control.has_left {
+                        return;
+                    }
+                    self.changed.wait(&mut control);
                 }
-                if control.is_stopping {
-                    return;
-                }
-                // While rounds fail, the history may be all that is left of the store.
-                control.latest.filter(|_| control.round_failure.is_none())
-            };
-            if let Some((own, _)) = own {
-                // The statistics have the error.
-                let _ = self.prune(store, &own, false);
             }
-            due = Some(Instant::now() + PRUNE_INTERVAL);
+            // The statistics have the error.
+            let _ = self.round_and_prune(store, Wanted::Daily);
+            self.control.lock().is_pruning = false;
+            self.changed.notify_all();
         }
     }
 
-    fn prune(&self, store: &ArchivedStore, own: &Header, drops_history: bool) -> Result<()> {
-        let pruned = without_panic(|| {
+    /// With [`Wanted::Full`], all rounds before the new one are deleted.
+    fn round_and_prune(&self, store: &ArchivedStore, mut wanted: Wanted) -> Result<Header> {
+        let before = |wanted, header: &Header| if wanted == Wanted::Full { header.number } else { 0 };
+        let mut outcome = self.wait(wanted, Duration::MAX);
+        if outcome.as_ref().is_err_and(is_full) {
+            self.with_pruner(store, |pruner, now, basis| {
+                pruner.prune(now, basis, before(wanted, &basis.last.header), true)
+            })?;
+            outcome = self.wait(wanted, Duration::MAX);
+        }
+        if outcome.as_ref().is_err_and(is_full)
+            && self
+                .with_pruner(store, |pruner, now, basis| pruner.strip(now, basis, wanted == Wanted::Full))?
+        {
+            wanted = Wanted::Full;
+            outcome = self.wait(wanted, Duration::MAX);
+        }
+        let mut own = outcome?;
+        let before = before(wanted, &own);
+        for _ in 0..PRUNE_ATTEMPTS {
+            if self.with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, false))? {
+                return Ok(own);
+            }
+            // Objects of the last round are lost, or another archiver has pruned them. The writer finds out which.
+            self.control.lock().waiting.doubts = true;
+            own = self.wait(Wanted::Any, Duration::MAX)?;
+        }
+        let (archive, why) =
+            (self.location.clone(), "objects of its last round vanish all the time".to_owned());
+        let error = Error::from(ErrorKind::ArchiveUnavailable { archive, why });
+        self.control.lock().prune_failure = Some(error.clone());
+        Err(error)
+    }
+
+    /// Returns false, and does nothing, if the store is not known to continue the last round.
+    fn with_pruner(
+        &self,
+        store: &ArchivedStore,
+        work: impl FnOnce(&mut Pruner, CheckedTime, &Basis) -> Result<bool>,
+    ) -> Result<bool> {
+        let mut figures = None;
+        let done = without_panic(|| {
             let now = store.env().checked_now();
-            self.pruner.lock_apart().prune(now, own, drops_history)
+            let basis = self.control.lock().basis.clone();
+            let mut pruner = self.pruner.lock_apart();
+            let done = basis.map_or(Ok(false), |basis| work(&mut pruner, now, &basis));
+            figures = Some((pruner.rounds_removed, pruner.oldest_ms));
+            done
         });
         let mut control = self.control.lock();
-        control.prune_failure = pruned.clone().err().filter(|_| !control.is_stopping);
-        pruned
+        if let Some(figures) = figures.filter(|(removed, _)| *removed >= control.rounds_removed) {
+            (control.rounds_removed, control.oldest_ms) = figures;
+        }
+        control.has_pruned |= done.as_ref().is_ok_and(|done| *done);
+        control.prune_failure = done.clone().err().filter(|_| control.stopping.is_none());
+        done
     }
 }
 
 impl StoreArchiver for Shared {
     fn stats(&self, now: Duration) -> ArchiveStats {
+        let held_bytes = (!self.is_read_only).then(|| self.common.held.bytes());
         let control = self.control.lock();
+        let loss = control.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_SHOWN);
+        let failure = control.round_failure.as_ref().or(control.prune_failure.as_ref());
         ArchiveStats {
             location: self.location.clone(),
             round: control.latest.map(|(header, _)| header.number),
             age: control.latest.map(|(_, began)| now.saturating_sub(began)),
-            failure: control.round_failure.clone().or_else(|| control.prune_failure.clone()),
+            failure: failure.or(loss.map(|(error, _)| error)).cloned(),
+            rounds_removed: control.rounds_removed,
+            oldest_ms: control.oldest_ms,
+            held_bytes,
         }
     }
 
+    fn release_segments(&self, env: &LogEnv) -> bool {
+        self.common.held.release(env)
+    }
+
     fn begin_stop(&self) {
-        self.control.lock().is_stopping = true;
-        self.round_requests.stop_after(self.config.close_timeout);
-        self.prune_requests.stop_after(Duration::ZERO);
+        let has_pruned = {
+            let mut control = self.control.lock();
+            control.stopping.get_or_insert_with(Instant::now);
+            control.has_pruned
+        };
+        let time = self.common.config.close_timeout;
+        self.round_requests.stop_after(time);
+        // A program that runs for seconds prunes too. The last quarter of the time is for the index.
+        self.prune_requests.stop_after(if has_pruned { Duration::ZERO } else { time - time / 4 });
         self.changed.notify_all();
     }
 

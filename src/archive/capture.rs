@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::Hasher as _;
+use std::path::Path;
 
 use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, State, Summary, Version};
 use crate::error::{Error, ErrorKind, Result};
@@ -19,7 +20,7 @@ use crate::producer::PARTITION_COUNTS;
 use crate::segment::{Segment, name};
 use crate::storage::{Open, check_sum, read_small, with_sum};
 use crate::store::{ArchivedStore, ChangingPartitions, Cut, METADATA};
-use crate::sync::Arc;
+use crate::sync::{Arc, Weak};
 use crate::topic::catalog::{self, Catalog, TopicId, TopicState};
 use crate::types::Offset;
 
@@ -30,6 +31,8 @@ pub(super) struct Capture {
     pub(super) partitions: BTreeMap<PartitionId, CapturedPartition>,
     /// The partitions that are left out, with the reasons.
     pub(super) failed: Vec<(PartitionId, Error)>,
+    /// Whoever has these keeps the segments readable.
+    pub(super) held: Vec<Arc<Segment>>,
 }
 
 pub(super) struct CapturedPartition {
@@ -40,7 +43,10 @@ pub(super) struct CapturedPartition {
 }
 
 pub(super) struct CapturedSegment {
-    pub(super) segment: Arc<Segment>,
+    pub(super) segment: Weak<Segment>,
+    pub(super) base: Offset,
+    /// Whether its batches must reach `end`.
+    reaches_end: bool,
     pub(super) version: Version,
     pub(super) len: u64,
     /// The base of the next segment, or the end of the log.
@@ -48,6 +54,18 @@ pub(super) struct CapturedSegment {
 }
 
 impl CapturedSegment {
+    /// Returns an error if the store has deleted the segment, and has needed its space. Keep the result only for a
+    /// read.
+    pub(super) fn segment(&self) -> Result<Arc<Segment>> {
+        let gone = || Error::io(name::log(self.base).as_ref(), "read", &std::io::ErrorKind::NotFound.into());
+        self.segment.upgrade().ok_or_else(gone)
+    }
+
+    /// Returns true if records are missing after a last batch that ends at this offset.
+    pub(super) fn lacks_end(&self, next_offset: Offset) -> bool {
+        self.reaches_end && next_offset < self.end
+    }
+
     /// Returns true if the archive has all of it.
     pub(super) fn is_in(&self, archived: &ArchivedSegment) -> bool {
         // Zeros may follow the last batch.
@@ -63,7 +81,7 @@ impl CapturedSegment {
         if len > self.len {
             return Ok(false);
         }
-        self.segment.file(Open::Read)?.read_at(&mut header, len - u64::from(last.len))?;
+        self.segment()?.file(Open::Read)?.read_at(&mut header, len - u64::from(last.len))?;
         Ok(LastBatch::sum_of(&header) == last.sum)
     }
 }
@@ -77,8 +95,8 @@ impl Capture {
     ) -> Result<Capture> {
         let env = store.env();
         let Cut { topics, catalog, .. } = store.cut(busy)?;
-        let (files, partitions, failed) = Default::default();
-        let mut capture = Capture { time_ms: env.clock.now_ms(), files, partitions, failed };
+        let (files, partitions, failed, held) = Default::default();
+        let mut capture = Capture { time_ms: env.clock.now_ms(), files, partitions, failed, held };
         for (topic, snapshots) in topics {
             let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
             for (number, snapshot) in (0..).zip(snapshots) {
@@ -86,7 +104,8 @@ impl Capture {
                 let known = known.partitions.get(&id).map(|known| &known.summary);
                 let known = known.filter(|known| known.is_ours == entry.is_some()).map(|known| &known.files);
                 let has_settings = catalog.contains_key(&topic.name);
-                match snapshot.and_then(|snapshot| partition(&snapshot, entry.map(|entry| entry.id), known)) {
+                let topic_id = entry.map(|entry| entry.id);
+                match snapshot.and_then(|snapshot| partition(&snapshot, topic_id, known, &mut capture.held)) {
                     Ok(partition) => {
                         drop(capture.partitions.insert(id, CapturedPartition { has_settings, ..partition }))
                     }
@@ -123,6 +142,13 @@ pub(super) fn store_id(meta: &[u8]) -> u64 {
     hasher.finish()
 }
 
+/// Returns the catalog among the files of a cut, for a store in `root`.
+pub(super) fn parse_catalog(files: &Files, root: &Path) -> Option<Catalog> {
+    let mut parsed = Catalog::empty(root);
+    catalog::parse(check_sum(files.get(catalog::FILE_NAME)?).ok()?, &mut parsed.topics).ok()?;
+    Some(parsed)
+}
+
 fn present<const N: usize>(files: [(&str, Option<Vec<u8>>); N]) -> Files {
     files.into_iter().filter_map(|(name, bytes)| Some((name.to_owned(), bytes?.into()))).collect()
 }
@@ -137,6 +163,7 @@ fn partition(
     snapshot: &LogSnapshot,
     id: Option<TopicId>,
     known: Option<&Files>,
+    held: &mut Vec<Arc<Segment>>,
 ) -> Result<CapturedPartition> {
     let mut segments = BTreeMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
@@ -146,7 +173,10 @@ fn partition(
             false => segment.digest_bytes()?.map_or(Version::Sparse, compacted),
         };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
-        segments.insert(segment.base(), CapturedSegment { segment: Arc::clone(segment), version, len, end });
+        let (base, reaches_end) = (segment.base(), segment.lacks_end(segment.base(), end));
+        held.push(Arc::clone(segment));
+        let segment = Arc::downgrade(segment);
+        segments.insert(base, CapturedSegment { segment, base, reaches_end, version, len, end });
     }
     let (start, first) = (snapshot.log_start, all().next().map_or(0, |first| first.base()));
     if id.is_some() && start < first {

@@ -9,25 +9,28 @@ use crate::error::{ErrorKind, Result};
 #[derive(Clone, Debug)]
 pub struct ArchiveConfig {
     pub(super) interval: Option<Duration>,
-    pub(super) keep: Duration,
+    pub(super) keep: Option<Duration>,
     pub(super) timeout: Duration,
     pub(super) close_timeout: Duration,
     pub(super) take_over: bool,
     pub(super) progress: Progress,
     /// How many rounds of one level are merged into one of the next level.
     pub(super) rounds_per_level: u64,
+    /// Whether there is a pause before a request is repeated.
+    pub(super) pauses: bool,
 }
 
 impl Default for ArchiveConfig {
     fn default() -> Self {
         ArchiveConfig {
             interval: Some(Duration::from_secs(1)),
-            keep: Duration::from_secs(30 * 86_400),
+            keep: None,
             timeout: Duration::from_secs(60),
             close_timeout: Duration::from_secs(10),
             take_over: false,
             progress: Progress::default(),
             rounds_per_level: 60,
+            pauses: true,
         }
     }
 }
@@ -43,22 +46,26 @@ impl ArchiveConfig {
         self
     }
 
-    /// Sets how far back the store can be restored. The default is 30 days. The last round is always kept.
+    /// Sets how far back the store can be restored. The last round is always kept.
+    ///
+    /// The archive remembers this time, and an archiver without the setting uses it. If it was never set, it is 30
+    /// days.
     #[must_use]
     pub fn keep(mut self, history: Duration) -> Self {
-        self.keep = history;
+        self.keep = Some(history);
         self
     }
 
     /// Sets how long the archiver waits for the answer to one request, which carries up to 8 MiB. Then the round
-    /// fails, and the next one tries again. The default is one minute.
+    /// fails, and the next one continues with what has arrived. The default is one minute.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets how long closing the store waits for the last round. The default is ten seconds.
+    /// Sets how long closing the store waits for the last round, and for the first pruning if that has not ended yet.
+    /// The default is ten seconds.
     #[must_use]
     pub fn close_timeout(mut self, timeout: Duration) -> Self {
         self.close_timeout = timeout;
@@ -86,6 +93,15 @@ impl ArchiveConfig {
     #[must_use]
     pub fn rounds_per_level(mut self, rounds: u64) -> Self {
         self.rounds_per_level = rounds.clamp(2, 60);
+        self
+    }
+
+    /// Repeats failed requests at once, so that a test does not wait.
+    #[cfg(feature = "testing")]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_pauses(mut self) -> Self {
+        self.pauses = false;
         self
     }
 

@@ -2,12 +2,14 @@
 //!
 //! An object is written to a temporary file, synced, and then gets its name as a hard link, which cannot replace a
 //! file. On a file system without hard links it is renamed under a lock.
+//!
+//! The directory may have other files too. Only those are deleted whose names an archiver gives.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use super::objects::{Objects, random_id};
+use super::objects::{Objects, is_random_id, random_id};
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::{EntryKind, LOCK_FILE, Open, Storage, write_new};
 use crate::store::{ClosedStore, StoreOptions, sync_above};
@@ -15,6 +17,9 @@ use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
 /// The folder for files that are being written.
 const UNFINISHED: &str = "unfinished";
+
+/// An unfinished file of this age was left by a killed process. A younger one may be that of another archiver.
+const ABANDONED_MS: i64 = 3_600_000;
 
 const OPEN_FILES: usize = 16;
 
@@ -33,7 +38,8 @@ struct Inner {
 }
 
 impl Directory {
-    /// Uses this directory. Only the owner can read its files.
+    /// Uses this directory. Only the owner can read its files. A process of root gives new files the owner of the
+    /// directory that they are in.
     pub fn new(path: impl AsRef<Path>) -> Directory {
         Directory::with_options(path, StoreOptions::default())
     }
@@ -41,10 +47,13 @@ impl Directory {
     /// Uses this directory, with the [`file_mode`](StoreOptions::file_mode) and the disk of these options.
     pub fn with_options(path: impl AsRef<Path>, options: StoreOptions) -> Directory {
         let path = path.as_ref();
+        // The process may change its current directory later.
+        let root = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let storage = ClosedStore::storage_of(&options.max_open_files(OPEN_FILES));
+        storage.use_for_copy(&root);
         Directory(Arc::new(Inner {
-            storage: ClosedStore::storage_of(&options.max_open_files(OPEN_FILES)),
-            // The process may change its current directory later.
-            root: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+            storage,
+            root,
             is_prepared: AtomicBool::new(false),
             renaming: Mutex::default(),
         }))
@@ -73,13 +82,24 @@ impl Inner {
         }
     }
 
-    /// Completes what a killed process has left: removes unfinished files, and makes the names of the others durable.
+    /// Completes what a killed process has left: removes its unfinished files, and makes the names of the others
+    /// durable.
     fn prepare(&self) -> Result<()> {
         let (storage, unfinished) = (self.storage.as_ref(), self.root.join(UNFINISHED));
         storage.create_dir(&unfinished)?;
-        for entry in storage.list(&unfinished)? {
-            // Another process may have finished it meanwhile.
-            let _ = storage.remove_file(&unfinished.join(entry.name));
+        let mut left = storage.list(&unfinished)?;
+        left.retain(|entry| entry.kind == EntryKind::File && is_random_id(&entry.name));
+        if !left.is_empty() {
+            // A file server has a clock of its own.
+            let probe = self.new_unfinished()?;
+            let now_ms = storage.open(&probe, Open::New).and_then(|file| file.modified_ms());
+            let _ = storage.remove_file(&probe);
+            let now_ms = now_ms?;
+            for entry in left.iter().filter(|entry| now_ms.saturating_sub(entry.modified_ms) >= ABANDONED_MS)
+            {
+                // Another process may have removed it meanwhile.
+                let _ = storage.remove_file(&unfinished.join(&entry.name));
+            }
         }
         for entry in storage.list(&self.root)? {
             if entry.kind == EntryKind::Directory && checked(&entry.name).is_ok() {
@@ -89,13 +109,17 @@ impl Inner {
         sync_above(storage, &unfinished)
     }
 
+    fn new_unfinished(&self) -> Result<PathBuf> {
+        Ok(self.root.join(UNFINISHED).join(format!("{:016x}", random_id()?)))
+    }
+
     fn put(&self, folder: &Path, path: &Path, bytes: &[u8]) -> Result<()> {
         let storage = self.storage.as_ref();
         if !self.is_prepared.load(Ordering::Acquire) {
             self.prepare()?;
             self.is_prepared.store(true, Ordering::Release);
         }
-        let unfinished = self.root.join(UNFINISHED).join(format!("{:016x}", random_id()?));
+        let unfinished = self.new_unfinished()?;
         let named =
             write_new(storage, &unfinished, bytes).and_then(|()| match self.name(&unfinished, path) {
                 Err(error) if error.is_not_found() => {
@@ -105,7 +129,7 @@ impl Inner {
                 }
                 named => named,
             });
-        // If this fails, the next process removes it.
+        // If this fails, a later process removes it.
         let _ = storage.remove_file(&unfinished);
         let put = named.and_then(|()| storage.sync_dir(folder));
         // After an error the directory may be gone, or a name may not be durable.

@@ -9,6 +9,9 @@ use std::sync::Arc;
 /// A name is a folder, a slash, and lowercase letters, digits and dashes: `rounds/00000000000000000001`. The methods
 /// are called from several threads. An archiver calls them on threads of its own, and stops waiting after
 /// [`ArchiveConfig::timeout`](super::ArchiveConfig::timeout).
+///
+/// A request that fails is repeated five times within about a second, unless the kind of its error says that this is of
+/// no use. Return [`io::ErrorKind::StorageFull`] if there is no room, so that the archiver deletes old history.
 pub trait Objects: Send + Sync + 'static {
     /// Returns where the objects are, for errors and metrics. It must not contain secrets.
     fn location(&self) -> String;
@@ -26,9 +29,10 @@ pub trait Objects: Send + Sync + 'static {
     fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>>;
 
     /// Returns the names of the objects in a folder, without the folder, in any order. An unknown folder is empty.
+    /// Objects that are put or deleted during the call may be missing.
     ///
     /// # Errors
-    /// Returns an error if the list may be incomplete.
+    /// Returns an error if the list may lack other objects.
     fn list(&self, folder: &str) -> io::Result<Vec<String>>;
 
     /// Deletes an object, durably.
@@ -63,4 +67,9 @@ impl<T: Objects + ?Sized> Objects for Arc<T> {
 /// Returns a number that no other writer of an archive chooses.
 pub(super) fn random_id() -> crate::Result<u64> {
     getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), "read", &error.into()))
+}
+
+/// Returns true if this is such a number as it is written in a name.
+pub(super) fn is_random_id(name: &str) -> bool {
+    u64::from_str_radix(name, 16).is_ok_and(|id| format!("{id:016x}") == name)
 }

@@ -7,18 +7,21 @@
 //!
 //! Invariants:
 //! - The last round stays. Rounds go newest first, and before their objects. So each one that exists can be restored.
-//! - The objects of other writers go before any round: see [`super::writer`].
+//! - Only rounds up to the writer's last one are looked at. They all existed before the listing began, and a later
+//!   round builds on none of them on which that one does not build.
+//! - The objects of other writers go before any round: see [`super::registration`].
 //! - Ages follow the clock of retention, so a jump of the wall clock deletes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::config::ArchiveConfig;
 use super::format::{FULL, Header};
 use super::reader::{Archive, unless_damaged};
+use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
-use super::writer::WRITERS;
+use super::writer::{Basis, Common};
 use crate::error::{ErrorKind, Result};
+use crate::sync::Arc;
 use crate::time::CheckedTime;
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -27,114 +30,199 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const MERGED: [(Duration, Duration); 2] =
     [(HOUR, Duration::from_secs(60)), (Duration::from_secs(86_400), HOUR)];
 
+/// Sixty rounds expire at once. The first pruning of an archiver deletes only this many of them, as long as none has
+/// been expired for longer than this time. So calls from cron share the requests.
+const SHARED: (usize, Duration) = (8, Duration::from_secs(6 * 3_600));
+
+/// A put that arrives very late can take the number of a pruned round. So the oldest round says which pieces are needed
+/// only if another one builds on it, and otherwise up to this many full rounds are read.
+const FULL_ROUNDS_READ: usize = 3;
+
+/// The rounds of an archive. A damaged one has no header.
+type Rounds = BTreeMap<u64, Option<Header>>;
+
 pub(super) struct Pruner {
     archive: Archive,
-    config: ArchiveConfig,
-    /// The name of the writer's object.
-    writer: String,
-    /// The rounds that were seen. A damaged one has no header.
-    rounds: BTreeMap<u64, Option<Header>>,
+    common: Arc<Common>,
     /// The oldest round when pieces were deleted last.
-    collected: u64,
+    collected: Option<Header>,
+    has_pruned: bool,
+    pub(super) rounds_removed: u64,
+    pub(super) oldest_ms: Option<i64>,
 }
 
 impl Pruner {
-    pub(super) fn new(archive: Archive, config: ArchiveConfig, writer: String) -> Pruner {
-        Pruner { archive, config, writer, rounds: BTreeMap::new(), collected: 0 }
+    pub(super) fn new(archive: Archive, common: Arc<Common>) -> Pruner {
+        Pruner { archive, common, collected: None, has_pruned: false, rounds_removed: 0, oldest_ms: None }
     }
 
-    /// `own` is a round of this store. With `drops_history`, all rounds before it go too.
-    pub(super) fn prune(&mut self, now: CheckedTime, own: &Header, drops_history: bool) -> Result<()> {
-        let mut numbers = self.archive.numbers()?;
-        self.rounds.retain(|number, header| header.is_some() && numbers.binary_search(number).is_ok());
-        numbers.retain(|number| !self.rounds.contains_key(number));
-        let headers = self.archive.headers(&numbers)?;
-        self.rounds.extend(headers.into_iter().map(|(number, header)| (number, header.ok())));
-        let Some((&last, header)) = self.rounds.last_key_value() else { return Ok(()) };
-        if header.is_some_and(|header| header.store != own.store) {
-            return Err(ErrorKind::ArchiveTaken { archive: self.archive.location.to_string() }.into());
+    /// Deletes what has expired, and the rounds below `before`. Returns false, and deletes nothing, if the last round
+    /// lacks an object. `is_urgent`: the archive is full.
+    pub(super) fn prune(
+        &mut self,
+        now: CheckedTime,
+        basis: &Basis,
+        before: u64,
+        is_urgent: bool,
+    ) -> Result<bool> {
+        let (archive, own) = (&self.archive.clone(), basis.last.header);
+        let mut numbers = Vec::from_iter(archive.names(ObjectKind::Round)?.iter().map(|name| name.round));
+        if let Some(&newest) = numbers.last().filter(|newest| **newest > own.number)
+            && unless_damaged(archive.header(newest))?.is_ok_and(|newest| newest.store != own.store)
+        {
+            return Err(ErrorKind::ArchiveTaken { archive: archive.location.to_string() }.into());
         }
-        let expired = self.expired(now, last, if drops_history { own.number } else { 0 });
-        if !expired.is_empty() {
-            self.remove_other_writers()?;
+        let listed = archive.listing(&numbers)?;
+        if !is_urgent && !archive.missing(&basis.last, &listed)?.is_empty() {
+            return Ok(false);
         }
-        for number in expired {
-            self.archive.delete(ObjectName::round(number))?;
-            self.rounds.remove(&number);
+        numbers.retain(|number| *number < own.number);
+        numbers.push(own.number);
+        let stays = |number| number > own.number || numbers.binary_search(&number).is_ok();
+        self.common.known.lock().retain(|number| stays(number) || basis.last.chain.contains(&number));
+        let headers = archive.headers(&numbers, &self.common.known)?;
+        let mut rounds: Rounds = headers.into_iter().map(|(number, header)| (number, header.ok())).collect();
+        if rounds.get(&own.number) != Some(&Some(own)) {
+            return Ok(false);
         }
-        let extra = self.archive.names(ObjectKind::Extra)?;
-        let mut unused =
-            extra.iter().filter(|name| name.round <= last && !self.rounds.contains_key(&name.round));
-        unused.try_for_each(|name| self.archive.delete(name))?;
-        self.collect_pieces()
+        let keep = self.common.keep.settle(archive)?;
+        let mut expired = self.expired(&rounds, now, keep, before);
+        if !std::mem::replace(&mut self.has_pruned, true)
+            && !is_urgent
+            && keep > SHARED.1
+            && self.expired(&rounds, now, keep.saturating_add(SHARED.1), before).is_empty()
+        {
+            expired.truncate(SHARED.0);
+        }
+        if !expired.is_empty() || is_urgent {
+            other_writers(archive, basis.writer.as_deref())?
+                .iter()
+                .try_for_each(|name| archive.delete(name))?;
+        }
+        let deleted: Result<()> = expired.iter().try_for_each(|number| {
+            archive.delete(ObjectName::round(*number))?;
+            rounds.remove(number);
+            self.rounds_removed += 1;
+            Ok(())
+        });
+        self.common.known.lock().retain(|number| number > own.number || rounds.contains_key(&number));
+        self.oldest_ms = rounds.values().flatten().next().map(|oldest| oldest.time_ms);
+        deleted?;
+        for name in listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= own.number) {
+            let is_deleted = expired.binary_search_by(|number| name.round.cmp(number)).is_ok();
+            if is_deleted
+                || !rounds.contains_key(&name.round) && !archive.has(ObjectName::round(name.round))?
+            {
+                archive.delete(name)?;
+            }
+        }
+        self.collect_indexes(&rounds, before)?;
+        self.collect_pieces(&rounds, basis, &listed).map(|()| true)
+    }
+
+    /// For an archive that is still full after pruning: deletes the records that only the rounds before the last one
+    /// need, although it builds on their lists. The caller then adds a full round and drops the history. Returns false,
+    /// and deletes nothing, unless that history is dropped anyway or has expired.
+    pub(super) fn strip(&mut self, now: CheckedTime, basis: &Basis, drops_history: bool) -> Result<bool> {
+        let (archive, own) = (&self.archive, basis.last.header);
+        let keep = self.common.keep.settle(archive)?;
+        let has_expired = |header: &Header| {
+            now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
+        };
+        let headers = archive.headers(&archive.numbers()?, &self.common.known)?;
+        let is_last = headers.keys().next_back() == Some(&own.number);
+        if !is_last || !drops_history && !headers.values().flatten().all(has_expired) {
+            return Ok(false);
+        }
+        let mut unused = BTreeSet::new();
+        archive.replay(&own, &self.common.known, |_, _, state| unused.extend(state.objects()))?;
+        basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
+        unused.retain(|name| name.kind != ObjectKind::Round);
+        unused.iter().try_for_each(|name| archive.delete(name))?;
+        Ok(!unused.is_empty())
     }
 
     /// Returns the rounds that go, newest first.
-    fn expired(&self, now: CheckedTime, last: u64, before: u64) -> Vec<u64> {
+    fn expired(&self, rounds: &Rounds, now: CheckedTime, keep: Duration, before: u64) -> Vec<u64> {
+        let last = rounds.keys().next_back().copied().unwrap_or(0);
         // A round is no older than an earlier one, whatever the clock has said. An impossible time says nothing.
-        let ages = self.rounds.values().scan(i64::MAX, |youngest, header| {
+        let ages = rounds.values().scan(i64::MAX, |youngest, header| {
             let age = header.and_then(|header| now.age_ms(header.time_ms));
             *youngest = age.map_or(*youngest, |age| age.min(*youngest));
             Some(age.map(|_| Duration::from_millis(u64::try_from(*youngest).unwrap_or(0))))
         });
         let ages: Vec<Option<Duration>> = ages.collect();
         let (mut expired, mut needed, mut next_age) = (Vec::new(), BTreeSet::new(), None);
-        for ((&number, header), own_age) in self.rounds.iter().zip(ages).rev() {
+        let mut next_ms = None;
+        for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
             let is_merged = |age: Duration| {
-                header.is_some_and(|Header { level, .. }| {
-                    let lasted = own_age.map_or(Duration::MAX, |own| own.saturating_sub(age));
+                header.is_some_and(|Header { level, time_ms, .. }| {
+                    // The ages hide a pause if an earlier round has a later time.
+                    let lasted =
+                        next_ms.filter(|_| own_age.is_some()).map(|next: i64| next.abs_diff(time_ms));
+                    let lasted = lasted.map_or(Duration::MAX, Duration::from_millis);
                     MERGED
                         .get(usize::from(level))
                         .is_some_and(|(after, brief)| age >= *after && lasted < *brief)
-                        && last - number >= self.config.period(level + 2)
+                        && last - number >= self.common.config.period(level + 2)
                 })
             };
-            let is_old =
-                number < before || next_age.is_some_and(|age| age >= self.config.keep || is_merged(age));
+            let is_old = number < before || next_age.is_some_and(|age| age >= keep || is_merged(age));
             if is_old && number != last && !needed.contains(&number) {
                 expired.push(number);
             } else {
                 needed.extend(header.and_then(|header| header.parent).map(|(parent, _)| parent));
             }
             next_age = own_age.or(next_age);
+            next_ms = own_age.and(*header).map(|header| header.time_ms).or(next_ms);
         }
         expired
     }
 
-    fn remove_other_writers(&self) -> Result<()> {
-        let files = self
-            .archive
-            .objects
-            .list(WRITERS)
-            .map_err(|error| self.archive.failed("list", WRITERS, &error))?;
-        let names = files.iter().filter(|file| u64::from_str_radix(file, 16).is_ok());
-        let mut others = names.map(|file| format!("{WRITERS}/{file}")).filter(|name| *name != self.writer);
-        others.try_for_each(|name| self.archive.delete(name))
+    /// Deletes the indexes of rounds that are gone, because they have the names and settings of topics.
+    fn collect_indexes(&self, rounds: &Rounds, before: u64) -> Result<()> {
+        let known = self.common.known.lock().indexes.clone();
+        let mut indexes = if before > 0 { self.archive.names(ObjectKind::Index)? } else { known };
+        let oldest = rounds.keys().next().copied().unwrap_or(0);
+        indexes.retain(|name| name.round < oldest);
+        indexes.iter().try_for_each(|name| self.archive.delete(name))?;
+        self.common.known.lock().indexes.retain(|name| name.round >= oldest);
+        Ok(())
     }
 
-    /// Deletes the pieces that are no newer than the oldest round, and that no full round names. No other one does.
-    fn collect_pieces(&mut self) -> Result<()> {
-        let Some(&oldest) = self.rounds.keys().next().filter(|oldest| **oldest != self.collected) else {
+    /// Deletes the pieces that are no newer than the oldest round, and that it does not name. No later round does.
+    fn collect_pieces(
+        &mut self,
+        rounds: &Rounds,
+        basis: &Basis,
+        listed: &BTreeSet<ObjectName>,
+    ) -> Result<()> {
+        // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
+        let has_parent = |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.0));
+        let headers: Option<Vec<Header>> = rounds.values().map(|header| header.filter(has_parent)).collect();
+        let headers = headers.unwrap_or_default();
+        let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected) else {
             return Ok(());
         };
-        let pieces = self.archive.names(ObjectKind::Piece)?;
-        let mut unused: BTreeSet<ObjectName> =
-            pieces.into_iter().filter(|name| name.round <= oldest).collect();
-        for header in self.rounds.values() {
-            // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
-            let has_parent =
-                |header: &Header| header.parent.is_none_or(|parent| self.rounds.contains_key(&parent.0));
-            let Some(header) = header.filter(has_parent) else { return Ok(()) };
-            if header.level == FULL && !unused.is_empty() {
-                let Ok(state) = unless_damaged(self.archive.state(&header))? else { return Ok(()) };
-                let segments = state.partitions.values().flat_map(|partition| partition.segments.values());
-                for extent in segments.flat_map(|segment| &segment.extents) {
-                    unused.remove(&extent.object);
-                }
+        let is_old = |name: &&ObjectName| name.kind == ObjectKind::Piece && name.round <= oldest.number;
+        let mut unused: BTreeSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
+        basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
+        for full in headers.iter().filter(|header| header.level == FULL).take(FULL_ROUNDS_READ) {
+            if unused.is_empty() {
+                break;
+            }
+            let Ok(state) = unless_damaged(self.archive.state(full))? else { return Ok(()) };
+            state.objects().for_each(|name| _ = unused.remove(&name));
+            let parent = Some((full.number, full.sum()));
+            if headers.iter().any(|header| header.parent == parent) {
+                break;
             }
         }
+        if !unused.is_empty() && self.archive.has(ObjectName::round(oldest.number.saturating_sub(1)))? {
+            return Ok(());
+        }
         unused.iter().try_for_each(|name| self.archive.delete(name))?;
-        self.collected = oldest;
+        self.collected = Some(oldest);
         Ok(())
     }
 }

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::time::Duration;
 use std::{fmt, io};
 
 use super::format::{BadHeader, Header, decode_list};
+use super::known::Known;
 use super::objects::Objects;
 use super::state::{Change, Extent, ObjectKind, ObjectName, State};
+use super::timeout::GivenUp;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::ARCHIVE_CHAIN_MAX;
 use crate::sync::{Arc, Mutex, in_parallel};
@@ -15,11 +18,22 @@ use crate::types::Offset;
 /// How many headers are requested at the same time.
 const HEADER_THREADS: usize = 16;
 
+/// The pauses before a failed request is repeated, in milliseconds.
+const PAUSES_MS: [u64; 5] = [0, 10, 50, 250, 750];
+
+/// How many objects are looked for after the last one of a listing.
+const UNLISTED_MAX: usize = 64;
+
+/// How the error for a full archive ends.
+const IS_FULL: &str = "; the archive is full, so give it more room or keep less history";
+
 /// An archive, for reading: its history, restores and repairs. This needs no keys.
 #[derive(Clone)]
 pub struct Archive {
-    pub(super) objects: Arc<dyn Objects>,
+    objects: Arc<dyn Objects>,
     pub(super) location: Arc<str>,
+    /// Whether there is a pause before a request is repeated.
+    pub(super) pauses: bool,
 }
 
 /// A state of a store that an archive has.
@@ -74,7 +88,7 @@ impl fmt::Debug for Archive {
 impl Archive {
     /// Uses the archive in these objects. Nothing is read yet.
     pub fn new(objects: impl Objects) -> Archive {
-        Archive { location: objects.location().into(), objects: Arc::new(objects) }
+        Archive { location: objects.location().into(), objects: Arc::new(objects), pauses: true }
     }
 
     /// Returns where the archive is.
@@ -98,7 +112,7 @@ impl Archive {
     /// Returns the errors of [`Archive::latest`], except for damage, which is part of the result.
     pub fn history(&self) -> Result<History> {
         let (mut history, mut usable) = (History::default(), BTreeSet::new());
-        let headers = self.headers(&self.some_numbers()?)?;
+        let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
                 Err(error) => history.damaged.push(error.clone()),
@@ -161,7 +175,7 @@ impl Archive {
                 found.extend(unless_damaged(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
             }
             // An archiver may have pruned the round meanwhile.
-            if !found.is_empty() && self.numbers()?.contains(&round.number) {
+            if !found.is_empty() && self.has(ObjectName::round(round.number))? {
                 damaged.append(&mut found);
             }
         }
@@ -170,16 +184,27 @@ impl Archive {
 
     /// Returns the objects of a kind, in the order of their rounds.
     pub(super) fn names(&self, kind: ObjectKind) -> Result<Vec<ObjectName>> {
-        let files =
-            self.objects.list(kind.folder()).map_err(|error| self.failed("list", kind.folder(), &error))?;
+        let files = self.list(kind.folder())?;
         let mut names: Vec<_> = files.iter().filter_map(|file| ObjectName::parse(kind, file)).collect();
         names.sort_unstable();
         Ok(names)
     }
 
+    /// Returns the numbers of the objects of a kind in increasing order, with those that follow the listed ones.
+    pub(super) fn numbered_objects(&self, kind: ObjectKind) -> Result<Vec<u64>> {
+        let mut numbers = Vec::from_iter(self.names(kind)?.iter().map(|name| name.round));
+        for _ in 0..UNLISTED_MAX {
+            match numbers.last().map_or(Some(1), |last| last.checked_add(1)) {
+                Some(round) if self.has(ObjectName { kind, round, id: 0 })? => numbers.push(round),
+                _ => break,
+            }
+        }
+        Ok(numbers)
+    }
+
     /// Returns the numbers of the rounds, in increasing order.
     pub(super) fn numbers(&self) -> Result<Vec<u64>> {
-        Ok(self.names(ObjectKind::Round)?.iter().map(|name| name.round).collect())
+        self.numbered_objects(ObjectKind::Round)
     }
 
     /// Does the same, but returns an error if there are none.
@@ -194,7 +219,7 @@ impl Archive {
 
     /// Returns the header of a round that a user has named.
     pub(super) fn numbered(&self, number: u64) -> Result<Header> {
-        match self.some_numbers()?.contains(&number) {
+        match self.has(ObjectName::round(number))? || self.some_numbers()?.contains(&number) {
             true => self.header(number),
             false => {
                 Err(self.refused(format!("it has no round {number}; \"logstead history\" lists its rounds")))
@@ -214,41 +239,78 @@ impl Archive {
         }
     }
 
-    /// Returns the header of each of these rounds, or its damage. Rounds that were pruned meanwhile are left out.
-    pub(super) fn headers(&self, numbers: &[u64]) -> Result<BTreeMap<u64, Result<Header>>> {
-        let (headers, failure) = (Mutex::new(BTreeMap::new()), Mutex::new(None));
-        in_parallel(HEADER_THREADS, numbers, |number| {
-            failure.lock().clone().map_or(Ok(()), Err)?;
-            let header = unless_damaged(self.header(*number));
-            let header = header.inspect_err(|error| *failure.lock() = Some(error.clone()))?;
-            headers.lock().insert(*number, header);
-            Ok(())
-        })?;
-        let mut headers = std::mem::take(&mut *headers.lock());
-        if headers.values().any(Result::is_err) {
-            let left = self.numbers()?;
-            headers.retain(|number, _| left.binary_search(number).is_ok());
+    /// Returns true if this very round exists.
+    pub(super) fn has_round(&self, header: &Header) -> Result<bool> {
+        Ok(unless_damaged(self.header(header.number))?.is_ok_and(|found| found == *header))
+    }
+
+    /// Returns the header or the damage of each of these rounds, and of the parents that the listing has missed. Rounds
+    /// that were pruned meanwhile are left out. What is read is added to `known`, also if there is an error.
+    pub(super) fn headers(
+        &self,
+        numbers: &[u64],
+        known: &Mutex<Known>,
+    ) -> Result<BTreeMap<u64, Result<Header>>> {
+        let (found, failure) = (Mutex::new(BTreeMap::new()), Mutex::new(None));
+        let (mut wanted, mut asked) = (numbers.to_vec(), BTreeSet::new());
+        while !wanted.is_empty() {
+            asked.extend(wanted.iter().copied());
+            wanted.retain(|number| {
+                let header = known.lock().header(*number);
+                header.inspect(|header| drop(found.lock().insert(*number, Ok(*header)))).is_none()
+            });
+            in_parallel(HEADER_THREADS, &wanted, |number| {
+                failure.lock().clone().map_or(Ok(()), Err)?;
+                let header = unless_damaged(self.header(*number)).and_then(|header| {
+                    Ok((header.is_ok() || self.has(ObjectName::round(*number))?).then_some(header))
+                });
+                let Some(header) = header.inspect_err(|error| *failure.lock() = Some(error.clone()))? else {
+                    return Ok(());
+                };
+                header.iter().for_each(|header| known.lock().add_header(*header));
+                found.lock().insert(*number, header);
+                Ok(())
+            })?;
+            let parents: BTreeSet<u64> =
+                found.lock().values().flatten().filter_map(|it| Some(it.parent?.0)).collect();
+            wanted = parents.difference(&asked).copied().collect();
         }
-        Ok(headers)
+        Ok(std::mem::take(&mut *found.lock()))
     }
 
     pub(super) fn changes(&self, header: &Header) -> Result<Vec<Change>> {
-        let (name, position) = (ObjectName::round(header.number), u64::from(header.list_position));
-        let list = self.get(name, position..position + u64::from(header.list_len))?;
-        if crc32fast::hash(&list) != header.list_sum {
-            return Err(self.damaged(name, "the checksum of its list is wrong"));
-        }
-        decode_list(&list).ok_or_else(|| self.damaged(name, "its list is invalid"))
+        self.decode(header, &self.list_of(header)?)
     }
 
-    /// Returns the state of a round. Calls `each` for the rounds on which it builds, oldest first, and for itself.
-    pub(super) fn replay(&self, last: &Header, mut each: impl FnMut(&Header, &State)) -> Result<State> {
+    fn list_of(&self, header: &Header) -> Result<Arc<[u8]>> {
+        let (name, position) = (ObjectName::round(header.number), u64::from(header.list_position));
+        let list = self.get(name, position..position + u64::from(header.list_len))?;
+        match crc32fast::hash(&list) == header.list_sum {
+            true => Ok(list.into()),
+            false => Err(self.damaged(name, "the checksum of its list is wrong")),
+        }
+    }
+
+    fn decode(&self, header: &Header, list: &[u8]) -> Result<Vec<Change>> {
+        decode_list(list).ok_or_else(|| self.damaged(ObjectName::round(header.number), "its list is invalid"))
+    }
+
+    /// Returns the state of a round. Calls `each` with the list and the state of the rounds on which it builds, oldest
+    /// first, and with its own. What `known` has is not read.
+    pub(super) fn replay(
+        &self,
+        last: &Header,
+        known: &Mutex<Known>,
+        mut each: impl FnMut(&Header, Arc<[u8]>, &State),
+    ) -> Result<State> {
         let mut chain = vec![*last];
         while let Some(&Header { number, parent: Some((parent, sum)), .. }) = chain.last() {
             if chain.len() == ARCHIVE_CHAIN_MAX {
                 return Err(self.damaged(ObjectName::round(last.number), "it builds on too many rounds"));
             }
-            let header = self.header(parent)?;
+            let header = known.lock().header(parent);
+            let header =
+                header.filter(|header| header.sum() == sum).map_or_else(|| self.header(parent), Ok)?;
             if header.sum() != sum {
                 return Err(self.lacks_parent(number, parent));
             }
@@ -256,16 +318,19 @@ impl Archive {
         }
         let mut state = State::default();
         for header in chain.iter().rev() {
-            let applied = state.apply(self.changes(header)?);
+            let list = known.lock().list(header.number);
+            let list = list.filter(|list| crc32fast::hash(list) == header.list_sum);
+            let list = list.map_or_else(|| self.list_of(header), Ok)?;
+            let applied = state.apply(self.decode(header, &list)?);
             let checked = applied.and_then(|()| if header == last { state.check() } else { Ok(()) });
             checked.map_err(|why| self.damaged(ObjectName::round(header.number), why))?;
-            each(header, &state);
+            each(header, list, &state);
         }
         Ok(state)
     }
 
     pub(super) fn state(&self, header: &Header) -> Result<State> {
-        self.replay(header, |_, _| ())
+        self.replay(header, &Mutex::default(), |_, _, _| ())
     }
 
     /// Reads extents of one object with one request. Calls `each` with the index and the bytes of each extent.
@@ -295,38 +360,74 @@ impl Archive {
         if range.is_empty() {
             return Ok(Vec::new());
         }
-        match self.objects.get(&name.to_string(), range.clone()) {
-            Ok(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
-            Ok(_) => Err(self.damaged(name, "it is cut off")),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Err(self.damaged(name, "it is missing")),
-            Err(error) => Err(self.failed("read", name, &error)),
+        match self.get_some(name, range.clone())? {
+            Some(bytes) if bytes.len() as u64 == range.end - range.start => Ok(bytes),
+            Some(_) => Err(self.damaged(name, "it is cut off")),
+            None => Err(self.damaged(name, "it is missing")),
         }
     }
 
-    /// Returns false if the name exists.
+    /// Returns the bytes that an object has in the range, or `None` if it does not exist.
+    pub(super) fn get_some(&self, name: impl fmt::Display, range: Range<u64>) -> Result<Option<Vec<u8>>> {
+        self.request("read", name, |name| match self.objects.get(name, range.clone()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            bytes => bytes.map(Some),
+        })
+    }
+
+    pub(super) fn has(&self, name: impl fmt::Display) -> Result<bool> {
+        Ok(self.get_some(name, 0..1)?.is_some())
+    }
+
+    /// Returns false if the name exists. An earlier attempt of this call may have put it.
     pub(super) fn put(&self, name: impl fmt::Display, bytes: &[u8]) -> Result<bool> {
-        match self.objects.put_new(&name.to_string(), bytes) {
-            Ok(()) => Ok(true),
+        self.request("write", name, |name| match self.objects.put_new(name, bytes) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
-            Err(error) => Err(self.failed("write", name, &error)),
-        }
+            put => put.map(|()| true),
+        })
+    }
+
+    pub(super) fn list(&self, folder: &str) -> Result<Vec<String>> {
+        self.request("list", folder, |folder| self.objects.list(folder))
     }
 
     pub(super) fn delete(&self, name: impl fmt::Display) -> Result<()> {
-        self.objects.delete(&name.to_string()).map_err(|error| self.failed("delete", name, &error))
+        self.request("delete", name, |name| self.objects.delete(name))
     }
 
-    /// Returns the error for a request that has failed.
-    #[cold]
-    pub(super) fn failed(&self, request: &str, name: impl fmt::Display, error: &io::Error) -> Error {
-        use io::ErrorKind::{InvalidInput, NotADirectory, PermissionDenied, Unsupported};
-        let why = format!("could not {request} {name} ({error})");
-        match error.kind() {
-            InvalidInput | NotADirectory | PermissionDenied | Unsupported => {
-                self.refused(format!("{why}; check its name and the permissions"))
+    /// Makes a request, and repeats it if its error may pass.
+    fn request<T>(
+        &self,
+        verb: &str,
+        name: impl fmt::Display,
+        call: impl Fn(&str) -> io::Result<T>,
+    ) -> Result<T> {
+        use io::ErrorKind::{
+            InvalidInput, NotADirectory, PermissionDenied, QuotaExceeded, StorageFull, Unsupported,
+        };
+        let (name, mut pauses) = (name.to_string(), PAUSES_MS.into_iter());
+        loop {
+            let error = match call(&name) {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            let why = format!("could not {verb} {name} ({error})");
+            match (error.kind(), pauses.next()) {
+                (InvalidInput | NotADirectory | PermissionDenied | Unsupported, _) => {
+                    return Err(self.refused(format!("{why}; check its name and the permissions")));
+                }
+                (StorageFull | QuotaExceeded, _) => return Err(self.unavailable(why + IS_FULL)),
+                (_, Some(ms)) if !error.get_ref().is_some_and(|inner| inner.is::<GivenUp>()) => {
+                    std::thread::sleep(Duration::from_millis(if self.pauses { ms } else { 0 }));
+                }
+                _ => return Err(self.unavailable(why)),
             }
-            _ => ErrorKind::ArchiveUnavailable { archive: self.location.to_string(), why }.into(),
         }
+    }
+
+    #[cold]
+    pub(super) fn unavailable(&self, why: impl Into<String>) -> Error {
+        ErrorKind::ArchiveUnavailable { archive: self.location.to_string(), why: why.into() }.into()
     }
 
     #[cold]
@@ -355,4 +456,9 @@ pub(super) fn unless_damaged<T>(result: Result<T>) -> Result<Result<T>> {
         Err(error) if !matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) => Err(error),
         result => Ok(result),
     }
+}
+
+/// Returns true if a request has failed because the archive has no room.
+pub(super) fn is_full(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::ArchiveUnavailable { why, .. } if why.ends_with(IS_FULL))
 }

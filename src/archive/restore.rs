@@ -6,22 +6,26 @@
 //! Invariants:
 //! - The directory cannot be opened before all its files are durable.
 //! - Each object is read once, those of rounds first, because they are pruned first.
+//! - Bytes that an interrupted restore has left are used only if they have the checksum of their extent.
+//! - Damaged bytes are written only on request. A [`Repair`] then gives up the batches that they are in.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use super::capture::parse_catalog;
 use super::format::Header;
 use super::indexes::{Indexer, LogFile};
 use super::progress::{Counter, Progress};
-use super::reader::{Archive, Round};
-use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, State};
+use super::reader::{Archive, Round, unless_damaged};
+use super::repair::{Loss, Repair};
+use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, State, Version};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::log::offset_files::{HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets};
 use crate::log::producers::names::ProducerNames;
-use crate::segment::name;
-use crate::storage::{Open, check_sum, is_device_name, write_new};
+use crate::segment::{Scan, Step, name};
+use crate::storage::{File, Open, is_device_name, write_new};
 use crate::store::{ClosedStore, PartitionRetention, StoreOptions};
 use crate::sync::{Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog};
@@ -30,12 +34,16 @@ use crate::txn::STATE_TOPIC;
 /// How many objects are in memory at the same time.
 const THREADS: usize = 4;
 
+/// Takes the place of bytes that the archive lacks. Zeros would count as the end of a segment.
+const LOST: &[u8] = &[0xff; 4_096];
+
 /// What [`Archive::restore`] restores.
 #[derive(Clone, Debug, Default)]
 pub struct Restore {
     point: Point,
     topics: Vec<String>,
     keep_all: bool,
+    accept_loss: bool,
     options: StoreOptions,
     progress: Progress,
 }
@@ -80,6 +88,15 @@ impl Restore {
         self
     }
 
+    /// Restores what can be read if objects are damaged or missing, and gives up the rest as [`Repair::accept_loss`]
+    /// does. [`RestoreReport::lost`] lists these records. If a round itself cannot be read, the last one before it that
+    /// can is restored, unless it was named by its number.
+    #[must_use]
+    pub fn accept_loss(mut self, accept: bool) -> Restore {
+        self.accept_loss = accept;
+        self
+    }
+
     /// Sets the options with which the new store is written, such as the mode of its files.
     #[must_use]
     pub fn options(mut self, options: StoreOptions) -> Restore {
@@ -108,26 +125,29 @@ pub struct RestoreReport {
     /// The topics in which **retention deletes records as soon as a program opens the store**: see
     /// [`Restore::keep_all`].
     pub expiring: Vec<String>,
+    /// With [`Restore::accept_loss`]: the records of the round that were given up.
+    pub lost: Vec<Loss>,
+    /// With [`Restore::accept_loss`]: the later rounds that could not be read. What only they have is lost too.
+    pub skipped_rounds: Vec<u64>,
 }
 
 impl Archive {
     /// Makes a new store in a directory that is empty or does not exist. It has what a kill of the process would have
     /// left at the time of the round, and is closed and durable when this returns.
     ///
-    /// If this is interrupted, the directory cannot be opened. Call it again.
+    /// If this is interrupted, the directory cannot be opened. Call it again: what has arrived is not fetched again.
+    ///
+    /// **Timers and worker pools act at once** when a program uses the new store. They repeat what was done after the
+    /// time of the round.
     ///
     /// # Errors
     /// - [`ErrorKind::RestoreRefused`] if the directory contains something else
     /// - [`ErrorKind::ArchiveRefused`] if there is no such round or topic
     /// - the errors of [`Archive::latest`] and of the disk
     pub fn restore(&self, dir: impl AsRef<Path>, what: Restore) -> Result<RestoreReport> {
-        let header = match what.point {
-            Point::Latest => self.last_header(),
-            Point::Time(time_ms) => self.header_at(time_ms),
-            Point::Round(number) => self.numbered(number),
-        }?;
+        let (header, state, skipped_rounds) = self.round_for(&what)?;
         let target = ClosedStore::new(&what.options, dir.as_ref())?;
-        let (state, catalog) = self.select(&header, &what, &target.root)?;
+        let (state, catalog) = self.select(&header, state, &what, &target.root)?;
         if target.storage.has_windows_rules()
             && let Some(id) = state.partitions.keys().find(|id| is_device_name(&id.to_string()))
         {
@@ -135,9 +155,25 @@ impl Archive {
                        by their names, or restore on another system";
             return Err(ErrorKind::InvalidTopic { topic: id.topic.to_string(), why }.into());
         }
-        let lock = target.begin_restore()?;
-        Restorer { archive: self, target: &target, state: &state }.fill(catalog, &what.progress)?;
+        let logs =
+            state.partitions.iter().flat_map(|(id, it)| it.segments.keys().map(move |base| (id, *base)));
+        let mut left = logs.map(|(id, base)| log_path(&target, id, base)).collect();
+        let lock = target.begin_restore(&mut left)?;
+        let (accept_loss, damaged) = (what.accept_loss, Mutex::default());
+        let restorer = Restorer { archive: self, target: &target, state: &state, left, accept_loss, damaged };
+        restorer.fill(catalog, &what.progress)?;
         drop(lock);
+        let mut lost = Vec::new();
+        if !restorer.damaged.lock().is_empty() {
+            let report =
+                Repair::default().accept_loss(true).options(what.options.clone()).execute(&target.root)?;
+            if let Some(finding) = report.remaining.first() {
+                let why =
+                    format!("the restored store is still damaged after its losses were given up ({finding})");
+                return Err(self.damaged(ObjectName::round(header.number), why));
+            }
+            lost = report.lost;
+        }
         let store = target.open()?;
         let mut expiring = Vec::new();
         for (id, archived) in &state.partitions {
@@ -162,12 +198,38 @@ impl Archive {
         }
         store.close()?;
         let (round, partitions) = (Round::of(&header), state.partitions.len() as u64);
-        Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring })
+        Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
+    }
+
+    /// Returns the round to restore with its state, and the damaged rounds that were passed over for it.
+    fn round_for(&self, what: &Restore) -> Result<(Header, State, Vec<u64>)> {
+        let (header, latest_ms) = match what.point {
+            Point::Latest => (self.last_header(), None),
+            Point::Time(time_ms) => (self.header_at(time_ms), Some(time_ms)),
+            Point::Round(number) => (self.numbered(number), None),
+        };
+        let damage = match unless_damaged(header.and_then(|header| Ok((header, self.state(&header)?))))? {
+            Ok((header, state)) => return Ok((header, state, Vec::new())),
+            Err(damage) if what.accept_loss && !matches!(what.point, Point::Round(_)) => damage,
+            Err(damage) => return Err(damage),
+        };
+        let (known, mut skipped) = (Mutex::default(), Vec::new());
+        for (number, header) in self.headers(&self.some_numbers()?, &known)?.into_iter().rev() {
+            match header {
+                Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
+                Ok(header) => match unless_damaged(self.replay(&header, &known, |_, _, _| ()))? {
+                    Ok(state) => return Ok((header, state, skipped)),
+                    Err(_) => skipped.insert(0, number),
+                },
+                Err(_) => skipped.insert(0, number),
+            }
+        }
+        Err(damage)
     }
 
     /// The time decides and not the number, so a round from a wrong clock hides no other one.
     fn header_at(&self, time_ms: i64) -> Result<Header> {
-        let headers = self.headers(&self.some_numbers()?)?;
+        let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
         let earlier = headers.values().flatten().filter(|header| header.time_ms <= time_ms);
         let found = earlier.max_by_key(|header| (header.time_ms, header.number));
         // If the next round is damaged, it may have been the right one.
@@ -180,8 +242,13 @@ impl Archive {
     }
 
     /// Returns the state and the catalog of the new store.
-    fn select(&self, header: &Header, what: &Restore, root: &Path) -> Result<(State, Catalog)> {
-        let mut state = self.state(header)?;
+    fn select(
+        &self,
+        header: &Header,
+        mut state: State,
+        what: &Restore,
+        root: &Path,
+    ) -> Result<(State, Catalog)> {
         let mut catalog = self.catalog_in(&state.files, root)?;
         state.files.remove(catalog::FILE_NAME);
         let has = |name: &&String| state.partitions.keys().any(|id| id.topic.as_str() == *name);
@@ -208,22 +275,26 @@ impl Archive {
     }
 }
 
-pub(super) fn parse_catalog(files: &Files, root: &Path) -> Option<Catalog> {
-    let mut parsed = Catalog::empty(root);
-    catalog::parse(check_sum(files.get(catalog::FILE_NAME)?).ok()?, &mut parsed.topics).ok()?;
-    Some(parsed)
-}
-
 struct Restorer<'r> {
     archive: &'r Archive,
     target: &'r ClosedStore,
     state: &'r State,
+    /// The segments of which an interrupted restore has left a file.
+    left: BTreeSet<PathBuf>,
+    accept_loss: bool,
+    /// The segments that have got damaged bytes.
+    damaged: Mutex<BTreeSet<PathBuf>>,
+}
+
+fn log_path(target: &ClosedStore, id: &PartitionId, base: i64) -> PathBuf {
+    target.root.join(id.to_string()).join(name::log(base))
 }
 
 /// An extent, with its segment and its position there.
 struct Destination<'s> {
-    partition: &'s PartitionId,
+    log: &'s Path,
     base: i64,
+    version: Version,
     position: u64,
     extent: &'s Extent,
 }
@@ -250,17 +321,28 @@ impl Restorer<'_> {
 
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
         let (storage, root) = (self.target.storage.as_ref(), &self.target.root);
-        let mut objects: BTreeMap<ObjectName, Vec<Destination<'_>>> = BTreeMap::new();
+        let mut logs = Vec::new();
         for (id, partition) in &self.state.partitions {
-            let dir = self.dir(id);
-            storage.create_dir(&dir)?;
+            storage.create_dir(&self.dir(id))?;
             for (&base, segment) in &partition.segments {
-                // This fails if the file system takes the names of two topics for one.
-                storage.open(&dir.join(name::log(base)), Open::New)?;
-                for (position, extent) in segment.placed() {
-                    let destination = Destination { partition: id, base, position, extent };
-                    objects.entry(extent.object).or_default().push(destination);
+                let log = log_path(self.target, id, base);
+                match self.left.contains(&log) {
+                    true => storage.open(&log, Open::Write).and_then(|file| {
+                        file.set_len(segment.len())?;
+                        file.sync_data()
+                    })?,
+                    // This fails if the file system takes the names of two topics for one.
+                    false => drop(storage.open(&log, Open::New)?),
                 }
+                logs.push((log, base, segment));
+            }
+        }
+        let mut objects: BTreeMap<ObjectName, Vec<Destination<'_>>> = BTreeMap::new();
+        for (log, base, segment) in &logs {
+            for (position, extent) in segment.placed() {
+                let destination =
+                    Destination { log, base: *base, version: segment.version, position, extent };
+                objects.entry(extent.object).or_default().push(destination);
             }
         }
         let (objects, progress) =
@@ -289,21 +371,76 @@ impl Restorer<'_> {
         self.target.finish_restore(tails.collect())
     }
 
-    /// Reads one object, and writes its extents.
+    /// Writes the extents of one object.
     fn fetch(&self, destinations: &[Destination<'_>], progress: &Counter<'_>) -> Result<()> {
-        self.archive.fetch(destinations.iter().map(|destination| destination.extent), |index, bytes| {
-            let Some(Destination { partition, base, position, extent }) = destinations.get(index) else {
-                return Ok(());
-            };
-            let file = self.target.storage.open(&self.dir(partition).join(name::log(*base)), Open::Write)?;
-            file.write_at(bytes, *position)?;
-            if extent.object.kind == ObjectKind::Piece {
-                // The device works while other threads read. Small extents are synced together later.
-                file.sync_data()?;
+        let mut lacking = Vec::new();
+        for destination in destinations {
+            match self.left_bytes(destination)? {
+                // They are written again, because a failed sync may have left them only in the cache.
+                Some(bytes) => self.write(destination, &bytes)?,
+                None => lacking.push(destination),
             }
-            progress.add(bytes.len() as u64);
-            Ok(())
-        })
+        }
+        let extents = lacking.iter().map(|destination| destination.extent);
+        let write =
+            |index: usize, bytes: &[u8]| lacking.get(index).map_or(Ok(()), |it| self.write(it, bytes));
+        match unless_damaged(self.archive.fetch(extents, write))? {
+            Err(_) if self.accept_loss => {
+                lacking.iter().try_for_each(|destination| self.salvage(destination))?
+            }
+            fetched => fetched?,
+        }
+        progress.add(destinations.iter().map(|destination| u64::from(destination.extent.len)).sum());
+        Ok(())
+    }
+
+    /// Returns the bytes of an extent if an interrupted restore has left them.
+    fn left_bytes(
+        &self,
+        &Destination { log, position, extent, .. }: &Destination<'_>,
+    ) -> Result<Option<Vec<u8>>> {
+        if !self.left.contains(log) {
+            return Ok(None);
+        }
+        let mut bytes = vec![0; extent.len as usize];
+        match self.target.storage.open(log, Open::Read)?.read_at(&mut bytes, position) {
+            Err(error) if error.is_unreadable() => Ok(None),
+            read => read.map(|_| (crc32fast::hash(&bytes) == extent.sum).then_some(bytes)),
+        }
+    }
+
+    fn write(&self, destination: &Destination<'_>, bytes: &[u8]) -> Result<()> {
+        let file = self.target.storage.open(destination.log, Open::Write)?;
+        file.write_at(bytes, destination.position)?;
+        // The device works while other threads read. Small extents are synced together later.
+        if destination.extent.object.kind == ObjectKind::Piece { file.sync_data() } else { Ok(()) }
+    }
+
+    /// Writes what a damaged object has of an extent.
+    fn salvage(&self, destination: &Destination<'_>) -> Result<()> {
+        let &Destination { log, base, version, position, extent } = destination;
+        let (from, len) = (u64::from(extent.position), u64::from(extent.len));
+        let mut bytes = self.archive.get_some(extent.object, from..from + len)?.unwrap_or_default();
+        bytes.truncate(extent.len as usize);
+        self.write(destination, &bytes)?;
+        if bytes.len() as u64 == len && crc32fast::hash(&bytes) == extent.sum {
+            return Ok(());
+        }
+        self.damaged.lock().insert(log.to_owned());
+        let file = self.target.storage.open(log, Open::Write)?;
+        fill_as_lost(file.as_ref(), position + bytes.len() as u64..position + len)?;
+        if version != Version::Contiguous {
+            // If all batches are valid, an offset may be wrong. Where offsets have gaps, nothing shows which one.
+            let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
+            loop {
+                match scan.next(true)? {
+                    Step::Batch { .. } => {}
+                    Step::Bad { .. } => break,
+                    Step::End => break fill_as_lost(file.as_ref(), position..position + len)?,
+                }
+            }
+        }
+        file.sync_data()
     }
 
     /// Writes the other files of a partition that has its batches.
@@ -315,12 +452,18 @@ impl Restorer<'_> {
             if segment.pieces() < segment.extents.len() {
                 storage.open(&dir.join(name::log(base)), Open::Write)?.sync_data()?;
             }
-            logs.push(LogFile { base, version: segment.version, len: Some(segment.len()) });
+            let is_whole = !self.damaged.lock().contains(&dir.join(name::log(base)));
+            logs.push(LogFile { base, version: segment.version, len: is_whole.then(|| segment.len()) });
         }
-        if let Some(&LogFile { base, len: Some(len), .. }) = logs.last().filter(|_| indexer.is_ours) {
-            let committed = Committed { segment_base: base, position: len as u32, end_offset: end };
+        if let Some((&base, last)) = partition.segments.last_key_value().filter(|_| indexer.is_ours) {
+            let committed = Committed { segment_base: base, position: last.len() as u32, end_offset: end };
             write_new(*storage, &dir.join(committed_file::FILE_NAME), &committed.encode())?;
         }
         indexer.write(&logs, end)
     }
+}
+
+fn fill_as_lost(file: &dyn File, bytes: std::ops::Range<u64>) -> Result<()> {
+    let part = |at: u64| LOST.split_at((bytes.end - at).min(LOST.len() as u64) as usize).0;
+    bytes.clone().step_by(LOST.len()).try_for_each(|at| file.write_at(part(at), at))
 }

@@ -3,7 +3,7 @@
 //! Small files are part of the state. A segment is a list of extents, which are ranges of objects: first pieces, then
 //! bytes that belong to rounds. Indexes and digests are not archived, because they follow from the batches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::limits::SEGMENT_BYTES_MAX;
@@ -33,7 +33,7 @@ impl fmt::Display for PartitionId {
     }
 }
 
-/// The kinds of objects, in the order in which pruning deletes them.
+/// The kinds of objects. The first three have records, and pruning deletes them in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ObjectKind {
     Round,
@@ -41,6 +41,10 @@ pub(super) enum ObjectKind {
     Extra,
     /// Whole batches of one segment. It stays as long as a round names it.
     Piece,
+    /// See [`super::known`].
+    Index,
+    /// See [`super::keep`].
+    Keep,
 }
 
 impl ObjectKind {
@@ -49,6 +53,8 @@ impl ObjectKind {
             ObjectKind::Round => "rounds",
             ObjectKind::Extra => "extra",
             ObjectKind::Piece => "pieces",
+            ObjectKind::Index => "index",
+            ObjectKind::Keep => "keep",
         }
     }
 }
@@ -58,7 +64,7 @@ pub(super) struct ObjectName {
     pub(super) kind: ObjectKind,
     /// The round for which it was put.
     pub(super) round: u64,
-    /// Random, or 0 for the object of a round.
+    /// 0 if there is only one object with this kind and number.
     pub(super) id: u64,
 }
 
@@ -78,7 +84,10 @@ impl ObjectName {
 impl fmt::Display for ObjectName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{:020}", self.kind.folder(), self.round)?;
-        if self.kind == ObjectKind::Round { Ok(()) } else { write!(f, "-{:016x}", self.id) }
+        match self.kind {
+            ObjectKind::Round | ObjectKind::Keep => Ok(()),
+            _ => write!(f, "-{:016x}", self.id),
+        }
     }
 }
 
@@ -142,6 +151,11 @@ impl ArchivedSegment {
         self.extents.iter().take_while(|extent| extent.object.kind == ObjectKind::Piece).count()
     }
 
+    /// Returns the size of these pieces.
+    pub(super) fn piece_bytes(&self) -> u64 {
+        len_of(self.extents.get(..self.pieces()).unwrap_or_default())
+    }
+
     /// Returns the extents with their positions in the segment.
     pub(super) fn placed(&self) -> impl Iterator<Item = (u64, &Extent)> {
         self.extents.iter().scan(0, |end: &mut u64, extent| {
@@ -197,6 +211,23 @@ pub(super) enum Change {
 impl State {
     pub(super) fn bytes(&self) -> u64 {
         self.partitions.values().map(|partition| partition.bytes()).sum()
+    }
+
+    /// Returns the object of each extent.
+    pub(super) fn objects(&self) -> impl Iterator<Item = ObjectName> {
+        let segments = self.partitions.values().flat_map(|partition| partition.segments.values());
+        segments.flat_map(|segment| &segment.extents).map(|extent| extent.object)
+    }
+
+    /// Ends each segment before its first extent in one of these objects.
+    pub(super) fn cut_before(&mut self, objects: &BTreeSet<ObjectName>) {
+        for partition in self.partitions.values_mut() {
+            for segment in Arc::make_mut(partition).segments.values_mut() {
+                if let Some(first) = segment.extents.iter().position(|it| objects.contains(&it.object)) {
+                    Arc::make_mut(segment).extents.truncate(first);
+                }
+            }
+        }
     }
 
     pub(super) fn changes_since(&self, parent: &State) -> Vec<Change> {

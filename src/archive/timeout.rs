@@ -22,6 +22,17 @@ const UNANSWERED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
 /// What an unanswered request counts at least.
 const THREAD_BYTES: usize = 256 * 1024;
 
+/// The error of a request for which there is no more time. It is not repeated.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(super) struct GivenUp(String);
+
+impl From<GivenUp> for io::Error {
+    fn from(error: GivenUp) -> Self {
+        io::Error::new(io::ErrorKind::TimedOut, error)
+    }
+}
+
 pub(super) struct WithTimeout {
     objects: Arc<dyn Objects>,
     timeout: Duration,
@@ -49,7 +60,7 @@ impl WithTimeout {
         } else {
             return Ok(());
         };
-        Err(io::Error::new(io::ErrorKind::TimedOut, why))
+        Err(GivenUp(why).into())
     }
 
     fn check_unanswered(&self) -> io::Result<()> {
@@ -57,7 +68,7 @@ impl WithTimeout {
         unanswered.retain(|(thread, _)| !thread.is_finished());
         match unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
             true => Ok(()),
-            false => Err(io::Error::new(io::ErrorKind::TimedOut, "earlier requests still have no answer")),
+            false => Err(GivenUp("earlier requests still have no answer".to_owned()).into()),
         }
     }
 

@@ -4,42 +4,51 @@
 //! in a full round, it becomes one. A round of a higher level has an older parent, so it sends again what the rounds
 //! since then have.
 //!
+//! The name of a piece follows from its round and its content. So a new process finds the pieces of a killed one.
+//!
 //! Invariants:
 //! - New bytes are whole batches in their places (`segment::batches`). Damage there fails the round.
 //! - Bytes that are sent again have the checksum that they had. If the store has damaged them, they are read from the
 //!   archive, so that pruning never removes the last good copy.
 //! - Three buffers of [`ARCHIVE_OBJECT_BYTES`] are in memory, or one batch if that is larger.
 
-use std::collections::BTreeMap;
+use std::hash::{Hash as _, Hasher as _};
 
 use super::capture::CapturedSegment;
-use super::format::{Header, encode_list};
+use super::format::Header;
 use super::objects::random_id;
 use super::progress::Counter;
 use super::reader::Archive;
-use super::state::{ArchivedSegment, Change, Extent, LastBatch, ObjectKind, ObjectName, PartitionId, len_of};
+use super::sent::{SegmentId, Sent, SentPieces};
+use super::state::{ArchivedSegment, Extent, LastBatch, ObjectKind, ObjectName, len_of};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{ARCHIVE_LIST_BYTES_MAX, ARCHIVE_OBJECT_BYTES};
-use crate::segment::Found;
+use crate::segment::{Found, name};
 use crate::storage::Open;
 use crate::sync::Arc;
-use crate::types::Offset;
 
-/// The pieces that were put for a round that has not succeeded yet. The next attempt does not send them again.
-#[derive(Default)]
-pub(super) struct Sent {
-    pub(super) round: u64,
-    pub(super) segments: BTreeMap<(PartitionId, Offset), Arc<ArchivedSegment>>,
+/// How a full round goes on. It has a put for each segment that has grown, so it can take long.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Pace {
+    Steady,
+    /// An ordinary round is wanted. The full one is interrupted after the next piece.
+    Interrupt,
+    /// Little time is left. The ends of segments are put together, and become pieces in the next full round.
+    Hurry,
 }
 
 /// The part of a segment that a round has to send.
 pub(super) struct Job<'c> {
-    pub(super) partition: &'c PartitionId,
+    pub(super) id: SegmentId,
     pub(super) captured: &'c CapturedSegment,
     /// What the archive has of this version.
     pub(super) known: Option<Arc<ArchivedSegment>>,
     /// How many of these extents stay.
     pub(super) kept: usize,
+    /// See [`SentPieces::are_new`].
+    pub(super) are_new: bool,
+    /// Whether its last bytes become a piece too, however few they are.
+    pub(super) ends_in_piece: bool,
 }
 
 impl Job<'_> {
@@ -53,7 +62,7 @@ impl Job<'_> {
 
     #[cold]
     fn damaged(&self, why: String) -> Error {
-        let (topic, partition) = self.partition.key();
+        let (topic, partition) = self.id.0.key();
         ErrorKind::Damaged { topic, partition, why }.into()
     }
 }
@@ -61,84 +70,125 @@ impl Job<'_> {
 pub(super) struct Upload<'u> {
     archive: &'u Archive,
     sent: &'u mut Sent,
-    is_full: bool,
+    number: u64,
+    store: u64,
     progress: Counter<'u>,
+    pace: &'u dyn Fn() -> Pace,
     /// The object of the round, with room for its header.
     round: Vec<u8>,
     extra: Option<(ObjectName, Vec<u8>)>,
+    /// The segments that end in `extra`.
+    packed: Vec<(SegmentId, Arc<ArchivedSegment>)>,
     /// Batches of the current segment that are in no extent yet.
     batches: Vec<u8>,
     last: LastBatch,
+    has_put_piece: bool,
 }
 
 impl<'u> Upload<'u> {
-    /// Begins the round with the number in `sent`.
+    /// Begins the round with this number, of this store.
     pub(super) fn new(
         archive: &'u Archive,
         sent: &'u mut Sent,
-        is_full: bool,
+        (number, store): (u64, u64),
         progress: Counter<'u>,
+        pace: &'u dyn Fn() -> Pace,
     ) -> Self {
-        let (round, batches, last) = (vec![0; Header::BYTES], Vec::new(), LastBatch::default());
-        Upload { archive, sent, is_full, progress, round, extra: None, batches, last }
+        let (round, (extra, packed, batches, last, has_put_piece)) =
+            (vec![0; Header::BYTES], Default::default());
+        Upload {
+            archive,
+            sent,
+            number,
+            store,
+            progress,
+            pace,
+            round,
+            extra,
+            packed,
+            batches,
+            last,
+            has_put_piece,
+        }
     }
 
-    pub(super) fn segment(&mut self, job: &Job<'_>) -> Result<ArchivedSegment> {
-        let CapturedSegment { segment, version, len, end } = job.captured;
+    /// Returns `None` if the round is interrupted.
+    pub(super) fn segment(&mut self, job: &Job<'_>) -> Result<Option<Arc<ArchivedSegment>>> {
+        let CapturedSegment { base, version, end, .. } = *job.captured;
         let (kept, again) = job.extents();
-        let mut copy = ArchivedSegment { version: *version, extents: kept.to_vec() };
+        let mut copy = ArchivedSegment { version, extents: kept.to_vec() };
         let mut position = len_of(kept);
-        self.last = copy.last().unwrap_or(LastBatch { next_offset: segment.base(), ..LastBatch::default() });
+        self.last = copy.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
         self.batches.reserve_exact(job.bytes().min(ARCHIVE_OBJECT_BYTES as u64) as usize);
         for extent in again {
             self.read_again(job.captured, position, extent)?;
             position += u64::from(extent.len);
         }
-        if position < *len {
-            let file = segment.file(Open::Read)?.as_ref();
-            let batches = segment.batches(file, position..*len, self.last.next_offset, true)?;
-            let mut batches = batches.below(Some(*end)).reading_ahead();
-            loop {
-                match batches.next()? {
-                    Found::Batch { position, header } => {
-                        if self.batches.len() + header.size() > ARCHIVE_OBJECT_BYTES {
-                            self.put_piece(job, &mut copy)?;
-                        }
-                        let batch = batches.batch(position, &header)?;
-                        self.batches.extend_from_slice(batch);
-                        let (len, next_offset) = (batch.len() as u32, header.next_offset());
-                        self.last = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
-                    }
-                    Found::Damage { position, why } => {
-                        let path = segment.path();
-                        return Err(
-                            job.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
-                        );
-                    }
-                    Found::End => break,
-                }
+        while let Some(next) = self.read(job, position)? {
+            if !self.put_piece(job, &mut copy, false)? {
+                return Ok(None);
             }
+            position = next;
         }
         let next = self.last.next_offset;
-        if segment.lacks_end(next, *end) {
-            let path = segment.path();
+        if job.captured.lacks_end(next) {
             return Err(
-                job.damaged(format!("the offsets {next}..{end} are missing in or after {}", path.display()))
+                job.damaged(format!("the offsets {next}..{end} are missing in or after {}", name::log(base)))
             );
         }
-        if self.is_full || self.batches.len() > ARCHIVE_OBJECT_BYTES {
-            self.put_piece(job, &mut copy)?;
-        } else if !self.batches.is_empty() {
-            copy.extents.push(self.add_to_round()?);
+        if self.batches.is_empty() {
+            return Ok(Some(Arc::new(copy)));
         }
-        Ok(copy)
+        let is_hurried = (self.pace)() == Pace::Hurry;
+        if job.ends_in_piece && !is_hurried || self.batches.len() > ARCHIVE_OBJECT_BYTES {
+            return Ok(self.put_piece(job, &mut copy, true)?.then(|| Arc::new(copy)));
+        }
+        let extent = self.add_to_round()?;
+        copy.extents.push(extent);
+        let copy = Arc::new(copy);
+        if extent.object.kind == ObjectKind::Extra {
+            self.packed.push((job.id.clone(), Arc::clone(&copy)));
+        }
+        Ok(Some(copy))
+    }
+
+    /// Collects batches from a position on. Returns the position of the first one for which a piece has no room.
+    fn read(&mut self, job: &Job<'_>, position: u64) -> Result<Option<u64>> {
+        let CapturedSegment { len, end, .. } = *job.captured;
+        if position >= len {
+            return Ok(None);
+        }
+        let segment = job.captured.segment()?;
+        let file = segment.file(Open::Read)?.as_ref();
+        let batches = segment.batches(file, position..len, self.last.next_offset, true)?;
+        let mut batches = batches.below(Some(end)).reading_ahead();
+        loop {
+            match batches.next()? {
+                Found::Batch { position, header } => {
+                    if !self.batches.is_empty() && self.batches.len() + header.size() > ARCHIVE_OBJECT_BYTES {
+                        return Ok(Some(position));
+                    }
+                    let batch = batches.batch(position, &header)?;
+                    self.batches.extend_from_slice(batch);
+                    let (len, next_offset) = (batch.len() as u32, header.next_offset());
+                    self.last = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
+                }
+                Found::Damage { position, why } => {
+                    let path = segment.path();
+                    return Err(
+                        job.damaged(format!("{} is damaged at byte {position}: {why}", path.display()))
+                    );
+                }
+                Found::End => return Ok(None),
+            }
+        }
     }
 
     fn read_again(&mut self, captured: &CapturedSegment, position: u64, extent: &Extent) -> Result<()> {
         let at = self.batches.len();
         self.batches.resize(at + extent.len as usize, 0);
         let into = self.batches.get_mut(at..).unwrap_or_default();
-        let read = captured.segment.file(Open::Read).and_then(|file| file.read_at(into, position));
+        let read = captured.segment().and_then(|segment| segment.file(Open::Read)?.read_at(into, position));
         if read.is_err() || crc32fast::hash(into) != extent.sum {
             self.archive.fetch([extent].into_iter(), |_, bytes| {
                 into.copy_from_slice(bytes);
@@ -149,42 +199,56 @@ impl<'u> Upload<'u> {
         Ok(())
     }
 
-    /// Returns the extent for the collected batches, and forgets them.
-    fn take_extent(&mut self, object: ObjectName, position: usize) -> Extent {
-        let (len, sum) = (self.batches.len() as u32, crc32fast::hash(&self.batches));
+    /// Returns the extent for the collected batches, which have this checksum, and forgets them.
+    fn take_extent(&mut self, object: ObjectName, position: usize, sum: u32) -> Extent {
+        let len = self.batches.len() as u32;
         self.batches.clear();
         self.progress.add(len.into());
         Extent { object, position: position as u32, len, sum, last: self.last }
     }
 
-    fn new_name(&self, kind: ObjectKind) -> Result<ObjectName> {
-        Ok(ObjectName { kind, round: self.sent.round, id: random_id()? })
+    /// Returns false, and puts nothing, if the round is interrupted.
+    fn put_piece(&mut self, job: &Job<'_>, copy: &mut ArchivedSegment, is_end: bool) -> Result<bool> {
+        if (self.pace)() == Pace::Interrupt && self.has_put_piece {
+            return Ok(false);
+        }
+        // The two checksums have 64 bits together, and the key keeps the authors of records from choosing a name.
+        let (sum, mut id) =
+            (crc32fast::hash(&self.batches), siphasher::sip::SipHasher24::new_with_keys(self.store, 0));
+        (job.id.0.to_string(), job.id.1, copy.len(), self.batches.len() as u64).hash(&mut id);
+        (sum, crc32c::crc32c(&self.batches)).hash(&mut id);
+        let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: id.finish() };
+        if self.sent.arrived.insert(name) || !self.archive.has(name)? {
+            self.archive.put(name, &self.batches)?;
+        }
+        copy.extents.push(self.take_extent(name, 0, sum));
+        let (segment, has_end) = (Arc::new(copy.clone()), is_end && job.ends_in_piece);
+        self.sent.add_pieces(job.id.clone(), SentPieces { segment, are_new: job.are_new, has_end });
+        self.has_put_piece = true;
+        Ok(true)
     }
 
-    fn put_piece(&mut self, job: &Job<'_>, copy: &mut ArchivedSegment) -> Result<()> {
-        if self.batches.is_empty() {
-            return Ok(());
+    fn put_extra(&mut self) -> Result<()> {
+        if let Some((name, bytes)) = self.extra.take() {
+            self.sent.arrived.insert(name);
+            self.archive.put(name, &bytes)?;
+            self.sent.packed.extend(self.packed.drain(..));
         }
-        let name = self.new_name(ObjectKind::Piece)?;
-        // The name is random. If it exists, the backend has repeated the request.
-        self.archive.put(name, &self.batches)?;
-        copy.extents.push(self.take_extent(name, 0));
-        self.sent
-            .segments
-            .insert((job.partition.clone(), job.captured.segment.base()), Arc::new(copy.clone()));
         Ok(())
     }
 
     fn add_to_round(&mut self) -> Result<Extent> {
-        let fits = |object: &[u8]| object.len() + self.batches.len() <= ARCHIVE_OBJECT_BYTES;
+        let added = self.batches.len();
+        let fits = |object: &[u8]| object.len() + added <= ARCHIVE_OBJECT_BYTES;
         let (name, object) = if fits(&self.round) {
-            (ObjectName::round(self.sent.round), &mut self.round)
+            (ObjectName::round(self.number), &mut self.round)
         } else {
-            let extra = match self.extra.take() {
-                Some(extra) if fits(&extra.1) => extra,
-                full => {
-                    full.map(|(name, bytes)| self.archive.put(name, &bytes)).transpose()?;
-                    (self.new_name(ObjectKind::Extra)?, Vec::with_capacity(ARCHIVE_OBJECT_BYTES))
+            let extra = match self.extra.take_if(|(_, bytes)| fits(bytes)) {
+                Some(extra) => extra,
+                None => {
+                    self.put_extra()?;
+                    let name = ObjectName { kind: ObjectKind::Extra, round: self.number, id: random_id()? };
+                    (name, Vec::with_capacity(ARCHIVE_OBJECT_BYTES))
                 }
             };
             let (name, bytes) = self.extra.insert(extra);
@@ -196,22 +260,21 @@ impl<'u> Upload<'u> {
             object.reserve_exact((2 * len).min(ARCHIVE_OBJECT_BYTES) - position);
         }
         object.extend_from_slice(&self.batches);
-        Ok(self.take_extent(name, position))
+        Ok(self.take_extent(name, position, crc32fast::hash(&self.batches)))
     }
 
-    /// Adds the list to the header and puts the round. Returns false if its number is taken.
-    pub(super) fn commit(self, header: &mut Header, changes: &[Change]) -> Result<bool> {
-        let Upload { archive, mut round, extra, batches, .. } = self;
-        drop(batches);
-        extra.map(|(name, bytes)| archive.put(name, &bytes)).transpose()?;
-        let list = encode_list(changes);
+    /// Puts the last extra object, adds the list to the header, and returns the object of the round.
+    pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Vec<u8>> {
+        self.batches = Vec::new();
+        self.put_extra()?;
+        let Upload { archive, mut round, .. } = self;
         let list_len = u32::try_from(list.len()).ok().filter(|len| *len <= ARCHIVE_LIST_BYTES_MAX);
         header.list_len =
             list_len.ok_or_else(|| archive.refused("the store has too many segments for one round"))?;
-        (header.list_position, header.list_sum) = (round.len() as u32, crc32fast::hash(&list));
+        (header.list_position, header.list_sum) = (round.len() as u32, crc32fast::hash(list));
         round.splice(..Header::BYTES, header.encode());
         round.reserve_exact(list.len());
         round.extend(list);
-        archive.put(ObjectName::round(header.number), &round)
+        Ok(round)
     }
 }

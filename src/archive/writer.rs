@@ -1,148 +1,222 @@
-//! Adds rounds to an archive: reads where it ends, checks that the store continues it, and decides what to send.
-//!
-//! Two writers are kept apart by the numbers of rounds, which can be put only once. A number becomes free again when
-//! its round is pruned. So each writer has an object in [`WRITERS`], pruning deletes those of other writers first, and
-//! a round counts only if the writer's object is still there after the put.
+//! Adds rounds to an archive: reads where it ends, checks that the store continues it, and commits the next round.
 //!
 //! Invariants:
 //! - After any doubt about the last round, the archive is read again, and only then is the next cut taken.
-//! - Extents are used again only in a partition that has the last batch that the archive has of it.
+//! - Each round, also one that puts nothing, begins by checking that the last round still exists.
+//! - If the last round lacks objects, the next one is full, and sends again what the store has of them.
 
-use std::io;
+use std::collections::BTreeSet;
+use std::time::Duration;
 
-use super::capture::{Capture, CapturedPartition, CapturedSegment};
+use super::capture::Capture;
 use super::config::ArchiveConfig;
-use super::format::{FULL, Header};
-use super::reader::{Archive, unless_damaged};
-use super::state::{ArchivedSegment, Partition, PartitionId, State, Version, len_of};
-use super::upload::{Job, Sent, Upload};
+use super::end::{End, Link};
+use super::format::{FULL, Header, encode_list};
+use super::held::Held;
+use super::keep::Keep;
+use super::known::{INDEX_BYTES_MAX, Known};
+use super::objects::random_id;
+use super::plan::{Compared, Planner, compare};
+use super::reader::{Archive, is_full, unless_damaged};
+use super::registration::{Registration, other_writers};
+use super::sent::Sent;
+use super::state::{Change, ObjectKind, ObjectName, State};
+use super::upload::{Job, Pace, Upload};
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::ARCHIVE_OBJECT_BYTES;
-use crate::store::{ArchivedStore, ChangingPartitions, METADATA};
-use crate::sync::Arc;
+use crate::store::{ArchivedStore, ChangingPartitions};
+use crate::sync::{Arc, Mutex};
 
-/// The folder with an object for each writer.
-pub(super) const WRITERS: &str = "writers";
+/// How often old history is deleted, and the objects of the last round are looked for.
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// A full round follows after this time, so that what the store has deleted can expire.
+/// A full round is due after this time, so that what the store has deleted can expire.
 const FULL_AFTER_MS: u64 = 86_400_000;
+
+/// A round that would build on this many others is full, whoever waits for it. Only an archive that is not pruned gets
+/// so far.
+const CHAIN_MAX: usize = 200;
 
 /// How often a round begins again because the store or the archive has changed meanwhile.
 const ATTEMPTS: u32 = 10;
+
+/// How often a read-only store looks whether its writer has deleted the segments that it is sending.
+const DELETED_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What kind of round is asked for. Each kind is also one of those before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wanted {
     #[default]
     Any,
+    /// It is full if the daily full round is due.
+    Daily,
     /// It builds on no other round.
     Full,
     /// It uses no object that the archive has.
     Resent,
 }
 
+/// What the writer and the pruner of an archiver share.
+pub(super) struct Common {
+    pub(super) config: ArchiveConfig,
+    pub(super) known: Mutex<Known>,
+    pub(super) keep: Keep,
+    pub(super) held: Held,
+}
+
+/// The last round of an archive that the store continues.
 #[derive(Clone)]
-struct Link {
-    header: Header,
-    state: Arc<State>,
+pub(super) struct Basis {
+    pub(super) last: Link,
+    /// The name of the writer's object.
+    pub(super) writer: Option<String>,
 }
 
-/// Where the archive ends.
-#[derive(Default)]
-struct End {
-    /// The number of the last round, or 0 if there is none.
-    number: u64,
-    /// The store of the last round that can be read.
-    store: Option<u64>,
-    /// For each level, the last round with that level or a higher one. Empty if the last round cannot be read.
-    links: Vec<Link>,
-    /// Whether all partitions were compared with the store.
-    is_compared: bool,
-}
-
-impl End {
-    fn add(&mut self, header: Header, state: State) {
-        let link = Link { header, state: Arc::new(state) };
-        self.links.resize(usize::from(FULL) + 1, link.clone());
-        self.links.iter_mut().take(usize::from(header.level) + 1).for_each(|older| *older = link.clone());
-        (self.number, self.store) = (header.number, Some(header.store));
-    }
-
-    fn state(&self, level: u8) -> Arc<State> {
-        self.links.get(usize::from(level)).map(|link| Arc::clone(&link.state)).unwrap_or_default()
-    }
-}
-
-/// A cut that was compared with the archive.
-struct Compared {
-    capture: Capture,
-    /// The partitions of the last round that the store continues.
-    known: State,
-    is_changed: bool,
-    /// Whether the archive has another history, which this store takes over.
-    takes_over: bool,
+enum Attempt<T> {
+    Done(T),
+    /// The archive has changed, and must be read again.
+    Again,
 }
 
 pub(super) struct Writer {
     archive: Archive,
     store: ArchivedStore,
-    config: ArchiveConfig,
-    /// The name of this writer's object.
-    name: String,
+    common: Arc<Common>,
+    registration: Registration,
+    /// Set if the archive has had no room for the registration. It can be compared and pruned nevertheless.
+    unregistered: Option<Error>,
     end: Option<End>,
     sent: Sent,
     busy: ChangingPartitions,
+    /// The round that was returned last.
+    returned: Option<Header>,
+    /// A round that was put without a registration. Its number may have been that of a pruned one.
+    doubtful: Option<Header>,
+    /// When the objects of the last round were found, on the store's monotonic clock. `None` if they are to be looked
+    /// for.
+    audited: Option<Duration>,
+    has_read_index: bool,
     /// Whether the archive has had the state of this store.
     has_succeeded: bool,
+    /// Set after a round, also if it has failed for lack of room.
+    pub(super) basis: Option<Basis>,
+    /// What the archive was found to have lost. The caller takes it.
+    pub(super) loss: Option<Error>,
 }
 
 impl Writer {
-    pub(super) fn new(archive: Archive, store: ArchivedStore, config: ArchiveConfig, name: String) -> Writer {
-        let (end, sent, busy) = Default::default();
-        Writer { archive, store, config, name, end, sent, busy, has_succeeded: false }
+    pub(super) fn new(archive: Archive, store: ArchivedStore, common: Arc<Common>) -> Writer {
+        let (registration, sent, busy) = Default::default();
+        Writer {
+            archive,
+            store,
+            common,
+            registration,
+            unregistered: None,
+            end: None,
+            sent,
+            busy,
+            returned: None,
+            doubtful: None,
+            audited: None,
+            has_read_index: false,
+            has_succeeded: false,
+            basis: None,
+            loss: None,
+        }
     }
 
     /// Returns an error if rounds cannot succeed. This adds no round.
     pub(super) fn check(&mut self) -> Result<()> {
         self.repeat(|writer, end| {
             // An empty archive continues every store.
-            if end.number == 0 { Ok(Some(())) } else { writer.compare(end).map(|_| Some(())) }
+            if end.number > 0 {
+                writer.compare(end)?;
+            }
+            writer.unregistered.clone().map_or(Ok(Attempt::Done(())), Err)
         })
     }
 
-    /// Returns a round that has everything that was committed before the call.
-    pub(super) fn round(&mut self, wanted: Wanted) -> Result<Header> {
-        let header = self.repeat(|writer, end| writer.try_round(end, wanted))?;
-        self.has_succeeded = true;
-        Ok(header)
+    /// Lets the next round look for all objects that the last one needs.
+    pub(super) fn doubt(&mut self) {
+        self.audited = None;
     }
 
-    /// Removes the object of this writer. If that fails, the next pruning does it.
-    pub(super) fn leave(self) {
-        if self.end.is_some() {
-            let _ = self.archive.delete(&self.name);
+    /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
+    /// interrupted a full round. The next call continues it.
+    pub(super) fn round(&mut self, wanted: Wanted, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
+        // Without an interval nothing else looks for lost objects.
+        let is_old = |audited| self.now().saturating_sub(audited) >= CHECK_INTERVAL;
+        if self.common.config.interval.is_none() && self.audited.is_some_and(is_old) {
+            self.doubt();
         }
+        let outcome = self.repeat(|writer, end| writer.try_round(end, wanted, pace));
+        match &outcome {
+            Ok(None) => {}
+            Ok(Some(header)) => {
+                (self.returned, self.has_succeeded) = (Some(*header), true);
+                if self.common.keep.is_to_store() {
+                    // The next round tries again, and pruning reports the error.
+                    let _ = self.common.keep.settle(&self.archive);
+                }
+            }
+            Err(error) if is_full(error) => {
+                // The error of the round is the one to report.
+                let _ =
+                    self.remove_leftovers(self.basis.as_ref().map_or(0, |it| it.last.header.number), true);
+            }
+            Err(_) => self.basis = None,
+        }
+        outcome
     }
 
-    /// Repeats an attempt while the store changes, or while it returns `None` because the archive has changed.
-    fn repeat<T>(&mut self, attempt: impl Fn(&mut Writer, &mut End) -> Result<Option<T>>) -> Result<T> {
+    /// Leaves an index for the next archiver, and ends the registration. Nothing depends on either.
+    pub(super) fn leave(self) {
+        let (index, older) = {
+            let known = self.common.known.lock();
+            (known.index().filter(|_| self.has_succeeded), known.indexes.clone())
+        };
+        if let (Some((round, bytes)), Ok(id)) = (index, random_id())
+            && self.archive.put(ObjectName { kind: ObjectKind::Index, round, id }, &bytes).is_ok()
+        {
+            let _ = older.iter().try_for_each(|name| self.archive.delete(name));
+        }
+        self.registration.leave(&self.archive);
+    }
+
+    fn now(&self) -> Duration {
+        self.store.env().clock.monotonic()
+    }
+
+    /// Repeats an attempt while the store or the archive changes.
+    fn repeat<T>(&mut self, attempt: impl Fn(&mut Writer, &mut End) -> Result<Attempt<T>>) -> Result<T> {
         let mut failure = None;
         for _ in 0..ATTEMPTS {
-            let mut end = self.end.take().map_or_else(|| self.read_end(), Ok)?;
+            let Some(mut end) = self.confirmed_end()? else { continue };
             let outcome = attempt(self, &mut end);
-            // A put without an answer may have happened.
-            let is_known = outcome.as_ref().map_or_else(|error| !is_of_request(error), Option::is_some);
-            self.end = is_known.then_some(end);
+            self.common.held.release(self.store.env());
+            let is_known = match &outcome {
+                Ok(attempt) => matches!(attempt, Attempt::Done(_)),
+                // A put without an answer may have happened.
+                Err(error) => !is_of_request(error),
+            };
+            self.end = (is_known && self.unregistered.is_none()).then_some(end);
             match outcome {
-                Ok(Some(done)) => return Ok(done),
-                Ok(None) => failure = None,
+                Ok(Attempt::Done(done)) => return Ok(done),
+                Ok(Attempt::Again) => failure = None,
                 Err(error) if self.is_temporary(&error) => failure = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        let (archive, why) =
-            (self.archive.location.to_string(), "another archiver adds rounds all the time".to_owned());
-        Err(failure.unwrap_or_else(|| ErrorKind::ArchiveUnavailable { archive, why }.into()))
+        match (failure, &self.end) {
+            (Some(error), Some(end)) if error.is_not_found() => {
+                self.remove_leftovers(end.number, true)?;
+                Err(self
+                    .archive
+                    .unavailable(format!("the store deletes segments before they are sent ({error})")))
+            }
+            (Some(error), _) => Err(error),
+            (None, _) => Err(self.archive.unavailable("another archiver adds rounds all the time")),
+        }
     }
 
     /// Returns true if a partition was recovered, deleted or replaced after the cut.
@@ -152,123 +226,228 @@ impl Writer {
             || error.is_moved() && self.store.env().is_read_only()
     }
 
-    fn read_end(&mut self) -> Result<End> {
-        let archive = &self.archive;
-        if !self.is_registered()? {
-            // If the object was there before, the pieces may be gone too.
-            self.sent = Sent::default();
-            archive.put(&self.name, b"1")?;
+    /// Returns the end that is known if its round still exists, or reads it. Returns `None` if it has to be read again.
+    fn confirmed_end(&mut self) -> Result<Option<End>> {
+        if let Some(end) = self.end.take().filter(|_| self.audited.is_some())
+            && end.last().map_or(Ok(true), |last| self.archive.has_round(&last.header))?
+        {
+            return Ok(Some(end));
         }
-        if archive.put(&self.name, b"1")? {
-            let _ = archive.delete(&self.name);
-            return Err(archive.refused(
-                "it overwrites objects, so two writers could destroy it; use storage with conditional writes",
-            ));
+        self.register()?;
+        self.read_index()?;
+        let numbers = self.archive.numbers()?;
+        let (mut end, damage) = End::read(&self.archive, &numbers, &self.common.known)?;
+        self.retract(&numbers)?;
+        let vanished = self.vanished(&numbers)?;
+        if vanished.is_some() {
+            self.audited = None;
         }
-        let (numbers, mut end) = (archive.numbers()?, End::default());
-        for number in numbers.iter().rev() {
-            let Ok(header) = unless_damaged(archive.header(*number))? else { continue };
-            let replayed = archive.replay(&header, |header, state| end.add(*header, state.clone()));
-            if unless_damaged(replayed)?.is_err() || numbers.last() != Some(number) {
-                // The next round sends everything again.
-                end.links.clear();
+        let lost = self.audit(&mut end, &numbers)?;
+        if let Some(loss) = vanished.or(damage).or(lost) {
+            // Another archiver may have pruned these objects meanwhile.
+            if self.unregistered.is_none() && !self.registration.lasts(&self.archive)? {
+                return Ok(None);
             }
-            end.store = Some(header.store);
-            break;
+            (self.loss, self.returned) = (Some(loss), None);
         }
-        end.number = numbers.last().copied().unwrap_or(0);
-        Ok(end)
+        Ok(Some(end))
     }
 
-    fn is_registered(&self) -> Result<bool> {
-        match self.archive.objects.get(&self.name, 0..1) {
-            Ok(_) => Ok(true),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-            Err(error) => Err(self.archive.failed("read", &self.name, &error)),
+    fn register(&mut self) -> Result<()> {
+        let mut registered = Ok(());
+        if !self.registration.lasts(&self.archive)? {
+            // If the object was there before, others may be gone too.
+            self.audited = None;
+            registered = self.registration.renew(&self.archive);
         }
+        self.unregistered = match registered.and_then(|()| self.registration.test(&self.archive)) {
+            Err(error) if !is_full(&error) => return Err(error),
+            registered => registered.err(),
+        };
+        Ok(())
     }
 
+    fn read_index(&mut self) -> Result<()> {
+        if !self.has_read_index {
+            let indexes = self.archive.names(ObjectKind::Index)?;
+            let bytes =
+                indexes.last().map(|name| self.archive.get_some(name, 0..INDEX_BYTES_MAX)).transpose()?;
+            let mut known = bytes.flatten().and_then(|bytes| Known::of_index(&bytes)).unwrap_or_default();
+            known.indexes = indexes;
+            *self.common.known.lock() = known;
+            self.has_read_index = true;
+        }
+        Ok(())
+    }
+
+    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too.
+    fn retract(&mut self, numbers: &[u64]) -> Result<()> {
+        let archive = &self.archive;
+        if let Some(header) = self.doubtful.filter(|header| numbers.last() > Some(&header.number))
+            && archive.has_round(&header)?
+        {
+            let is_whole = match unless_damaged(archive.state(&header))? {
+                Ok(state) => {
+                    let link = Link { header, state: Arc::new(state), chain: Vec::new() };
+                    archive.missing(&link, &archive.listing(numbers)?)?.is_empty()
+                }
+                Err(_) => false,
+            };
+            if !is_whole {
+                archive.delete(ObjectName::round(header.number))?;
+                self.common.known.lock().retain(|number| number != header.number);
+            }
+        }
+        self.doubtful = None;
+        Ok(())
+    }
+
+    /// Returns an error to report if the round that was returned last is gone, and was not pruned.
+    fn vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
+        let Some(own) = self.returned else { return Ok(None) };
+        let is_known = self.common.known.lock().header(own.number) == Some(own);
+        let is_gone = numbers.last() < Some(&own.number)
+            || !is_known && unless_damaged(self.archive.header(own.number))?.is_ok_and(|found| found != own);
+        let why = "it is gone with its history, as if the archive was deleted or its volume unmounted, and the \
+                   archiver goes on without that history";
+        Ok(is_gone.then(|| self.archive.damaged(ObjectName::round(own.number), why)))
+    }
+
+    /// If that is due, looks for the objects that the last round needs. Returns an error to report if some are missing.
+    fn audit(&mut self, end: &mut End, numbers: &[u64]) -> Result<Option<Error>> {
+        if self.audited.is_some() {
+            return Ok(None);
+        }
+        let (now, listed) = (self.now(), self.archive.listing(numbers)?);
+        self.sent.forget(|name| !listed.contains(name));
+        self.sent.arrived.extend(listed.iter().filter(|name| name.round > end.number));
+        end.lost =
+            end.last().map(|last| self.archive.missing(last, &listed)).transpose()?.unwrap_or_default();
+        self.audited = end.lost.is_empty().then_some(now);
+        Ok(end.lost.first().map(|name| {
+            let why = format!(
+                "it is one of {} objects that are missing, perhaps by a rule of the bucket, so the history before \
+                 round {} is not whole; the archiver sends again what the store still has",
+                end.lost.len(),
+                end.number.saturating_add(1)
+            );
+            self.archive.damaged(*name, why)
+        }))
+    }
+
+    /// Takes a cut. Returns an error if the store may not add it to the archive.
     fn compare(&mut self, end: &mut End) -> Result<Compared> {
-        let last = end.state(0);
+        let (last, none) =
+            (end.last().map(|last| Arc::clone(&last.state)).unwrap_or_default(), State::default());
+        self.common.held.begin(self.store.env());
         // Snapshots of another history must not be used.
-        let none = State::default();
-        let capture =
+        let mut capture =
             Capture::take(&self.store, &mut self.busy, if end.is_compared { &last } else { &none })?;
         if let Some((id, error)) = capture.failed.first() {
             self.busy.insert(id.key());
             return Err(error.clone());
         }
         let is_other = end.store.is_some_and(|store| store != capture.store());
-        let mut difference = is_other.then(|| "its last round is of another store".to_owned());
-        let mut is_changed = capture.files != last.files || capture.partitions.len() != last.partitions.len();
-        let mut known = State::default();
-        for (id, captured) in &capture.partitions {
-            let is_same_topic = |archived: &&Arc<Partition>| {
-                // A topic that was restored and taken back in keeps its id, but counts as a broker's.
-                let is_taken_in =
-                    archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
-                !is_taken_in && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
-            };
-            let Some(archived) = last.partitions.get(id).filter(is_same_topic) else {
-                is_changed = true;
-                continue;
-            };
-            let is_same = is_archived(captured, archived);
-            is_changed |= !is_same;
-            match if is_same && end.is_compared { None } else { difference_in(id, captured, archived)? } {
-                None => drop(known.partitions.insert(id.clone(), Arc::clone(archived))),
-                why => difference = difference.or(why),
-            }
+        let held = std::mem::take(&mut capture.held);
+        let mut compared = compare(capture, &last, end.is_compared)?;
+        self.common.held.keep(held);
+        if is_other {
+            compared.difference = Some("its last round is of another store".to_owned());
         }
         let archive = self.archive.location.to_string();
-        match difference {
+        match compared.difference.clone() {
             Some(_) if self.has_succeeded && !end.is_compared => {
                 Err(ErrorKind::ArchiveTaken { archive }.into())
             }
-            Some(why) if self.has_succeeded || !self.config.take_over => {
+            Some(why) if self.has_succeeded || !self.common.config.take_over => {
                 Err(ErrorKind::ArchiveDiverged { archive, why }.into())
             }
-            _ => {
+            difference => {
                 end.is_compared = difference.is_none();
-                Ok(Compared { capture, known, is_changed, takes_over: difference.is_some() })
+                self.note_basis(end);
+                Ok(compared)
             }
         }
     }
 
-    /// Returns `None` if another writer has changed the archive.
-    fn try_round(&mut self, end: &mut End, wanted: Wanted) -> Result<Option<Header>> {
-        let Compared { capture, mut known, is_changed, takes_over } = self.compare(end)?;
-        if wanted == Wanted::Resent {
-            (known, self.sent) = Default::default();
+    fn note_basis(&mut self, end: &End) {
+        let writer = self.registration.name().map(str::to_owned);
+        self.basis = end.last().map(|last| Basis { last: last.clone(), writer });
+    }
+
+    /// Returns the level of a round that can build on the last one, or `None` if that one will do.
+    fn level(&self, end: &End, number: u64, compared: &Compared, wanted: Wanted) -> Option<u8> {
+        let (config, last, full) = (&self.common.config, end.last()?.header, end.links.last()?.header);
+        let is_due = compared.capture.time_ms.abs_diff(full.time_ms) >= FULL_AFTER_MS
+            || number - full.number >= config.period(FULL);
+        let is_full = match wanted {
+            Wanted::Any => false,
+            Wanted::Daily => is_due,
+            Wanted::Full => true,
+            Wanted::Resent => return Some(FULL),
+        };
+        if !compared.is_changed && (!is_full || last.level == FULL) {
+            None
+        } else if is_full || end.chain().len() >= CHAIN_MAX {
+            Some(FULL)
+        } else {
+            (0..FULL).rfind(|level| number.is_multiple_of(config.period(*level)))
         }
+    }
+
+    fn try_round(
+        &mut self,
+        end: &mut End,
+        wanted: Wanted,
+        pace: &dyn Fn() -> Pace,
+    ) -> Result<Attempt<Option<Header>>> {
+        let compared = self.compare(end)?;
         let number =
             end.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
-        let mut level = FULL;
-        if let (Some(last), Some(full), false) =
-            (end.links.first(), end.links.last(), takes_over || wanted == Wanted::Resent)
-        {
-            let is_full_due =
-                wanted == Wanted::Full || capture.time_ms.abs_diff(full.header.time_ms) >= FULL_AFTER_MS;
-            if !is_changed && (!is_full_due || last.header.level == FULL) {
-                return Ok(Some(last.header));
+        let last =
+            end.last().filter(|_| end.lost.is_empty() && compared.difference.is_none()).map(|it| it.header);
+        let level = match last.map(|_| self.level(end, number, &compared, wanted)) {
+            Some(None) => return Ok(Attempt::Done(last)),
+            level => level.flatten().unwrap_or(FULL),
+        };
+        self.unregistered.clone().map_or(Ok(()), Err)?;
+        let (Compared { capture, mut known, .. }, resends) = (compared, wanted == Wanted::Resent);
+        let full = end.links.last().map_or((end.number, 0), |full| (full.header.number, full.header.sum()));
+        self.sent.begin(full, (number, level));
+        self.sent
+            .retain(|(id, base)| capture.partitions.get(id).is_some_and(|it| it.segments.contains_key(base)));
+        if resends {
+            known = State::default();
+            if !std::mem::replace(&mut self.sent.is_resending, true) {
+                self.sent.forget(|_| true);
             }
-            if !is_full_due {
-                level =
-                    (0..=FULL).rfind(|level| number.is_multiple_of(self.config.period(*level))).unwrap_or(0);
-            }
+        } else if !end.lost.is_empty() {
+            known.cut_before(&end.lost);
         }
+        self.remove_leftovers(end.number, false)?;
         let parent = end.links.get(usize::from(level)).filter(|_| level < FULL);
         let parent_state = parent.map(|parent| Arc::clone(&parent.state)).unwrap_or_default();
-        if self.sent.round != number {
-            self.sent = Sent { round: number, ..Sent::default() };
-        }
-        let (mut state, jobs) = self.plan(&capture, &known, &parent_state, level)?;
-        let progress = self.config.progress.counter(jobs.iter().map(Job::bytes).sum());
-        let mut upload = Upload::new(&self.archive, &mut self.sent, level == FULL, progress);
+        let planner = Planner { known: &known, parent: &parent_state, sent: &self.sent, level, resends };
+        let (mut state, jobs) = planner.plan(&capture)?;
+        let (held, env) = (&self.common.held, self.store.env());
+        held.retain(&jobs.iter().map(|job| job.captured.segment.as_ptr()).collect());
+        let looked = std::cell::Cell::new(self.now());
+        let pace = || {
+            if env.is_read_only() && env.clock.monotonic() >= looked.get() + DELETED_INTERVAL {
+                held.release_if_deleted(env);
+                looked.set(env.clock.monotonic());
+            }
+            // Nothing can go before a round that the archive needs in any case.
+            if last.is_some() && level == FULL { pace() } else { Pace::Steady }
+        };
+        let progress = self.common.config.progress.counter(jobs.iter().map(Job::bytes).sum());
+        let mut upload =
+            Upload::new(&self.archive, &mut self.sent, (number, capture.store()), progress, &pace);
         for job in &jobs {
-            let segment = upload.segment(job).inspect_err(|_| self.busy.extend([job.partition.key()]))?;
-            let partition = Arc::make_mut(state.partitions.entry(job.partition.clone()).or_default());
-            partition.segments.insert(job.captured.segment.base(), Arc::new(segment));
+            let sent = upload.segment(job).inspect_err(|_| self.busy.extend([job.id.0.key()]))?;
+            let Some(segment) = sent else { return Ok(Attempt::Done(None)) };
+            let partition = Arc::make_mut(state.partitions.entry(job.id.0.clone()).or_default());
+            partition.segments.insert(job.id.1, segment);
         }
         let mut header = Header {
             level,
@@ -281,117 +460,100 @@ impl Writer {
             list_len: 0,
             list_sum: 0,
         };
-        if !upload.commit(&mut header, &state.changes_since(&parent_state))? || !self.is_registered()? {
-            return Ok(None);
+        let list: Arc<[u8]> = encode_list(&state.changes_since(&parent_state)).into();
+        let round = upload.finish(&mut header, &list)?;
+        held.release(env);
+        if !self.commit(&header, &round)? {
+            return Ok(Attempt::Again);
         }
+        self.remove_unnamed(&header, &state);
         end.add(header, state);
-        (end.is_compared, self.sent) = (true, Sent::default());
-        Ok(Some(header))
+        self.common.known.lock().add_last(header, list, end.chain());
+        if !std::mem::take(&mut end.lost).is_empty() {
+            self.audited = Some(self.now());
+        }
+        if resends {
+            self.sent.is_resending = false;
+        }
+        end.is_compared = true;
+        self.note_basis(end);
+        Ok(Attempt::Done(Some(header)))
     }
 
-    /// Returns the next state without the segments of which something has to be sent, and a job for each of those.
-    fn plan<'c>(
-        &self,
-        capture: &'c Capture,
-        known: &State,
-        parent: &State,
-        level: u8,
-    ) -> Result<(State, Vec<Job<'c>>)> {
-        let (mut state, mut jobs) = (State { files: capture.files.clone(), ..State::default() }, Vec::new());
-        for (id, captured) in &capture.partitions {
-            let (known, parent) = (known.partitions.get(id), parent.partitions.get(id));
-            if let Some(known) = known.filter(|known| parent == Some(known) && is_archived(captured, known)) {
-                state.partitions.insert(id.clone(), Arc::clone(known));
-                continue;
-            }
-            let mut partition = Partition { summary: captured.summary.clone(), ..Partition::default() };
-            for (base, captured) in &captured.segments {
-                let sent = self.sent.segments.get(&(id.clone(), *base));
-                let known = match usable(captured, sent, true)? {
-                    None => usable(captured, known.and_then(|known| known.segments.get(base)), false)?,
-                    sent => sent,
-                };
-                let parent = parent.and_then(|parent| parent.segments.get(base));
-                let kept = known.map_or(0, |known| kept_extents(captured, known, parent, level));
-                let next = known.and_then(|known| known.last()).map_or(*base, |last| last.next_offset);
-                let is_whole = !captured.segment.lacks_end(next, captured.end);
-                match known.filter(|known| kept == known.extents.len() && captured.is_in(known) && is_whole) {
-                    Some(known) => drop(partition.segments.insert(*base, Arc::clone(known))),
-                    None => jobs.push(Job { partition: id, captured, known: known.cloned(), kept }),
-                }
-            }
-            state.partitions.insert(id.clone(), Arc::new(partition));
+    /// Puts a round. Returns false if it does not count.
+    fn commit(&mut self, header: &Header, round: &[u8]) -> Result<bool> {
+        let archive = &self.archive;
+        // Without a registration, another archiver takes the new objects for leftovers.
+        if !self.sent.arrived.is_empty() && !self.registration.lasts(archive)? {
+            return Ok(false);
         }
-        Ok((state, jobs))
+        self.doubtful = Some(*header);
+        if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
+            self.remove_extra_of_loser(header.number)?;
+            return Ok(false);
+        }
+        let counts = self.registration.lasts(archive)?;
+        self.doubtful.take_if(|_| counts);
+        Ok(counts)
+    }
+
+    /// Deletes the objects that have arrived for a round that this writer has committed, and that it does not name.
+    fn remove_unnamed(&mut self, header: &Header, state: &State) {
+        // Another writer may still use a piece, unless the round is full.
+        let is_unused = |name: &ObjectName| {
+            name.round == header.number && (name.kind == ObjectKind::Extra || header.level == FULL)
+        };
+        let mut unused: BTreeSet<_> =
+            std::mem::take(&mut self.sent.arrived).into_iter().filter(is_unused).collect();
+        unused.remove(&ObjectName::round(header.number));
+        if !unused.is_empty() {
+            state.objects().for_each(|name| _ = unused.remove(&name));
+        }
+        // What stays is deleted when the round expires.
+        let _ = unused.iter().try_for_each(|name| self.archive.delete(name));
+    }
+
+    /// Deletes the extra objects that have arrived for a number, and that the round with this number does not name.
+    fn remove_extra_of_loser(&mut self, number: u64) -> Result<()> {
+        let is_extra = |name: &ObjectName| (name.kind, name.round) == (ObjectKind::Extra, number);
+        let mut unused: BTreeSet<_> = self.sent.arrived.iter().copied().filter(is_extra).collect();
+        self.sent.arrived.retain(|name| !is_extra(name));
+        if unused.is_empty() {
+            return Ok(());
+        }
+        let changes = self.archive.header(number).and_then(|header| self.archive.changes(&header));
+        let Ok(changes) = unless_damaged(changes)? else { return Ok(()) };
+        for change in changes {
+            if let Change::Segment(_, Some((_, added))) = change {
+                added.extents.iter().for_each(|extent| _ = unused.remove(&extent.object));
+            }
+        }
+        unused.iter().try_for_each(|name| self.archive.delete(name))
+    }
+
+    /// Deletes what earlier attempts have left for the round after `last`, unless another writer may be using it. A
+    /// piece can be of use later, so it goes only `with_pieces`.
+    fn remove_leftovers(&mut self, last: u64, with_pieces: bool) -> Result<()> {
+        let (archive, mut unused) = (&self.archive, self.sent.unused(last));
+        let goes = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
+        unused.retain(|name| goes(name.kind));
+        if unused.is_empty()
+            || !other_writers(archive, self.registration.name())?.is_empty()
+            || archive.numbers()?.last().is_some_and(|found| *found != last)
+        {
+            return Ok(());
+        }
+        // A writer that is just losing its registration can still commit a round with these objects.
+        self.audited = None;
+        for name in unused {
+            archive.delete(name)?;
+            self.sent.arrived.remove(&name);
+        }
+        Ok(())
     }
 }
 
 fn is_of_request(error: &Error) -> bool {
     use ErrorKind::{ArchiveDamaged, ArchiveRefused, ArchiveUnavailable};
     matches!(error.kind(), ArchiveUnavailable { .. } | ArchiveRefused { .. } | ArchiveDamaged { .. })
-}
-
-fn is_archived(captured: &CapturedPartition, archived: &Partition) -> bool {
-    let mut segments = captured.segments.values().zip(archived.segments.values());
-    captured.summary == archived.summary
-        && captured.segments.keys().eq(archived.segments.keys())
-        && segments.all(|(captured, archived)| captured.is_in(archived))
-}
-
-/// Returns why a partition of the store does not continue the one in the archive.
-fn difference_in(
-    id: &PartitionId,
-    captured: &CapturedPartition,
-    archived: &Partition,
-) -> Result<Option<String>> {
-    let (now, before) = (&captured.summary, &archived.summary);
-    if now.end < before.end {
-        return Ok(Some(format!("{id} ends at offset {}, but at {} in the archive", now.end, before.end)));
-    }
-    if before.is_ours && !now.is_ours {
-        return Ok(Some(format!("the store has lost the settings of {id}")));
-    }
-    // The newest batch that both have decides. Nothing is used again of segments that were deleted or rewritten.
-    for (base, archived) in archived.segments.iter().rev().filter(|(_, segment)| !segment.extents.is_empty())
-    {
-        let is_same = match captured.segments.range(..=base).next_back() {
-            Some((found, captured)) if found == base && captured.version == archived.version => {
-                captured.continues(archived)?
-            }
-            Some((_, other)) if other.version == Version::Contiguous => false,
-            _ => continue,
-        };
-        return Ok(
-            (!is_same).then(|| format!("{id} has other records than the archive from offset {base} on"))
-        );
-    }
-    Ok(None)
-}
-
-/// Returns `archived` if its extents are the first bytes of the segment. `may_be_other`: it may be of another topic.
-fn usable<'a>(
-    captured: &CapturedSegment,
-    archived: Option<&'a Arc<ArchivedSegment>>,
-    may_be_other: bool,
-) -> Result<Option<&'a Arc<ArchivedSegment>>> {
-    let Some(archived) = archived.filter(|archived| archived.version == captured.version) else {
-        return Ok(None);
-    };
-    // A broker rewrites segments without a trace in their version.
-    let is_certain = !may_be_other && archived.version != Version::Sparse && archived.len() <= captured.len;
-    Ok((is_certain || captured.continues(archived)?).then_some(archived))
-}
-
-/// Returns how many extents of a segment a round keeps: the pieces, and those that its parent has too.
-fn kept_extents(
-    captured: &CapturedSegment,
-    known: &ArchivedSegment,
-    parent: Option<&Arc<ArchivedSegment>>,
-    level: u8,
-) -> usize {
-    let pieces = known.pieces();
-    let rest = captured.len.saturating_sub(len_of(known.extents.get(..pieces).unwrap_or_default()));
-    let becomes_piece = level == FULL || rest > ARCHIVE_OBJECT_BYTES as u64;
-    let parent = parent.filter(|parent| !becomes_piece && known.extents.starts_with(&parent.extents));
-    parent.map_or(0, |parent| parent.extents.len()).max(pieces)
 }

@@ -4,6 +4,7 @@
 //! - An archiver does not keep its store open.
 //! - Closing the store stops its archivers after the last append, and before the partitions are closed.
 
+use std::path::Path;
 use std::time::Duration;
 
 use super::stats::ArchiveStats;
@@ -16,6 +17,8 @@ use crate::sync::{Arc, Mutex};
 pub(crate) trait StoreArchiver: Send + Sync {
     /// `now` is the time of the store's monotonic clock.
     fn stats(&self, now: Duration) -> ArchiveStats;
+    /// Closes the deleted segments that it has not sent yet. Returns true if that has freed space.
+    fn release_segments(&self, env: &LogEnv) -> bool;
     /// Asks for a last round.
     fn begin_stop(&self);
     /// Waits until that round has ended, or its time is up. Returns its error.
@@ -32,6 +35,10 @@ impl Archivers {
 
     pub(super) fn stats(&self, now: Duration) -> Vec<ArchiveStats> {
         self.all().iter().map(|archiver| archiver.stats(now)).collect()
+    }
+
+    pub(super) fn release_segments(&self, env: &LogEnv) -> bool {
+        self.all().iter().fold(false, |any, archiver| archiver.release_segments(env) | any)
     }
 
     pub(super) fn stop(&self) -> Result<()> {
@@ -52,6 +59,14 @@ impl ArchivedStore {
 
     pub(crate) fn env(&self) -> &LogEnv {
         &self.0.env
+    }
+
+    /// Returns true if a path leads into the directory of the store, also through links.
+    pub(crate) fn contains(&self, path: &Path) -> bool {
+        let (storage, root) = (self.env().storage.as_ref(), &self.env().root);
+        let found = || path.ancestors().find_map(|there| storage.canonical(there).ok());
+        path.is_absolute()
+            && storage.canonical(root).is_ok_and(|root| found().is_some_and(|it| it.starts_with(root)))
     }
 
     pub(crate) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {

@@ -84,9 +84,11 @@ impl ClosedStore {
         Ok(partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog))
     }
 
-    /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed.
-    pub(crate) fn begin_restore(&self) -> Result<Box<dyn LockGuard>> {
+    /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed, except for
+    /// the files in `wanted`. Those of them that do not exist are removed from the set.
+    pub(crate) fn begin_restore(&self, wanted: &mut BTreeSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
         let (storage, root) = (self.storage.as_ref(), &self.root);
+        storage.use_for_copy(root);
         let restoring = Marker { complete: false, tails: [(RESTORING.to_owned(), (0, 0))].into() };
         let leftovers = || -> Result<_> {
             let mut entries = list_root(storage, root)?;
@@ -105,13 +107,24 @@ impl ClosedStore {
             checked => drop(checked?),
         }
         let lock = storage.lock(&root.join(LOCK))?;
+        let mut kept = BTreeSet::new();
         for entry in leftovers()?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
+            let path = root.join(&entry.name);
             match entry.kind {
-                EntryKind::File => storage.remove_file(&root.join(&entry.name))?,
-                _ if parse_dir(entry).is_some() => remove_partition_dir(storage, &root.join(&entry.name)).1?,
+                EntryKind::File => storage.remove_file(&path)?,
+                _ if parse_dir(entry).is_some() => {
+                    let files = storage.list(&path)?.into_iter().map(|file| path.join(file.name));
+                    let (stay, others): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
+                    match stay.is_empty() {
+                        true => remove_partition_dir(storage, &path).1?,
+                        false => others.iter().try_for_each(|file| storage.remove_file(file))?,
+                    }
+                    kept.extend(stay);
+                }
                 _ => {}
             }
         }
+        *wanted = kept;
         restoring.write(storage, root)?;
         sync_above(storage, root)?;
         Ok(lock)

@@ -17,7 +17,13 @@ const INTERNAL_PARTITIONS: u32 = 1;
 
 impl StoreHooks for StoreInner {
     fn free_space(&self, need: Need) -> bool {
-        !self.env.is_read_only() && self.scheduler.cleaner.free_space(need, &self.scheduler.compactor)
+        if self.env.is_read_only() {
+            return false;
+        }
+        let released = self.archivers.release_segments(&self.env);
+        let deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
+        // An archiver may have taken a new cut meanwhile.
+        self.archivers.release_segments(&self.env) || released || deleted
     }
 
     fn check_opened_logs(&self) {

@@ -70,7 +70,19 @@ pub struct ArchiveStats {
     /// idle store this stays small too. `None` until the first round of this archiver has succeeded.
     pub age: Option<Duration>,
     /// Why the last round has failed, or else the last attempt to delete old history.
+    ///
+    /// Otherwise it is an [`ArchiveDamaged`](crate::ErrorKind::ArchiveDamaged) if the archive has lost objects. The
+    /// archiver has sent again what the store still has, but earlier rounds cannot be restored. This error stays for a
+    /// day, or until [`resend`](crate::archive::Archiver::resend) or
+    /// [`drop_history`](crate::archive::Archiver::drop_history) has succeeded.
     pub failure: Option<Error>,
+    /// How many rounds this archiver has deleted.
+    pub rounds_removed: u64,
+    /// The time of the oldest round, in milliseconds since 1970. `None` until this archiver has pruned.
+    pub oldest_ms: Option<i64>,
+    /// The size of the segments that the store has deleted, and that stay on its disk until they are sent or the store
+    /// needs the space. `None` in a read-only store, which is not told what its writer deletes.
+    pub held_bytes: Option<u64>,
 }
 
 impl fmt::Display for ArchiveStats {

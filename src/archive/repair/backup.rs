@@ -60,11 +60,9 @@ impl Backup {
         let store = options.clone().open_read_only(dir)?;
         let capture = Capture::take(&ArchivedStore::of(&store), &mut Default::default(), &State::default())?;
         let partitions = capture.partitions.into_iter().map(|(id, partition)| {
-            let segments = partition.segments.into_iter().map(|(base, it)| {
-                (
-                    base,
-                    BackupSegment { version: it.version, len: it.len, place: Place::Checkpoint(it.segment) },
-                )
+            let segments = partition.segments.into_iter().filter_map(|(base, it)| {
+                let place = Place::Checkpoint(it.segment.upgrade()?);
+                Some((base, BackupSegment { version: it.version, len: it.len, place }))
             });
             (id, BackupPartition { summary: partition.summary, segments: segments.collect() })
         });

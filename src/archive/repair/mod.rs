@@ -21,10 +21,9 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::capture::store_id;
+use super::capture::{parse_catalog, store_id};
 use super::progress::Progress;
 use super::reader::Archive;
-use super::restore::parse_catalog;
 use super::state::PartitionId;
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};

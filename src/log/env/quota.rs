@@ -16,6 +16,9 @@ pub(crate) struct Quota {
     tight: AtomicBool,
     /// What uses most of the space, according to the last check.
     held: Mutex<Arc<[HeldSpace]>>,
+    /// How many archivers keep segments open, and how much of `used` the store has deleted meanwhile.
+    holders: AtomicU64,
+    deleted: AtomicU64,
 }
 
 impl Quota {
@@ -49,6 +52,24 @@ impl Quota {
     }
 
     pub(crate) fn subtract(&self, bytes: u64) {
+        self.deleted.fetch_add(bytes, Ordering::SeqCst);
+        if self.holders.load(Ordering::SeqCst) == 0 {
+            self.subtract_deleted();
+        }
+    }
+
+    /// From now on deleted bytes count as used, because their files may stay open.
+    pub(crate) fn hold(&self) {
+        self.holders.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Ends a [`Quota::hold`]. Returns true if less is used now.
+    pub(crate) fn release(&self) -> bool {
+        self.holders.fetch_sub(1, Ordering::SeqCst) == 1 && self.subtract_deleted()
+    }
+
+    fn subtract_deleted(&self) -> bool {
+        let bytes = self.deleted.swap(0, Ordering::SeqCst);
         if let Some(limit) = self.limit() {
             let less = |used: u64| Some(used.saturating_sub(bytes));
             let before = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).unwrap_or(0);
@@ -56,6 +77,7 @@ impl Quota {
                 self.tight.store(false, Ordering::Relaxed);
             }
         }
+        bytes > 0
     }
 
     /// Returns an error if the store has no room for this many more bytes.

@@ -1,6 +1,7 @@
 //! Archives in real directories: one that an earlier version wrote, and one of a broker's directory.
 //!
-//! `tests/fixtures/archive-1` has the format 1. It is never replaced: a new format gets a new fixture beside it.
+//! `tests/fixtures/archive-1` has the format 1, and `archive-54085a6.tar.zst` has a store with its archive of that
+//! commit. They are never replaced: a new format gets a new fixture beside them.
 
 use std::path::Path;
 
@@ -75,4 +76,40 @@ fn topics_without_a_catalog_are_archived_restored_and_repaired_like_those_of_a_b
     std::fs::write(data.join(&log), bytes).unwrap();
     assert!(Repair::from_archive(&archive).execute(&data).unwrap().is_complete());
     assert_eq!(std::fs::read(data.join(&log)).unwrap(), std::fs::read(new.join(&log)).unwrap());
+}
+
+#[test]
+fn the_archive_of_an_earlier_version_is_restored_and_continued_by_its_store() {
+    let home = tempfile::tempdir().unwrap();
+    let packed = zstd::decode_all(&include_bytes!("../../fixtures/archive-54085a6.tar.zst")[..]).unwrap();
+    tar::Archive::new(&packed[..]).unpack(home.path()).unwrap();
+    let place = Directory::new(home.path().join("archive"));
+    let archive = Archive::new(place.clone());
+    let clock = logstead::ManualClock::new(archive.latest().unwrap().time_ms as u64 + 1_000);
+    let store = Store::options().clock(clock).open(home.path().join("data")).unwrap();
+    // The second archiver reads the index of the first.
+    for number in [64, 65] {
+        store
+            .producer()
+            .unwrap()
+            .send(Record::to("orders").value(&format!("order {number}")))
+            .unwrap()
+            .wait()
+            .unwrap();
+        let archiver = store.archive_to(place.clone(), ArchiveConfig::default().interval(None)).unwrap();
+        assert_eq!(archiver.prune().unwrap().number, number);
+        assert!(archiver.stats().failure.is_none() && archiver.stop().is_ok());
+    }
+    assert!(archive.verify(|_, _| ()).unwrap().is_empty() && !home.path().join("archive/keep").exists());
+    let key = logstead::encryption::Key::from_bytes(std::array::from_fn(|at| if at == 31 { 7 } else { 0 }));
+    for (round, prices) in [(39, 3), (63, 2), (65, 2)] {
+        let dir = home.path().join(round.to_string());
+        archive.restore(&dir, Restore::round(round)).unwrap();
+        let restored = Store::options().keyring(key.clone()).open_read_only(dir).unwrap();
+        assert_eq!(values(&restored, "orders"), Vec::from_iter((1..=round).map(|n| format!("order {n}"))));
+        assert_eq!(
+            (values(&restored, "prices").len(), values(&restored, "notes")),
+            (prices, vec!["secret".into()])
+        );
+    }
 }

@@ -101,23 +101,31 @@ fn a_request_without_an_answer_fails_its_round_and_a_later_one_catches_up() {
 }
 
 #[test]
-fn a_failed_round_is_in_the_statistics_and_the_next_one_sends_no_piece_again() {
+fn a_failed_request_is_repeated_within_its_round() {
     for fault in [Fault::Fails, Fault::FailsAfterIt, Fault::Panics] {
         let (site, store, objects, archiver) = faulty(on_request());
-        append_numbered(&store, 0..40);
-        objects.at_put(3, fault);
-        assert_unavailable(archiver.wait());
-        let stats = store.stats();
-        assert!(
-            stats.archives[0].age.is_none() && stats.to_string().contains("FAILED: the archive"),
-            "{stats}"
-        );
-        archiver.wait().unwrap();
-        assert!(store.stats().archives[0].failure.is_none());
-        let pieces = objects.puts().iter().filter(|name| name.starts_with("pieces")).count();
-        assert_eq!(pieces, site.files(DATA, ".log").len() + 1, "only the failed one is repeated");
+        for (number, nth) in [(1, 3), (2, 1)] {
+            append_numbered(&store, 0..40);
+            objects.at_put(nth, fault);
+            assert_eq!(archiver.wait().unwrap().number, number);
+        }
         assert_same(&site.restore(Restore::latest()).unwrap().contents(), &site.contents());
     }
+}
+
+#[test]
+fn a_failed_round_is_in_the_statistics_and_the_next_one_sends_no_piece_again() {
+    let (site, store, objects, archiver) = faulty(on_request());
+    append_numbered(&store, 0..40);
+    objects.at_put(3, Fault::Lasts);
+    assert_unavailable(archiver.wait());
+    let stats = store.stats();
+    assert!(stats.archives[0].age.is_none() && stats.to_string().contains("FAILED: the archive"), "{stats}");
+    archiver.wait().unwrap();
+    assert!(store.stats().archives[0].failure.is_none());
+    let pieces = objects.puts().iter().filter(|name| name.starts_with("pieces")).count();
+    assert_eq!(pieces, site.files(DATA, ".log").len() + 6, "only the failed one is repeated");
+    assert_same(&site.restore(Restore::latest()).unwrap().contents(), &site.contents());
 }
 
 #[test]

@@ -167,7 +167,7 @@ fn random_history(seed: u64, steps: u32) {
             if random.one_in(4) {
                 objects.at_put(
                     1 + random.below(3),
-                    [Fault::Fails, Fault::FailsAfterIt][random.below(2) as usize],
+                    [Fault::Lasts, Fault::FailsAfterIt][random.below(2) as usize],
                 );
             }
             let archiver = &archivers[usize::from(!is_own)];

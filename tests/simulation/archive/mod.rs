@@ -1,7 +1,10 @@
 //! Archives on the simulated disk: rounds, their history, restores and repairs.
 
 mod archiver;
+mod bad_day;
 mod history;
+mod hostile;
+mod model;
 mod repair;
 mod restore;
 pub(crate) mod support;

@@ -1,9 +1,12 @@
 //! A restore gives the right store or an error, and overwrites nothing.
 
 use logstead::archive::Restore;
-use logstead::{ErrorKind, ProducerConfig, Record, SimDisk, TopicConfig};
+use logstead::encryption::Key;
+use logstead::{CleanupPolicy, ErrorKind, ProducerConfig, Record, SimDisk, TopicConfig};
 
-use super::support::{DATA, Site, append_numbered, assert_same, numbered, on_request};
+use super::support::{
+    DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request, values,
+};
 use crate::common::{Random, cases, sample, seed};
 
 /// A closed store whose last round builds on two others.
@@ -152,4 +155,118 @@ fn the_archive_continues_after_a_restored_topic_is_taken_back_into_the_store() {
     store.take_from_broker("/new", "t", TopicConfig::keep_all()).unwrap();
     archiver.wait().unwrap();
     assert_eq!(site.restore(Restore::latest()).unwrap().values(), numbered(0..15));
+}
+
+#[test]
+fn a_restore_that_accepts_a_loss_has_all_records_that_it_does_not_list() {
+    let (site, mut random) = (Site::new(), Random(seed()));
+    let (store, archiver) = site.archived(on_request());
+    store.create_topic("c", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    (0..12).for_each(|n| append(&store, "c", &format!("key {:03} {n}", n % 8)));
+    store.compact_now("c").unwrap();
+    for numbers in [0..15, 15..24] {
+        append_numbered(&store, numbers);
+        archiver.wait().unwrap();
+    }
+    let all = [("t", 0, values(&store, "t")), ("c", 4, values(&store, "c"))];
+    for path in site.files("/archive/pieces", "") {
+        let good = site.disk.read_file(&path).unwrap();
+        // Byte 7 is in the base offset, which Kafka's checksum does not cover.
+        let places = (0..cases(1, 30)).map(|_| random.below(good.len() as u64) as usize).chain([7]);
+        let flipped = places.map(|at| Some([&good[..at], &[good[at] ^ 4], &good[at + 1..]].concat()));
+        for bytes in flipped.chain([Some(good[..good.len() / 2].to_vec()), None]) {
+            let site = site.without(|other| *other == path || other.starts_with(DATA));
+            bytes.iter().for_each(|bytes| site.disk.write_file(&path, bytes).unwrap());
+            let what = Restore::latest().accept_loss(true).options(site.options());
+            let lost = site.archive().restore(DATA, what).unwrap().lost;
+            let (restored, mut missing) = (site.open(), 0);
+            for (topic, first, all) in &all {
+                let is_lost =
+                    |offset| lost.iter().any(|it| it.topic == *topic && it.offsets.contains(&offset));
+                let kept =
+                    Vec::from_iter((*first..).zip(all).filter(|it| !is_lost(it.0)).map(|it| it.1.clone()));
+                assert_eq!(values(&restored, topic), kept, "{path:?}: {lost:?}");
+                missing += if *topic == "t" { all.len() - kept.len() } else { 0 };
+            }
+            assert!(missing <= 1 || bytes.is_none_or(|bytes| bytes.len() < good.len()), "{lost:?}");
+            restored.close().unwrap();
+            assert!(site.options().verify(DATA).unwrap().is_sound());
+        }
+    }
+}
+
+#[test]
+fn a_restore_that_accepts_a_loss_goes_back_to_a_round_that_can_be_read() {
+    let site = three_rounds().without(|path| path.starts_with(DATA));
+    site.disk.rot("/archive/rounds/00000000000000000002", 20, 1).unwrap();
+    let restore =
+        |what: Restore| site.archive().restore(DATA, what.accept_loss(true).options(site.options()));
+    assert!(matches!(restore(Restore::round(3)).unwrap_err().kind(), ErrorKind::ArchiveDamaged { .. }));
+    let report = restore(Restore::latest()).unwrap();
+    assert_eq!((report.round.number, report.skipped_rounds, site.values()), (1, vec![2, 3], numbered(0..12)));
+}
+
+#[test]
+fn a_topic_comes_back_encrypted_and_append_only() {
+    for is_as_broker in [false, true] {
+        let site = Site::new();
+        let keyed = || site.options().keyring(Key::from_bytes([1; 32])).open(DATA).unwrap();
+        let store = keyed();
+        let config = TopicConfig::default().encrypted().append_only().segment_bytes(1_000);
+        let config = store.create_topic("t", config).unwrap().config();
+        let archiver = store.archive_to(directory(&site.disk), on_request()).unwrap();
+        for numbers in [0..20, 20..30] {
+            append_numbered(&store, numbers);
+            archiver.wait().unwrap();
+        }
+        store.close().unwrap();
+        site.archive().restore("/new", Restore::round(1).topic("t").options(site.options())).unwrap();
+        let store = site.options().open(DATA).unwrap();
+        store.delete_topic("t").unwrap();
+        match is_as_broker {
+            true => drop(store.take_from_broker("/new", "t", TopicConfig::keep_all()).unwrap()),
+            false => store.restore_topic("t", &site.options().open_read_only("/new").unwrap()).unwrap(),
+        }
+        let has = |name| store.topic("t").unwrap().config().properties().contains(&(name, "true".to_owned()));
+        assert!(has("logstead.encrypted") && has("logstead.append.only"));
+        assert!(is_as_broker || store.topic("t").unwrap().config().properties() == config.properties());
+        store.close().unwrap();
+        let store = keyed();
+        append_numbered(&store, 20..21);
+        assert_eq!((values(&store, "t"), site.find(DATA, "record number")), (numbered(0..21), None));
+        store.archive_to(directory(&site.disk), on_request()).unwrap().wait().unwrap();
+    }
+}
+
+#[test]
+fn after_a_crash_a_topic_that_was_brought_back_is_there_as_it_was_or_not_at_all() {
+    let (site, seed) = (Site::new(), seed());
+    let store = site.open();
+    append_numbered(&store, 0..25);
+    store.delete_records("t", 0, 14).unwrap();
+    let producer = store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    txn.send(Record::to("t").value("aborted")).unwrap().wait().unwrap();
+    let target = site.with(SimDisk::new(seed));
+    let other = target.options().open(DATA).unwrap();
+    assert!(matches!(
+        other.restore_topic("t", &store).unwrap_err().kind(),
+        ErrorKind::TransferRefused { .. }
+    ));
+    txn.abort().unwrap();
+    target.disk.record_states(true);
+    other.restore_topic("t", &store).unwrap();
+    assert!(matches!(other.restore_topic("t", &store).unwrap_err().kind(), ErrorKind::TopicExists { .. }));
+    let moments = target.disk.crash_points();
+    let states = sample(&moments, 10).into_iter().flat_map(|it| it.states(cases(1, 3), seed));
+    for (disk, is_finished) in states.map(|disk| (disk, false)).chain([(target.disk.crash(seed), true)]) {
+        let crashed = site.with(disk);
+        let opened = crashed.options().open(DATA).unwrap();
+        if opened.topic("t").is_err() && !is_finished {
+            opened.restore_topic("t", &store).unwrap();
+        }
+        assert_eq!(values(&opened, "t"), numbered(14..25));
+        opened.close().unwrap();
+        assert!(crashed.options().verify(DATA).unwrap().is_sound());
+    }
 }

@@ -23,7 +23,7 @@ pub(crate) fn directory(disk: &SimDisk) -> Directory {
 
 /// An archiver that works only when the test asks it to, and has time for a slow machine.
 pub(crate) fn on_request() -> ArchiveConfig {
-    ArchiveConfig::default().interval(None).timeout(DAY).close_timeout(DAY)
+    ArchiveConfig::default().interval(None).timeout(DAY).close_timeout(DAY).without_pauses()
 }
 
 /// A disk with a store in [`DATA`] and its archive, and a clock.
@@ -200,6 +200,8 @@ pub(crate) enum Fault {
     /// The put waits for [`Faulty::heal`], and happens then.
     Hangs,
     Panics,
+    /// The put and its five repetitions fail.
+    Lasts,
 }
 
 #[derive(Default)]
@@ -252,7 +254,8 @@ impl Objects for Faulty {
         let (plan, changed) = &*self.1;
         let mut plan = plan.lock().unwrap();
         plan.puts.push(name.to_owned());
-        let fault = plan.fault.filter(|(nth, _)| *nth == plan.puts.len()).map(|(_, fault)| fault);
+        let puts = |(nth, fault): &(usize, Fault)| *nth..*nth + if *fault == Fault::Lasts { 6 } else { 1 };
+        let fault = plan.fault.filter(|fault| puts(fault).contains(&plan.puts.len())).map(|(_, fault)| fault);
         if fault == Some(Fault::Hangs) {
             plan.hanging += 1;
             changed.notify_all();

@@ -205,3 +205,31 @@ fn a_segment_that_is_put_back_gets_its_indexes() {
         assert_eq!(site.disk.read_file(&path).unwrap(), sound.disk.read_file(&path).unwrap(), "{path:?}");
     }
 }
+
+#[test]
+fn a_checkpoint_of_a_store_that_was_set_back_keeps_the_records_and_topics_that_only_it_has() {
+    // The store shows it by fewer records, by other records, or only by the time of its catalog.
+    for (lost, written, catalog_ms) in [(1, 0, 0), (1, 2, 0), (0, 0, 1_000)] {
+        let site = Site::new();
+        site.disk.set_time_ms(0);
+        let store = site.open();
+        append_numbered(&store, 0..3);
+        store.close().unwrap();
+        let (older, store) = (site.with(site.disk.kill()), site.open());
+        site.disk.set_time_ms(catalog_ms);
+        append_numbered(&store, 3..3 + lost);
+        store.create_topic("invoices", TopicConfig::keep_all()).unwrap();
+        append(&store, "invoices", "the only copy");
+        store.checkpoint("/copy").unwrap();
+        for path in site.files("/copy", "") {
+            older.disk.write_file(&path, site.disk.read_file(&path).unwrap()).unwrap();
+        }
+        let store = older.open();
+        append_numbered(&store, 100..100 + written);
+        let error = store.checkpoint("/copy").unwrap_err();
+        assert!(error.to_string().contains("set back to an older state"), "{error}");
+        let copy = older.options().open_read_only("/copy").unwrap();
+        assert_eq!(values(&copy, "t"), numbered(0..3 + lost));
+        assert_eq!(values(&copy, "invoices"), ["the only copy"]);
+    }
+}

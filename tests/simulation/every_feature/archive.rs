@@ -37,7 +37,7 @@ fn run(seed: u64) -> Archived {
             if random.one_in(3) {
                 objects.at_put(
                     1 + random.below(2),
-                    [Fault::Fails, Fault::FailsAfterIt][random.below(2) as usize],
+                    [Fault::Lasts, Fault::FailsAfterIt][random.below(2) as usize],
                 );
             }
             let round = archiver.wait().or_else(|_| archiver.wait()).unwrap();

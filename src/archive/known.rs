@@ -1,0 +1,121 @@
+//! What an archiver knows of the rounds: their headers, and the lists of those on which the last one builds. An
+//! archiver that ends leaves this in an index, so that the next one does not need a request for each round.
+//!
+//! ```text
+//! "lsindex1", number of headers (4), the headers, and for each list its round (8), its length (4) and the list
+//! ```
+//!
+//! Invariants:
+//! - An index only saves requests. Nothing needs it, and one that is damaged or of another history is ignored.
+//! - A header is used only while its round is listed, and a list only if it has the checksum in its header.
+
+use std::collections::BTreeMap;
+
+use super::format::Header;
+use super::state::ObjectName;
+use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::sync::Arc;
+
+const MAGIC: [u8; 8] = *b"lsindex1";
+
+/// The largest index.
+pub(super) const INDEX_BYTES_MAX: u64 = SMALL_FILE_BYTES_MAX;
+
+/// An archiver that never prunes notes no further rounds than these.
+const HEADERS_MAX: usize = 400_000;
+
+/// A smaller archive is read without an index.
+const INDEXED_ROUNDS_MIN: usize = 16;
+
+/// An index is replaced when it lacks this many rounds.
+const UNINDEXED_ROUNDS: usize = 4;
+
+#[derive(Default)]
+pub(super) struct Known {
+    headers: BTreeMap<u64, Header>,
+    lists: BTreeMap<u64, Arc<[u8]>>,
+    /// How many headers were added since the index was read.
+    added: usize,
+    /// The indexes in the archive.
+    pub(super) indexes: Vec<ObjectName>,
+}
+
+impl Known {
+    pub(super) fn header(&self, number: u64) -> Option<Header> {
+        self.headers.get(&number).copied()
+    }
+
+    pub(super) fn last(&self) -> Option<Header> {
+        self.headers.values().next_back().copied()
+    }
+
+    pub(super) fn list(&self, number: u64) -> Option<Arc<[u8]>> {
+        self.lists.get(&number).cloned()
+    }
+
+    pub(super) fn add_header(&mut self, header: Header) {
+        if self.headers.len() < HEADERS_MAX && self.headers.insert(header.number, header).is_none() {
+            self.added += 1;
+        }
+    }
+
+    /// Adds the last round, and forgets the lists of the rounds on which it does not build.
+    pub(super) fn add_last(&mut self, header: Header, list: Arc<[u8]>, chain: &[u64]) {
+        self.add_header(header);
+        self.lists.insert(header.number, list);
+        self.lists.retain(|number, _| chain.contains(number));
+    }
+
+    pub(super) fn retain(&mut self, stays: impl Fn(u64) -> bool) {
+        self.headers.retain(|number, _| stays(*number));
+        self.lists.retain(|number, _| stays(*number));
+    }
+
+    /// Returns the number of the last round and a new index, if one is worth its requests.
+    pub(super) fn index(&self) -> Option<(u64, Vec<u8>)> {
+        let lists: usize = self.lists.values().map(|list| 12 + list.len()).sum();
+        let len = 12 + self.headers.len() * Header::BYTES + lists;
+        if self.headers.len() < INDEXED_ROUNDS_MIN
+            || self.added < UNINDEXED_ROUNDS
+            || len as u64 > INDEX_BYTES_MAX
+        {
+            return None;
+        }
+        let mut out = Vec::with_capacity(len);
+        out.extend(MAGIC);
+        out.extend((self.headers.len() as u32).to_be_bytes());
+        self.headers.values().for_each(|header| out.extend(header.encode()));
+        for (number, list) in &self.lists {
+            out.extend(number.to_be_bytes());
+            out.extend((list.len() as u32).to_be_bytes());
+            out.extend_from_slice(list);
+        }
+        Some((self.last()?.number, out))
+    }
+
+    /// Returns `None` if the index is damaged.
+    pub(super) fn of_index(index: &[u8]) -> Option<Known> {
+        let (count, mut rest) = index.strip_prefix(&MAGIC)?.split_first_chunk()?;
+        let mut known = Known::default();
+        for _ in 0..u32::from_be_bytes(*count) {
+            let header = Header::decode(rest.split_off(..Header::BYTES)?).ok()?;
+            known.headers.insert(header.number, header);
+        }
+        while !rest.is_empty() {
+            let (number, after) = rest.split_first_chunk()?;
+            let (len, after) = after.split_first_chunk()?;
+            let (list, after) = after.split_at_checked(u32::from_be_bytes(*len).try_into().ok()?)?;
+            known.lists.insert(known.header(u64::from_be_bytes(*number))?.number, list.into());
+            rest = after;
+        }
+        Some(known)
+    }
+}
+
+/// Reads the input as the part of an index after its first bytes. Panics if more is accepted than the input can have.
+#[cfg(feature = "testing")]
+pub(crate) fn check_index(data: &[u8]) {
+    let Some(known) = Known::of_index(&[&MAGIC, data].concat()) else { return };
+    let lists: usize = known.lists.values().map(|list| list.len()).sum();
+    assert!(known.headers.len() * Header::BYTES + lists < data.len());
+}
