@@ -22,12 +22,21 @@ fn a_deleted_topic_comes_back_from_an_earlier_round() {
     assert_has(&ran.out, &["new is restored from round 1 of ", "2 partitions"]);
     assert_has(&ran.err, &["retention deletes records of orders", "--keep-all"]);
     assert_eq!(shell.good(&words("-d new read orders")), records);
-    shell.good(&words("-d data from-kafka orders new"));
-    assert_eq!(shell.good(&words("read orders")), records);
+    for line in ["from-kafka orders new", "restore-topic orders new"] {
+        shell.run(&words("delete orders"));
+        let ran = shell.run(&words(line));
+        assert_eq!(ran.code, 0, "{}", ran.err);
+        assert_has(&ran.err, &["retention deletes records of orders"]);
+        assert_eq!(shell.good(&words("read orders")), records);
+        assert_eq!(shell.good(&["topics"]), shell.good(&words("-d new topics")));
+    }
     assert_eq!(shell.json(&words("-d later restore safe --to 2999-01-01 --keep-all"))["round"], 2);
 
     assert_has(&shell.bad(1, &words("-d new archive safe")), &["another store", "--take-over"]);
-    shell.good(&words("-d new archive safe --take-over --drop-history"));
+    assert_has(
+        &shell.good(&words("-d new archive safe --take-over --drop-history")),
+        &["2 rounds were removed"],
+    );
     assert_eq!(shell.json(&words("history safe")).as_array().unwrap().len(), 1);
 }
 
@@ -36,6 +45,7 @@ fn what_can_not_be_done_with_an_archive_is_said() {
     let shell = orders();
     shell.good(&words("archive safe"));
     shell.file("file", "");
+    fs::create_dir(shell.path("unmounted")).unwrap();
     for (line, said) in [
         ("restore safe", "a restore overwrites nothing"),
         ("-d new restore safe --to 1999-01-01", "all its rounds are later"),
@@ -44,6 +54,10 @@ fn what_can_not_be_done_with_an_archive_is_said() {
         ("history nowhere", "it has no rounds"),
         ("history data", "is a store or a checkpoint, not an archive"),
         ("archive data/inside", "it is inside the store"),
+        ("-d unmounted archive other", "it is empty"),
+        ("archive safe --keep 6mo", "in days"),
+        ("-d new restore safe --to 2026-01-02T15:04[Europe/Berln]", "offset from UTC"),
+        ("restore-topic other data", "there is no topic \"other\""),
         ("archive file", "check its name"),
         ("archive s3://bucket", "examples/programs/s3_archive"),
         ("-d nowhere repair --from safe", "nowhere is not a store"),
@@ -99,4 +113,64 @@ fn a_second_process_follows_a_writer_and_the_report_shows_what_the_archive_lacks
         &shell.good(&words("report --archive safe")),
         &["<h2>Archive</h2>", "Round 2 of", "lacks the newest 1"],
     );
+}
+
+#[test]
+fn a_damaged_archive_is_restored_with_a_list_of_the_losses_and_a_lost_object_is_sent_again() {
+    let shell = orders();
+    shell.good(&words("archive safe"));
+    let pieces = fs::read_dir(shell.path("safe/pieces")).unwrap().map(|file| file.unwrap().path());
+    let piece = pieces.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
+    flip_last_byte(&piece);
+    assert_has(&shell.bad(1, &words("-d new restore safe")), &["--accept-loss"]);
+    let ran = shell.run(&words("-d new restore safe --accept-loss --keep-all"));
+    assert_eq!((ran.code, ran.err.as_str()), (0, "logstead: lost: orders-0: the offsets 0..3\n"));
+    assert_eq!(shell.objects(&words("-d new read orders")).len(), 1);
+
+    fs::remove_file(piece).unwrap();
+    assert_has(&shell.bad(1, &words("archive safe")), &["missing"]);
+    shell.good(&words("archive safe"));
+    shell.good(&words("-d whole restore safe --keep-all"));
+    assert_eq!(shell.good(&words("-d whole read orders")), shell.good(&words("read orders")));
+}
+
+#[cfg(unix)]
+#[test]
+fn following_outlives_the_reader_of_its_output_and_ends_with_a_last_round() {
+    let shell = orders();
+    // The pipe has no reader from the start. The archive has its first round when `history` succeeds.
+    let ran = shell.script(
+        "mkfifo pipe; exec 3<>pipe 4>pipe 3<&-; $L archive safe --follow --every 1h >&4 & \
+         until $L history safe >/dev/null 2>&1; do :; done; \
+         echo last | $L write late --create; kill -TERM $!; wait $!",
+    );
+    assert_eq!(ran.code, 0, "{}", ran.err);
+    shell.good(&words("-d new restore safe --keep-all"));
+    assert_eq!(shell.good(&words("-d new read late")), "last\n");
+}
+
+#[cfg(unix)]
+#[test]
+fn a_link_into_the_store_and_a_time_in_an_unknown_zone_are_refused() {
+    let shell = orders();
+    assert_has(&shell.script("ln -s data link; $L archive link/safe").err, &["it is inside the store"]);
+    assert_has(
+        &shell.script("TZ=Europe/Berln $L -d new restore safe --to 2026-01-02").err,
+        &["TZ is not known"],
+    );
+}
+
+#[cfg(unix)]
+#[test]
+fn what_root_writes_belongs_to_the_owner_of_the_directory() {
+    let shell = orders();
+    fs::create_dir(shell.path("service")).unwrap();
+    if std::os::unix::fs::chown(shell.path("service"), Some(65_534), Some(65_534)).is_err() {
+        return eprintln!("skipped: only root can give files away");
+    }
+    let ran = shell.script(
+        "$L archive service/safe --keep 9d && $L backup service/copy && \
+         $L -d service/new restore service/safe --keep-all && echo others: && find service ! -uid 65534",
+    );
+    assert!(ran.out.ends_with("others:\n"), "{} {}", ran.out, ran.err);
 }

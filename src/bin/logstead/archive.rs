@@ -4,15 +4,20 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
 use logstead::admin::Finding;
-use logstead::archive::{self, Archive, ArchiveConfig, Archiver, Directory, Objects, RepairReport, Round};
+use logstead::archive::{
+    self, Archive, ArchiveConfig, Archiver, Directory, Loss, Objects, RepairReport, Round,
+};
+use logstead::stats::ArchiveStats;
 use logstead::{ErrorKind, StoreOptions};
 use serde_json::{Value, json};
+use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::failure::{Done, Failure, Problems, warn};
+use crate::failure::{Done, Failure, Problems, not_a_store, warn};
 use crate::output::{self, count, size};
 use crate::when::{self, Point, Times};
 
@@ -90,7 +95,8 @@ impl ArchiveCommand {
 /// Add what is new to an archive, which keeps the history of the store
 ///
 /// This works while another program writes to the store. Each call adds a round if something has changed, and deletes
-/// the history that is older than --keep.
+/// the history that is older than --keep. The exit code is 1 if the archive has lost objects, although the command
+/// sends again what the store still has.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data archive /backup/archive
@@ -98,15 +104,15 @@ impl ArchiveCommand {
 pub(crate) struct AddRounds {
     /// A new directory, or the archive of this store
     archive: PathBuf,
-    /// Keep running, and add rounds as the store changes
+    /// Keep running, and add rounds as the store changes. SIGTERM and Ctrl-C end it after a last round
     #[arg(short, long)]
     follow: bool,
     /// The time between two rounds
     #[arg(long, requires = "follow", default_value = "1s", value_name = "DURATION", value_parser = when::duration)]
     every: Duration,
-    /// How far back the store can be restored
-    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = when::duration)]
-    keep: Duration,
+    /// How far back the store can be restored. The archive remembers it; if it was never given, it is 30d
+    #[arg(long, value_name = "DURATION", value_parser = when::duration)]
+    keep: Option<Duration>,
     /// Continue an archive that has the history of another store, such as the one from which this one was restored
     #[arg(long)]
     take_over: bool,
@@ -120,55 +126,91 @@ pub(crate) struct AddRounds {
 
 impl AddRounds {
     fn run(&self, context: &Context<'_>) -> Done {
-        let (bar, moved) = progress("archiving");
-        let config = ArchiveConfig::default().keep(self.keep).take_over(self.take_over).progress(moved);
+        let is_ended = Arc::new(AtomicBool::new(false));
+        for signal in [SIGTERM, SIGINT].into_iter().filter(|_| self.follow) {
+            // A second signal ends the program at once.
+            signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_ended))
+                .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_ended)))
+                .map_err(|error| Failure::Usage(format!("signals cannot be handled: {error}")))?;
+        }
         let store = context.options.clone().open_read_only(context.dir)?;
+        if !is_store(context.dir) && store.topics().is_empty() {
+            return Err(Failure::Usage(not_a_store(context.dir, "it is empty; is its volume mounted?")));
+        }
+        let (bar, moved) = progress("archiving");
+        let config = ArchiveConfig::default().take_over(self.take_over).progress(moved);
+        let config = self.keep.into_iter().fold(config, ArchiveConfig::keep);
         let config = config.interval(self.follow.then_some(self.every));
         let archiver = store.archive_to(context.objects(&self.archive)?, config)?;
         let round = match (self.drop_history, self.follow) {
-            _ if self.resend => archiver.resend(),
-            (true, _) => archiver.drop_history(),
-            (false, true) => archiver.wait(),
-            (false, false) => archiver.prune(),
+            _ if self.resend => Some(archiver.resend()),
+            (true, _) => Some(archiver.drop_history()),
+            (false, true) => None,
+            (false, false) => Some(archiver.prune()),
+        };
+        let stats = archiver.stats();
+        let round = round.transpose().inspect_err(|_| removed(&stats).into_iter().for_each(warn))?;
+        let Some(round) = round.filter(|_| !self.follow) else {
+            return follow(context, archiver, &bar, &is_ended);
         };
         bar.finish_and_clear();
-        if self.follow && (round.is_ok() || !self.drop_history && !self.resend) {
-            return follow(context, &archiver);
-        }
-        let (round, place) = (round?, self.archive.display());
-        let text = format!("{place} is up to date: {}, {}", round_text(&round), size(round.bytes));
-        output::said(context.json, text, &round_json(&round))
+        let mut text = format!(
+            "{} is up to date: {}, {}",
+            self.archive.display(),
+            round_text(&round),
+            size(round.bytes)
+        );
+        text.extend(removed(&stats).map(|removed| format!("; {removed}")));
+        let mut object = round_json(&round);
+        (object["rounds_removed"], object["oldest_ms"]) =
+            (stats.rounds_removed.into(), stats.oldest_ms.into());
+        output::said(context.json, text, &object)?;
+        stats.failure.map_or(Ok(()), |loss| Err(loss.into()))
     }
 }
 
-/// Prints each round, and each error once. Returns when the archiver cannot succeed any more.
-fn follow(context: &Context<'_>, archiver: &Archiver) -> Done {
-    let (mut printed, mut failing) = (None, false);
+/// Says how much history an archiver has deleted, if any.
+fn removed(stats: &ArchiveStats) -> Option<String> {
+    let oldest = Times::local().show(stats.oldest_ms.filter(|_| stats.rounds_removed > 0)?);
+    Some(format!(
+        "{} rounds were removed, and the history now begins at {oldest}",
+        count(stats.rounds_removed)
+    ))
+}
+
+/// Prints each round, and each error once. Returns after the last round, or when the archiver cannot succeed any more.
+fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended: &AtomicBool) -> Done {
+    // The archiving goes on if nobody reads the output any more.
+    let say = |text: String, object: Value| {
+        let _ = if context.json { output::json_line(&object) } else { output::line(text) };
+    };
+    let (mut printed, mut pruned, mut told) = (None, 0, None);
     loop {
-        let stats = archiver.stats();
+        let last = is_ended.load(Ordering::Relaxed).then(|| archiver.clone().stop());
+        let mut stats = archiver.stats();
         if let Some(number) = stats.round.filter(|_| stats.round != printed) {
-            match context.json {
-                true => output::json_line(&json!({ "round": number }))?,
-                false => output::line(format_args!("round {number}"))?,
-            }
+            bar.finish_and_clear();
+            say(format!("round {number}"), json!({ "round": number }));
         }
-        let is_failing = stats.failure.is_some();
+        stats.rounds_removed -= std::mem::replace(&mut pruned, stats.rounds_removed);
+        // Standard output has only the rounds.
+        removed(&stats).into_iter().for_each(warn);
+        if let Some(last) = last {
+            return Ok(last.map(drop)?);
+        }
+        let kind = stats.failure.as_ref().map(|error| std::mem::discriminant(error.kind()));
         match stats.failure {
-            Some(error)
-                if matches!(
-                    error.kind(),
-                    ErrorKind::ArchiveTaken { .. } | ErrorKind::ArchiveDiverged { .. }
-                ) =>
-            {
-                return Err(error.into());
-            }
-            Some(error) if !failing => {
-                warn(format_args!("{} (this command keeps trying)", Failure::from(error)))
-            }
-            None if failing => warn("the archive is up to date again"),
-            _ => {}
+            Some(error) => match error.kind() {
+                ErrorKind::ArchiveTaken { .. } | ErrorKind::ArchiveDiverged { .. } => {
+                    return Err(error.into());
+                }
+                _ if kind != told => warn(format_args!("{} (this command goes on)", Failure::from(error))),
+                _ => {}
+            },
+            None if told.is_some() => warn("the archive is up to date again"),
+            None => {}
         }
-        (printed, failing) = (stats.round, is_failing);
+        (printed, told) = (stats.round, kind);
         std::thread::sleep(LOOK);
     }
 }
@@ -257,12 +299,16 @@ pub(crate) struct Restore {
     /// Remove retention.ms and retention.bytes from the restored topics, so that their old records stay
     #[arg(long)]
     keep_all: bool,
+    /// If the archive is damaged, restore what can be read, and list the records that are lost
+    #[arg(long)]
+    accept_loss: bool,
 }
 
 fn time(text: &str) -> Result<i64, String> {
     match text.parse() {
         Ok(Point::Time(ms)) => Ok(ms),
         Ok(Point::Offset(_)) => Err("this is no time; name a round with --round".to_owned()),
+        Err(why) if when::is_date(text) => Err(why),
         Err(_) => Err("write a time such as \"2026-01-02 15:04\", 2026-01-02T15:04:00Z or -2h".to_owned()),
     }
 }
@@ -275,21 +321,29 @@ impl Restore {
             (None, None) => archive::Restore::latest(),
         };
         let what = self.topic.iter().fold(what, |what, name| what.topic(name));
-        let what =
-            what.keep_all(self.keep_all).options(context.options.clone()).progress(progress("restoring").1);
-        let restored = context.archive(&self.archive)?.restore(context.dir, what)?;
+        let what = what.keep_all(self.keep_all).accept_loss(self.accept_loss);
+        let what = what.options(context.options.clone()).progress(progress("restoring").1);
+        let restored =
+            context.archive(&self.archive)?.restore(context.dir, what).map_err(|error| {
+                match matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) && !self.accept_loss {
+                    true => Failure::Data(format!("{error}; --accept-loss restores what can be read")),
+                    false => error.into(),
+                }
+            })?;
         let dir = context.dir.display();
         for topic in &restored.expiring {
-            warn(format_args!(
-                "retention deletes records of {topic} as soon as a program opens the store; to keep them, run \
-                 \"logstead -d {dir} alter {topic} retention.ms=-1 retention.bytes=-1\" first, or restore with --keep-all"
-            ));
+            warn(format_args!("{}, or restore with --keep-all", expiring(context.dir, topic)));
         }
+        if let (Some(first), Some(last)) = (restored.skipped_rounds.first(), restored.skipped_rounds.last()) {
+            warn(format_args!("lost: what only the rounds {first} to {last} have, which cannot be read"));
+        }
+        restored.lost.iter().for_each(|loss| warn(format_args!("lost: {loss}")));
         let (round, partitions, bytes) =
             (round_text(&restored.round), count(restored.partitions), size(restored.bytes));
         let object = json!({
             "round": restored.round.number, "time_ms": restored.round.time_ms, "partitions": restored.partitions,
-            "bytes": restored.bytes, "expiring": restored.expiring,
+            "bytes": restored.bytes, "expiring": restored.expiring, "lost": losses_json(&restored.lost),
+            "skipped_rounds": restored.skipped_rounds,
         });
         output::said(
             context.json,
@@ -343,14 +397,8 @@ impl Repair {
     }
 
     fn json(&self, report: &RepairReport) -> Value {
-        let lost = report.lost.iter().map(|loss| {
-            json!({
-                "topic": loss.topic, "partition": loss.partition, "start_offset": loss.offsets.start,
-                "end_offset": Some(loss.offsets.end).filter(|end| *end < i64::MAX), "transaction": loss.transaction,
-            })
-        });
         json!({
-            "executed": self.execute, "repaired": findings_json(&report.repaired), "lost": lost.collect::<Value>(),
+            "executed": self.execute, "repaired": findings_json(&report.repaired), "lost": losses_json(&report.lost),
             "remaining": findings_json(&report.remaining),
         })
     }
@@ -384,4 +432,23 @@ impl Repair {
 
 pub(crate) fn findings_json(findings: &[Finding]) -> Value {
     findings.iter().map(|it| json!({ "file": it.file, "position": it.position, "why": it.why })).collect()
+}
+
+fn losses_json(lost: &[Loss]) -> Value {
+    let object = |loss: &Loss| {
+        json!({
+            "topic": loss.topic, "partition": loss.partition, "start_offset": loss.offsets.start,
+            "end_offset": Some(loss.offsets.end).filter(|end| *end < i64::MAX), "transaction": loss.transaction,
+        })
+    };
+    lost.iter().map(object).collect()
+}
+
+/// Returns the warning for a topic that has come back with records that are older than its retention.
+pub(crate) fn expiring(dir: &Path, topic: &str) -> String {
+    format!(
+        "retention deletes records of {topic} as soon as a program opens the store; to keep them, run \
+         \"logstead -d {} alter {topic} retention.ms=-1 retention.bytes=-1\" first",
+        dir.display()
+    )
 }

@@ -1,14 +1,14 @@
-//! The commands `verify`, `backup`, `to-kafka` and `from-kafka`, which check and copy whole stores and
-//! topics.
+//! The commands `verify`, `backup`, `restore-topic`, `to-kafka` and `from-kafka`, which check and copy whole stores
+//! and topics.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use logstead::{ErrorKind, Store, TopicConfig};
+use logstead::{ErrorKind, PartitionRetention, Store};
 use serde_json::json;
 
 use crate::Common;
-use crate::archive::findings_json;
-use crate::failure::{Done, Failure, REPAIR, not_a_store};
+use crate::archive::{expiring, findings_json};
+use crate::failure::{Done, Failure, REPAIR, not_a_store, warn};
 use crate::output::{self, count, size};
 
 /// Read every byte of the store, and name each damaged place
@@ -102,7 +102,8 @@ impl ToKafka {
 
 /// Copy a topic out of the log directory of a stopped Kafka broker into the store
 ///
-/// The topic keeps all its records until "logstead alter" gives it a retention.ms.
+/// The topic keeps all its records until "logstead alter" gives it a retention.ms. If the directory is that of a
+/// logstead store, the topic keeps its settings instead.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
   logstead -d data from-kafka orders /var/lib/kafka/data")]
@@ -115,22 +116,63 @@ pub(crate) struct FromKafka {
 impl FromKafka {
     pub(crate) fn run(&self, common: &Common) -> Done {
         // This returns an error if the topic does not exist, before a new store is created.
-        let broker = Store::open_read_only(&self.log_dir).map_err(|error| match error.kind() {
-            ErrorKind::NotAStore { path, why } => Failure::Usage(not_a_store(path, why)),
-            _ => error.into(),
-        })?;
-        broker.topic(&self.topic).map_err(|error| match error.kind() {
-            ErrorKind::UnknownTopic { topic } => {
-                Failure::Usage(format!("there is no topic {topic:?} in {}", self.log_dir.display()))
-            }
-            _ => error.into(),
-        })?;
-        drop(broker);
-        let store = common.open()?;
-        let copied = store.take_from_broker(&self.log_dir, &self.topic, TopicConfig::keep_all())?;
-        store.close()?;
+        let config = open_with_topic(&self.log_dir, &self.topic)?.topic(&self.topic)?.config();
+        let copied =
+            take(common, &self.topic, |store| store.take_from_broker(&self.log_dir, &self.topic, config))?;
         told(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))
     }
+}
+
+/// Copy a topic of a restored store or of a backup into the store, with all its settings
+///
+/// The store must lack the topic. An encrypted topic stays encrypted, and this needs no keys.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example:
+  logstead -d new restore /backup/archive --to -2h --topic orders
+  logstead -d data restore-topic orders new")]
+pub(crate) struct RestoreTopic {
+    topic: String,
+    /// The directory of "logstead restore" or "logstead backup"
+    from: PathBuf,
+}
+
+impl RestoreTopic {
+    pub(crate) fn run(&self, common: &Common) -> Done {
+        let from = open_with_topic(&self.from, &self.topic)?;
+        drop(common.open_read_only()?);
+        take(common, &self.topic, |store| store.restore_topic(&self.topic, &from))?;
+        let text = format!("{} is in {} with its settings", self.topic, common.dir.display());
+        output::said(common.json, text, &json!({ "topic": self.topic }))
+    }
+}
+
+/// Opens another store or a broker's directory, which must have a topic.
+fn open_with_topic(dir: &Path, topic: &str) -> Result<Store, Failure> {
+    let opened = Store::open_read_only(dir).and_then(|store| store.topic(topic).map(|_| store));
+    opened.map_err(|error| match error.kind() {
+        ErrorKind::NotAStore { path, why } => Failure::Usage(not_a_store(path, why)),
+        ErrorKind::UnknownTopic { topic } => {
+            Failure::Usage(format!("there is no topic {topic:?} in {}", dir.display()))
+        }
+        _ => error.into(),
+    })
+}
+
+/// Copies a topic into the store. This deletes none of its records, and warns if retention is going to.
+fn take<T>(
+    common: &Common,
+    topic: &str,
+    copy: impl FnOnce(&Store) -> logstead::Result<T>,
+) -> Result<T, Failure> {
+    let store = common.open()?;
+    let copied = copy(&store)?;
+    let expires =
+        |it: &PartitionRetention| it.segments.iter().any(|seg| seg.fate.goes() && seg.end > it.log_start);
+    if store.explain_retention(topic)?.partitions.iter().any(expires) {
+        warn(expiring(&common.dir, topic));
+    }
+    store.close()?;
+    Ok(copied)
 }
 
 fn told(common: &Common, copied: &logstead::Transfer, text: String) -> Done {

@@ -174,6 +174,7 @@ enum Command {
     Backup(copies::Backup),
     #[command(flatten)]
     Archive(archive::ArchiveCommand),
+    RestoreTopic(copies::RestoreTopic),
     ToKafka(copies::ToKafka),
     FromKafka(copies::FromKafka),
     Report(report::Report),
@@ -225,6 +226,7 @@ fn main() -> ExitCode {
         Command::DumpLog(command) => command.run(&common),
         Command::Backup(command) => command.run(&common),
         Command::Archive(command) => common.for_archives().and_then(|context| command.run(&context)),
+        Command::RestoreTopic(command) => command.run(&common),
         Command::ToKafka(command) => command.run(&common),
         Command::FromKafka(command) => command.run(&common),
         Command::Report(command) => command.run(&common),

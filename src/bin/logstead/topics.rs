@@ -14,13 +14,16 @@ use crate::failure::{Done, Problems, warn};
 use crate::output::{self, count, or_dash, size};
 use crate::when::Times;
 
-/// List the topics: partitions, records, bytes, and settings that differ from the defaults
+/// List the topics: partitions, offsets, bytes, and settings that differ from the defaults
+///
+/// OFFSETS is the distance from the start to the end of the partitions. A topic that is compacted or has transactions
+/// has fewer records.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data topics
   logstead -d data topics --json | jq -r '.[].topic'")]
 pub(crate) struct Topics {
-    /// Show records and sizes even if there are more than 1,000 partitions, which opens each of them
+    /// Show offsets and sizes even if there are more than 1,000 partitions, which opens each of them
     #[arg(long)]
     sizes: bool,
 }
@@ -59,7 +62,7 @@ impl Topics {
             output::json(&topics.collect())?;
         } else {
             output::table(
-                ["TOPIC", ">PARTITIONS", ">RECORDS", ">SIZE", "SETTINGS"],
+                ["TOPIC", ">PARTITIONS", ">OFFSETS", ">SIZE", "SETTINGS"],
                 rows.iter().map(|topic| {
                     let total = total(topic.name());
                     [
@@ -151,7 +154,7 @@ impl Describe {
             let times = Times::local();
             let time = |ms: Option<i64>| or_dash(ms.map(|ms| times.show_seconds(ms)));
             output::table(
-                [">PARTITION", ">START", ">END", ">RECORDS", ">SIZE", ">SEGMENTS", "OLDEST", "NEWEST"],
+                [">PARTITION", ">START", ">END", ">OFFSETS", ">SIZE", ">SEGMENTS", "OLDEST", "NEWEST"],
                 partitions.iter().map(|p| {
                     let ((oldest, newest), known) = (age(p), p.opened.then_some(p));
                     [

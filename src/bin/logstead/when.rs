@@ -7,6 +7,8 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
 
+const WITH_OFFSET: &str = "write the time with its offset from UTC, such as 2026-01-02T15:04+01:00";
+
 /// A position in a log: an offset, or a time in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Point {
@@ -22,21 +24,41 @@ impl FromStr for Point {
         if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
             return text.parse().map(Point::Offset).map_err(|_| "the offset is too large".to_owned());
         }
-        time(text, &ZonedDateTime::now()).map(Point::Time)
+        time(text, Timestamp::now(), local_zone()).map(Point::Time)
     }
 }
 
+/// Returns the user's time zone, or `None` if `TZ` names one that is not known.
+fn local_zone() -> Option<TimeZone> {
+    let unnamed = || std::env::var_os("TZ").is_none_or(|name| name == "UTC").then_some(TimeZone::UTC);
+    TimeZone::try_system().ok().filter(|zone| !zone.is_unknown()).or_else(unnamed)
+}
+
+/// Returns true if the text has the form of a time, even if it names no single moment.
+pub(crate) fn is_date(text: &str) -> bool {
+    text.trim().parse::<DateTime>().is_ok()
+}
+
 /// Parses a time, or a duration before now such as `-2h`, and returns it in milliseconds since 1970.
-fn time(text: &str, now: &ZonedDateTime) -> Result<i64, String> {
+fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
+    if let Some((_, name)) = text.strip_suffix(']').and_then(|text| text.split_once('[')) {
+        let time = text.parse::<ZonedDateTime>().map_err(|error| format!("{error}; {WITH_OFFSET}"))?;
+        return match text.parse::<Timestamp>() {
+            Ok(_) => Ok(time.timestamp().as_millisecond()),
+            Err(_) => in_zone(text.parse().unwrap_or(time.datetime()), time.time_zone(), name),
+        };
+    }
     if let Ok(time) = text.parse::<Timestamp>() {
         return Ok(time.as_millisecond());
     }
     if let Ok(time) = text.parse::<DateTime>() {
-        let time = now.time_zone().to_timestamp(time).map_err(|error| error.to_string())?;
-        return Ok(time.as_millisecond());
+        let zone =
+            zone.ok_or_else(|| format!("the time zone in TZ is not known; correct it, or {WITH_OFFSET}"))?;
+        return in_zone(time, &zone, "the local time zone");
     }
     if text.starts_with('-') || text.ends_with("ago") {
         let before = text.parse::<Span>().map_err(|error| error.to_string())?;
+        let now = ZonedDateTime::new(now, zone.unwrap_or(TimeZone::UTC));
         let time = now.checked_add(before).map_err(|error| error.to_string())?;
         return Ok(time.timestamp().as_millisecond());
     }
@@ -45,11 +67,20 @@ fn time(text: &str, now: &ZonedDateTime) -> Result<i64, String> {
         .to_owned())
 }
 
+fn in_zone(time: DateTime, zone: &TimeZone, name: &str) -> Result<i64, String> {
+    let why = || {
+        format!("in {name} this time occurs twice or not at all, because the clocks change; {WITH_OFFSET}")
+    };
+    zone.to_ambiguous_timestamp(time).unambiguous().map(|time| time.as_millisecond()).map_err(|_| why())
+}
+
 /// Parses a duration with a unit, such as `10s` or `7d`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let day = jiff::SpanRelativeTo::days_are_24_hours();
     let duration = text.parse::<Span>().ok().and_then(|span| span.to_duration(day).ok()?.try_into().ok());
-    duration.ok_or_else(|| "write a duration with its unit, such as 500ms, 10s or 2m".to_owned())
+    duration.ok_or_else(|| {
+        "write a duration with its unit, such as 10s, 2m (minutes) or 180d, and months in days".to_owned()
+    })
 }
 
 pub(crate) fn now_ms() -> i64 {
@@ -93,7 +124,7 @@ mod tests {
 
     fn at(text: &str) -> Result<i64, String> {
         let zone = TimeZone::fixed(jiff::tz::offset(2));
-        time(text, &ZonedDateTime::new(Timestamp::from_millisecond(1_700_000_000_000).unwrap(), zone))
+        time(text, Timestamp::from_millisecond(1_700_000_000_000).unwrap(), Some(zone))
     }
 
     #[test]
@@ -113,6 +144,22 @@ mod tests {
         for text in ["", "yesterday", "2026-13-01", "01/02/2026", "2h"] {
             assert!(at(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_time_with_a_zone_is_read_in_it_and_one_that_names_no_single_moment_is_refused() {
+        assert_eq!(at("1970-01-01 10:00[+09:00]"), Ok(3_600_000));
+        assert_eq!(at("1970-01-01T10:00+09:00[+09:00]"), Ok(3_600_000));
+        for text in ["1970-01-01 10:00[Asia/Tokio]", "1970-01-01T10:00+01:00[+09:00]"] {
+            assert!(at(text).is_err(), "{text}");
+        }
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").ok();
+        let in_zone = |text, zone: &Option<TimeZone>| time(text, Timestamp::UNIX_EPOCH, zone.clone());
+        for text in ["2026-10-25 02:30", "2026-03-29 02:30"] {
+            assert!(in_zone(text, &zone).unwrap_err().contains("offset from UTC"), "{text}");
+        }
+        assert!(in_zone("2026-10-25 03:30", &zone).is_ok() && in_zone("2026-10-25 03:30", &None).is_err());
+        assert!(in_zone("2026-10-25 02:30+01:00", &None).is_ok() && in_zone("-2h", &None).is_ok());
     }
 
     #[test]

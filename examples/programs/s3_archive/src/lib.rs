@@ -9,10 +9,13 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use logstead::archive::Objects;
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
-use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig};
+use object_store::{ClientConfigKey, Error, ObjectStore, ObjectStoreExt, PutMode, PutPayload, RetryConfig};
 use tokio::runtime::{Builder, Runtime};
+
+/// The client's default of 30 seconds is too short for 8 MiB on a slow link. A restore has no limit but this one.
+const REQUEST_TIME: Duration = Duration::from_secs(600);
 
 /// The objects below a prefix in a bucket. It has a runtime of its own, so any thread can use it.
 pub struct Bucket {
@@ -27,6 +30,9 @@ impl Bucket {
     /// Uses `s3://bucket/prefix`, with the settings of the environment: `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`,
     /// `AWS_REGION`, and for other providers `AWS_ENDPOINT`. Without keys, the client asks for those of the machine's
     /// role. An endpoint without TLS needs `AWS_ALLOW_HTTP=true`.
+    ///
+    /// A request, which carries up to 8 MiB, may take ten minutes or the time in `AWS_TIMEOUT`. An archiver waits only
+    /// for its own `ArchiveConfig::timeout`.
     ///
     /// # Errors
     /// Returns an error if the name or a setting is invalid. No request is sent yet.
@@ -43,10 +49,14 @@ impl Bucket {
             reason = "ring lacks post-quantum algorithms, but builds much faster than aws-lc"
         )]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        // An archiver tries again by itself, and reports the error meanwhile.
-        let retry =
-            RetryConfig { max_retries: 4, retry_timeout: Duration::from_secs(30), ..Default::default() };
-        let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build();
+        // The archive repeats requests by itself. The client also continues a broken download, but only for this time.
+        let retry = RetryConfig { max_retries: 2, retry_timeout: REQUEST_TIME, ..Default::default() };
+        let mut builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
+        if std::env::var_os("AWS_TIMEOUT").is_none() {
+            let timeout = format!("{}s", REQUEST_TIME.as_secs());
+            builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), timeout);
+        }
+        let store = builder.build();
         let store = store.map_err(|error| invalid(error.to_string()))?;
         let prefix = Path::parse(prefix).map_err(|error| invalid(error.to_string()))?;
         Bucket::new(Arc::new(store), prefix, url)
@@ -109,6 +119,13 @@ impl Objects for Bucket {
             match store.put_opts(&path, payload, PutMode::Create.into()).await {
                 // S3 also answers this while another put of the name is under way, which may still fail.
                 Err(error @ Error::AlreadyExists { .. }) => store.head(&path).await.and(Err(error)),
+                // No repetition helps if the bucket does not exist, or if the storage lacks conditional writes. Only
+                // the text of the error has the status.
+                Err(error)
+                    if matches!(error, Error::NotFound { .. }) || error.to_string().contains("status code: 501") =>
+                {
+                    Err(Error::NotSupported { source: error.into() })
+                }
                 put => put.map(drop),
             }
         })

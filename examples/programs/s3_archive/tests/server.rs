@@ -1,12 +1,14 @@
-//! Tests against a real S3 server. `test-with-seaweedfs` starts one, and runs them.
+//! Tests against a real S3 server. `test-with-seaweedfs` starts one, and runs them. One test has a server of its own.
 
-use std::io::{BufRead, BufReader, ErrorKind};
+use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Objects, Restore};
 use logstead::{Acks, Record, Store, TopicConfig};
+use object_store::aws::AmazonS3Builder;
 use s3_archive::Bucket;
 
 /// Returns the directory for stores. Panics unless the script has set the keys and its own server.
@@ -37,6 +39,29 @@ fn of_puts_that_race_one_wins_and_reads_end_with_the_object() {
     assert!(bucket.get("a/b", 9..20).unwrap().is_empty() && bucket.list("a").unwrap() == ["b"]);
     (0..2).for_each(|_| bucket.delete("a/b").unwrap());
     assert_eq!(bucket.get("a/b", 0..1).unwrap_err().kind(), ErrorKind::NotFound);
+}
+
+#[test]
+fn storage_that_lacks_conditional_writes_or_the_bucket_is_refused() {
+    #[allow(deprecated, reason = "the crate uses this provider too")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    for status in ["501 Not Implemented", "404 Not Found"] {
+        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = format!("http://{}", server.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for mut client in server.incoming().map(Result::unwrap) {
+                let mut lines = BufReader::new(&client).lines().map_while(Result::ok);
+                lines.find(String::is_empty);
+                let _ = write!(client, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                let _ = std::io::copy(&mut client, &mut std::io::sink());
+            }
+        });
+        let builder = AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(true).with_bucket_name("archive");
+        let client = builder.with_access_key_id("test").with_secret_access_key("test").build().unwrap();
+        let bucket = Bucket::new(Arc::new(client), "prefix".into(), "s3://archive/prefix").unwrap();
+        let error = Store::in_memory().unwrap().archive_to(bucket, ArchiveConfig::default()).unwrap_err();
+        assert!(matches!(error.kind(), logstead::ErrorKind::ArchiveRefused { .. }), "{status}: {error}");
+    }
 }
 
 /// Appends records, and prints each offset when the archive has it.
