@@ -1,6 +1,8 @@
 //! An archive in a directory on the same device as the store.
 //!
 //! - `puts`: the puts and the time of a round in a store with 1,000 partitions, if none or one of them has changed.
+//! - `daily`: the longest `wait` during the daily full round of 500 partitions, if a put takes 30 ms.
+//! - `cron`: the requests of a call that adds one record and prunes, after a month of such calls every five minutes.
 //! - `appends`: durable appends of 100 bytes beside an archiver with the default settings, and without one.
 //! - `restore`: a restore, compared with copying and syncing the files of the store. Both read from the page cache.
 //! - `memory`: the most memory that a first round and a restore add to the heap, for two sizes of the store.
@@ -23,34 +25,54 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Objects, Restore};
-use logstead::{Acks, Record, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::{Acks, Record, Store, TopicConfig};
 use support::{Bench, MIB, Payload, Side, page_cache, plain, rate};
 
 #[global_allocator]
 static HEAP: heap::Counting = heap::Counting;
 
-struct Counted(Directory, AtomicU64);
+/// Counts requests, and makes each put slower by a time.
+struct Counted {
+    place: Directory,
+    put_time: Duration,
+    puts: AtomicU64,
+    others: AtomicU64,
+}
+
+impl Counted {
+    fn new(dir: &Path, put_time: Duration) -> Arc<Counted> {
+        let (puts, others) = Default::default();
+        Arc::new(Counted { place: Directory::new(dir), put_time, puts, others })
+    }
+
+    fn other(&self) -> &Directory {
+        self.others.fetch_add(1, Ordering::Relaxed);
+        &self.place
+    }
+}
 
 impl Objects for Counted {
     fn location(&self) -> String {
-        self.0.location()
+        self.place.location()
     }
 
     fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.1.fetch_add(1, Ordering::Relaxed);
-        self.0.put_new(name, bytes)
+        self.puts.fetch_add(1, Ordering::Relaxed);
+        std::thread::sleep(self.put_time);
+        self.place.put_new(name, bytes)
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
-        self.0.get(name, range)
+        self.other().get(name, range)
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        self.0.list(folder)
+        self.other().list(folder)
     }
 
     fn delete(&self, name: &str) -> io::Result<()> {
-        self.0.delete(name)
+        self.other().delete(name)
     }
 }
 
@@ -61,24 +83,93 @@ fn append(bench: &Bench, partition: i32) {
 
 fn puts() {
     let bench = Bench::new(TopicConfig::default().partitions(1_000));
-    let objects = Arc::new(Counted(Directory::new(bench.beside("archive")), AtomicU64::new(0)));
+    let objects = Counted::new(&bench.beside("archive"), Duration::ZERO);
     let archiver =
         bench.store.archive_to(Arc::clone(&objects), ArchiveConfig::default().interval(None)).unwrap();
     archiver.wait().unwrap();
     for changed in [0, 1] {
-        let (before, mut times) = (objects.1.load(Ordering::Relaxed), Vec::new());
+        let (before, mut times) = (objects.puts.load(Ordering::Relaxed), Vec::new());
         for partition in 0..9 {
             (0..changed).for_each(|_| append(&bench, partition));
             let start = Instant::now();
             archiver.wait().unwrap();
             times.push(start.elapsed().as_secs_f64() * 1e3);
         }
-        let puts = (objects.1.load(Ordering::Relaxed) - before) as f64 / times.len() as f64;
+        let puts = (objects.puts.load(Ordering::Relaxed) - before) as f64 / times.len() as f64;
         let ms = support::median(times).median;
         println!(
             "archive/puts: {changed} of 1,000 partitions changed: {puts} puts and {ms:.1} ms for a round"
         );
     }
+}
+
+/// Returns a store with the topic `t`, and its clock.
+fn with_clock(dir: &Path, partitions: u32) -> (Store, ManualClock) {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let store = Store::options().clock(clock.clone()).open(dir.join("data")).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
+    (store, clock)
+}
+
+fn append_to(store: &Store, partition: i32) {
+    let partition = store.topic("t").unwrap().partition(partition).unwrap();
+    partition.append([Record::to("t").value(&[7; 100])], None, Acks::All).unwrap();
+}
+
+fn daily() {
+    let dir = support::temp_dir();
+    let (store, clock) = with_clock(dir.path(), 500);
+    let objects = Counted::new(&dir.path().join("archive"), Duration::from_millis(30));
+    let archiver = store.archive_to(Arc::clone(&objects), ArchiveConfig::default().interval(None)).unwrap();
+    archiver.wait().unwrap();
+    (0..500).for_each(|partition| append_to(&store, partition));
+    archiver.wait().unwrap();
+    let timed = || {
+        append_to(&store, 0);
+        let start = Instant::now();
+        archiver.wait().unwrap();
+        start.elapsed().as_secs_f64() * 1e3
+    };
+    let usual = support::median((0..9).map(|_| timed()).collect()).median;
+    clock.advance(Duration::from_secs(86_400));
+    let times: Vec<f64> = std::thread::scope(|scope| {
+        let full = scope.spawn(|| archiver.prune().unwrap());
+        std::iter::from_fn(|| (!full.is_finished()).then(timed)).collect()
+    });
+    let (count, longest) = (times.len(), times.iter().copied().fold(0.0, f64::max));
+    let median = support::median(times).median;
+    println!(
+        "archive/daily: a wait takes {usual:.0} ms; during the full round {count} take {median:.0} ms, and at most \
+         {longest:.0} ms"
+    );
+}
+
+fn cron() {
+    let dir = support::temp_dir();
+    let (store, clock) = with_clock(dir.path(), 1);
+    let (place, config) = (dir.path().join("archive"), ArchiveConfig::default().interval(None));
+    let change = || {
+        clock.advance(Duration::from_secs(300));
+        append_to(&store, 0);
+    };
+    // One archiver makes the same rounds in less time.
+    let archiver = store.archive_to(Directory::new(&place), config.clone()).unwrap();
+    for call in 0..=31 * 288 {
+        change();
+        if call % 288 == 0 { archiver.prune() } else { archiver.wait() }.unwrap();
+    }
+    archiver.stop().unwrap();
+    let call = |_| {
+        change();
+        let objects = Counted::new(&place, Duration::ZERO);
+        let archiver = store.archive_to(Arc::clone(&objects), config.clone()).unwrap();
+        archiver.prune().and(archiver.stop()).unwrap();
+        (objects.puts.load(Ordering::Relaxed) + objects.others.load(Ordering::Relaxed)) as f64
+    };
+    let requests: Vec<f64> = (0..if support::is_quick() { 20 } else { 300 }).map(call).collect();
+    let (calls, most) = (requests.len(), requests.iter().copied().fold(0.0, f64::max));
+    let median = support::median(requests).median;
+    println!("archive/cron: each of {calls} calls makes {median} requests, and at most {most}");
 }
 
 fn appends() {
@@ -163,6 +254,12 @@ fn restore(bytes: u64, is_timed: bool) {
 fn main() {
     if support::wants("archive/puts") {
         puts();
+    }
+    if support::wants("archive/daily") {
+        daily();
+    }
+    if support::wants("archive/cron") {
+        cron();
     }
     appends();
     if support::wants("archive/memory") {
