@@ -57,7 +57,7 @@ impl Pruner {
     }
 
     /// Deletes what has expired, and the rounds below `before`. Returns false, and deletes nothing, if the last round
-    /// lacks an object. `is_urgent`: the archive is full.
+    /// lacks an object, or if the writer is not at the end of the archive. `is_urgent`: the archive is full.
     pub(super) fn prune(
         &mut self,
         now: CheckedTime,
@@ -71,6 +71,10 @@ impl Pruner {
             && unless_damaged(archive.header(newest))?.is_ok_and(|newest| newest.store != own.store)
         {
             return Err(ErrorKind::ArchiveTaken { archive: archive.location.to_string() }.into());
+        }
+        // After the loss of an archive, a late put can leave a round far ahead. A restore takes that for the latest.
+        if numbers.last() > Some(&own.number) && !archive.has(ObjectName::round(own.number + 1))? {
+            return Ok(false);
         }
         let listed = archive.listing(&numbers)?;
         if !is_urgent && !archive.missing(&basis.last, &listed)?.is_empty() {

@@ -187,6 +187,23 @@ fn a_lost_object_is_reported_and_only_its_bytes_are_sent_again() {
 }
 
 #[test]
+fn pruning_notices_a_stray_round_that_a_restore_would_take_for_the_latest() {
+    let (site, store, objects, archiver) = start(on_request());
+    for n in 0..5 {
+        append_numbered(&store, n..n + 1);
+        archiver.wait().unwrap();
+    }
+    let (name, bytes) = std::mem::take(&mut objects.content().objects)
+        .into_iter()
+        .rfind(|it| it.0.starts_with("rounds"))
+        .unwrap();
+    archiver.wait().unwrap();
+    objects.content().objects.insert(name, bytes);
+    assert_eq!(archiver.prune().unwrap().number, 6);
+    assert_eq!(objects.restore(&site, Restore::latest()).unwrap().values(), numbered(0..5));
+}
+
+#[test]
 fn closing_repeats_a_request_of_the_last_round_and_returns_the_error_if_it_keeps_failing() {
     for (failures, is_archived) in [(5, true), (6, false)] {
         let (site, store, objects, archiver) = start(on_request());

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Archiver, Restore, Round};
-use logstead::clock::Clock;
+use logstead::clock::{Clock, ManualClock};
 use logstead::{ErrorKind, Store, TopicConfig};
 
 use super::hostile::Hostile;
@@ -24,6 +24,7 @@ type Promise = (Round, u32);
 #[derive(Clone)]
 struct Program {
     store: Store,
+    clock: ManualClock,
     records: Arc<Mutex<u32>>,
     promised: Arc<Mutex<Vec<Promise>>>,
 }
@@ -33,6 +34,7 @@ impl Program {
         let mut records = self.records.lock().unwrap();
         append_numbered(&self.store, *records..*records + 1);
         *records += 1;
+        self.clock.advance(Duration::from_millis(1));
     }
 
     fn call(&self, call: impl FnOnce() -> logstead::Result<Round>) -> Option<Round> {
@@ -66,7 +68,8 @@ impl Model {
         let own = store.archive_to(clients[0].clone(), config().keep(KEEP)).unwrap();
         own.wait().unwrap();
         let archivers = [own, reader.archive_to(clients[1].clone(), config()).unwrap()];
-        let program = Program { store, records: Arc::default(), promised: Arc::default() };
+        let program =
+            Program { store, clock: site.clock.clone(), records: Arc::default(), promised: Arc::default() };
         Model { site, random: Random(seed), program, clients, archivers }
     }
 
@@ -147,10 +150,10 @@ impl Model {
 
     fn check(&self, (round, records): Promise) -> logstead::Result<()> {
         let is_old = self.site.clock.now_ms() - round.time_ms >= HOUR_MS;
-        // After an hour, a round of the same moment can stand for it. A late put may have taken its number then.
+        // After an hour, a round of the same minute can stand for it. A late put may have taken its number then.
         let is_merged = is_old && !self.clients[0].archive().history()?.rounds.contains(&round);
         self.restores(
-            if is_merged { Restore::at_ms(round.time_ms) } else { Restore::round(round.number) },
+            if is_merged { Restore::at_ms(round.time_ms + 60_000) } else { Restore::round(round.number) },
             records,
         )
     }
