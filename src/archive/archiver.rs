@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - A caller gets the outcome of a round that began after its call. All who wait at that time share it.
-//! - A full round that the archive does not need at once delays an ordinary one by one put at most.
+//! - A full round that the archive does not need at once lets ordinary ones go first after each piece.
 //! - The threads wait for no request longer than its timeout, so stopping them takes a limited time.
 //! - No lock is held while a caller is woken, or while the program's clock is asked.
 
@@ -496,9 +496,11 @@ impl Shared {
                     self.changed.wait(&mut control);
                 }
             }
-            // The statistics have the error.
-            let _ = self.round_and_prune(store, Wanted::Daily);
-            self.control.lock().is_pruning = false;
+            let failure = self.round_and_prune(store, Wanted::Daily).err();
+            let mut control = self.control.lock();
+            // The daily round may have failed, which the next ordinary one must not hide.
+            control.prune_failure = failure.filter(|_| control.stopping.is_none());
+            control.is_pruning = false;
             self.changed.notify_all();
         }
     }
