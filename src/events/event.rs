@@ -118,6 +118,7 @@ pub struct RecordedEvent {
     record: SharedRecord,
     version: u64,
     /// The query by kind that has chosen it.
+    #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
     pub(super) chosen_by: Option<Arc<KindFilter>>,
 }
 

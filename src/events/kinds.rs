@@ -149,6 +149,7 @@ pub(super) struct KindFilter {
     /// The query without its kinds, if a type converts events.
     candidates: Option<Query>,
     types: Types,
+    #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
     events: Weak<EventsInner>,
     read: Mutex<Read>,
 }
