@@ -13,7 +13,7 @@ use logstead::{
     ErrorKind, HandlerError, PoolConfig, Record, RecordRef, Store, TopicConfig, Transaction, WorkerPool,
 };
 
-use crate::room::{Change, Room};
+use crate::room::{Canceller, Change, Room};
 
 /// The header of a booking that says how many milliseconds the guest has to pay. Early bookings have none.
 pub(crate) const PAY_WITHIN: &str = "pay-within-ms";
@@ -91,7 +91,8 @@ fn cancel(events: &Events, rooms: &Aggregates<Room>, record: RecordRef<'_>) -> R
         .command(event.stream())
         .header("user", "deadline")
         .unless(Query::tags([booking.tag()]), position);
-    match command.execute(|_| Ok::<_, logstead::Error>([Change::Cancelled { room: *room, day: *day }])) {
+    let cancelled = || Change::Cancelled { room: *room, day: *day, by: Canceller::Deadline };
+    match command.execute(|_| Ok::<_, logstead::Error>([cancelled()])) {
         Err(error) if !matches!(error.kind(), ErrorKind::ConditionFailed { .. }) => Err(error.into()),
         _ => Ok(()),
     }

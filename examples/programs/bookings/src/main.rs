@@ -11,16 +11,18 @@
 //!
 //! A booking that is not paid within 15 minutes is cancelled. A third argument sets another number of seconds.
 //!
-//! After SIGTERM or Ctrl-C it answers the open requests, ends the feeds, and closes the store.
+//! After SIGTERM or Ctrl-C it answers the open requests, ends the feeds, and closes the store. It waits up to three
+//! seconds for clients that do not read their answers.
 
 mod deadlines;
 mod room;
 
 use std::error::Error;
+use std::time::Duration;
 
 use axum::extract::{Path, Query as Params, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::sse::{self, Sse};
+use axum::response::sse::{self, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
@@ -35,6 +37,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
 const PAGE_MAX: usize = 100;
+
+/// How long open connections can delay the stop.
+const STOP_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
 struct Service {
@@ -69,7 +74,7 @@ impl Service {
                 match event.decode()? {
                     Change::Booked { room, day, guest } => rows.put((room, day), &guest)?,
                     Change::Paid { .. } => {}
-                    Change::Cancelled { room, day } => rows.delete((room, day))?,
+                    Change::Cancelled { room, day, .. } => rows.delete((room, day))?,
                 }
                 Ok(())
             })?;
@@ -130,7 +135,8 @@ async fn feed(State(service): State<Service>, headers: HeaderMap) -> Result<impl
         Ok(sse::Event::default().id(event.bookmark().to_string()).json_data(event.decode::<Change>()?)?)
     });
     let mut running = service.running;
-    Ok(Sse::new(messages.take_until(async move { running.changed().await })))
+    // Without messages, nobody would notice that a client has gone.
+    Ok(Sse::new(messages.take_until(async move { running.changed().await })).keep_alive(KeepAlive::default()))
 }
 
 impl IntoResponse for Failure {
@@ -162,8 +168,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     };
     let store = Store::open(directory)?;
-    let (end_feeds, running) = watch::channel(());
-    let service = Service::open(&store, u64::from(seconds) * 1_000, running)?;
+    let (end_feeds, mut running) = watch::channel(());
+    let service = Service::open(&store, u64::from(seconds) * 1_000, running.clone())?;
     let deadlines = Deadlines::start(&store, &service.events, service.rooms.clone())?;
     let router = Router::new()
         .route("/rooms/{room}/days/{day}", put(book).delete(cancel))
@@ -178,7 +184,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     let listener = tokio::net::TcpListener::bind(address).await?;
     println!("listening on {}", listener.local_addr()?);
-    axum::serve(listener, router).with_graceful_shutdown(stop).await?;
+    let overdue = async {
+        // This returns an error when the stop begins.
+        let _ = running.changed().await;
+        tokio::time::sleep(STOP_WITHIN).await;
+    };
+    tokio::select! {
+        served = axum::serve(listener, router).with_graceful_shutdown(stop) => served?,
+        () = overdue => eprintln!("closing the connections that are still open"),
+    }
     deadlines.stop()?;
     Ok(store.close()?)
 }

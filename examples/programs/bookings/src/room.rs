@@ -9,27 +9,42 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Change {
     Booked { room: u32, day: u32, guest: String },
     Paid { room: u32, day: u32 },
-    Cancelled { room: u32, day: u32 },
+    Cancelled { room: u32, day: u32, by: Canceller },
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Canceller {
+    Guest,
+    Deadline,
+    /// The first version of the event did not say.
+    Unknown,
 }
 
 impl Change {
     /// Names the room and the day.
     pub(crate) fn tag(&self) -> String {
-        let (Change::Booked { room, day, .. } | Change::Paid { room, day } | Change::Cancelled { room, day }) =
-            self;
+        let (Change::Booked { room, day, .. }
+        | Change::Paid { room, day }
+        | Change::Cancelled { room, day, .. }) = self;
         format!("room-{room}/day-{day}")
     }
 }
 
 impl EventType for Change {
+    const RENAMED: &[(&str, &str)] = &[("Reserved", "Booked")];
+
     fn tags(&self) -> Vec<String> {
         vec![self.tag()]
     }
 
-    /// The first version of the service called the guest `name`.
-    fn upgrade(_kind: &mut String, data: &mut serde_json::Value) {
-        if let Some(name) = data.as_object_mut().and_then(|fields| fields.remove("name")) {
-            data["guest"] = name;
+    /// The first version of the service called the guest `name`, and did not store who has cancelled.
+    fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
+        let Some(fields) = data.as_object_mut() else { return };
+        if let Some(name) = fields.remove("name") {
+            fields.insert("guest".to_owned(), name);
+        }
+        if kind == "Cancelled" {
+            fields.entry("by").or_insert("Unknown".into());
         }
     }
 }
@@ -78,7 +93,7 @@ impl Room {
     }
 
     pub(crate) fn cancel(&self, room: u32, day: u32, guest: &str) -> Result<[Change; 1], Failure> {
-        self.check_guest(day, guest).map(|()| [Change::Cancelled { room, day }])
+        self.check_guest(day, guest).map(|()| [Change::Cancelled { room, day, by: Canceller::Guest }])
     }
 
     fn check_guest(&self, day: u32, guest: &str) -> Result<(), Failure> {

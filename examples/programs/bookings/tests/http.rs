@@ -9,8 +9,8 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use logstead::Store;
 use logstead::events::{Event, Events};
+use logstead::{Store, TopicConfig};
 use serde_json::{Value, json};
 
 struct Service {
@@ -28,12 +28,17 @@ impl Service {
         let mut process =
             command.arg(directory).arg("127.0.0.1:0").args(more).stdout(Stdio::piped()).spawn().unwrap();
         let mut line = String::new();
-        BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
         Service { process, address: line.trim().strip_prefix("listening on ").unwrap().to_owned() }
     }
 
     fn call(&self, request: &str) -> (u16, Value) {
         call(&self.address, request, "").unwrap()
+    }
+
+    fn terminate(&self) {
+        let kill = format!("kill {}", self.process.id());
+        assert!(Command::new("sh").args(["-c", &kill]).status().unwrap().success());
     }
 
     /// Returns the id and the data of each message, until the feed ends.
@@ -118,13 +123,7 @@ fn a_feed_has_old_and_new_events_ends_with_an_orderly_stop_and_continues_after_i
     assert_eq!([1, 2].map(|day| service.call(&book(7, day, "bob")).0), [409, 200]);
     let (last, event) = feed.next().unwrap();
     assert_eq!(event, booked(2, "bob"));
-    assert!(
-        Command::new("sh")
-            .args(["-c", &format!("kill {}", service.process.id())])
-            .status()
-            .unwrap()
-            .success()
-    );
+    service.terminate();
     assert_eq!(feed.next(), None);
     assert!(service.process.wait().unwrap().success());
 
@@ -137,6 +136,44 @@ fn a_feed_has_old_and_new_events_ends_with_an_orderly_stop_and_continues_after_i
     let other = Service::start(other.path());
     (1..4).for_each(|day| drop(other.call(&book(7, day, "eve"))));
     assert_eq!(call(&other.address, "GET /feed", &header).unwrap().0, 410);
+}
+
+#[test]
+fn the_first_versions_of_the_events_are_read_as_the_current_ones() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    let reserved = |day: u32| Event::new("Reserved", format!(r#"{{"room":7,"day":{day},"name":"ada"}}"#));
+    let old = [reserved(1), reserved(2), Event::new("Cancelled", r#"{"room":7,"day":1}"#)];
+    Events::open(&store, "bookings").unwrap().append("room-7", 0, old).unwrap();
+    store.close().unwrap();
+
+    let service = Service::start(directory.path());
+    assert_eq!(service.call("GET /rooms/7/days").1, json!([{ "day": 2, "guest": "ada" }]));
+    assert_eq!(service.call("DELETE /rooms/7/days/2?guest=ada&request=x").0, 200);
+    let cancellers = service.feed("").skip(2).take(2).map(|(_, event)| event["Cancelled"]["by"].clone());
+    assert!(cancellers.eq(["Unknown", "Guest"]));
+}
+
+#[test]
+fn the_service_stops_although_a_client_does_not_read_its_feed() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = Store::open(directory.path()).unwrap();
+    // One message is larger than the buffers of a connection.
+    let config = TopicConfig::default().max_message_bytes(32 << 20);
+    let large = Event::new("Booked", format!(r#"{{"room":7,"day":1,"guest":"{}"}}"#, "a".repeat(16 << 20)));
+    Events::open_with(&store, "bookings", config).unwrap().append("room-7", 0, [large]).unwrap();
+    store.close().unwrap();
+
+    let mut service = Service::start(directory.path());
+    let mut stalled = send(&service.address, "GET /feed", "").unwrap();
+    stalled.read_exact(&mut [0; 1_000]).unwrap();
+    service.terminate();
+    // The output ends with the process.
+    let (ended, end) = mpsc::channel();
+    let mut output = service.process.stdout.take().unwrap();
+    std::thread::spawn(move || ended.send(output.read_to_end(&mut Vec::new())));
+    end.recv_timeout(Duration::from_secs(120)).expect("the service is still running").unwrap();
+    assert!(service.process.wait().unwrap().success());
 }
 
 #[test]
