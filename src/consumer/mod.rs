@@ -501,6 +501,9 @@ impl Consumer {
                 return task::Poll::Ready(Err(error));
             }
             if !self.has_news() && !self.whole.have_grown() {
+                if let (Some(watcher), Some(_)) = (self.topics.env.watcher(), self.whole.look_at) {
+                    watcher.remind(&self.notify);
+                }
                 return task::Poll::Pending;
             }
             self.disarm();

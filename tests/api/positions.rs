@@ -423,6 +423,31 @@ fn a_waiting_poll_finds_an_added_partition() {
     });
 }
 
+#[test]
+fn a_waiting_task_is_woken_for_an_added_partition() {
+    struct Task(std::sync::mpsc::Sender<()>);
+    impl std::task::Wake for Task {
+        fn wake(self: std::sync::Arc<Self>) {
+            let _ = self.0.send(());
+        }
+    }
+    for is_read_only in [false, true] {
+        let bench = Bench::new(1);
+        let read_only = Store::options().disk(&bench.disk).open_read_only("/s").unwrap();
+        let mut consumer = if is_read_only { &read_only } else { &bench.store }.consumer().unwrap();
+        consumer.assign_all(["t"]).unwrap();
+        let (tell, woken) = std::sync::mpsc::channel();
+        let waker = std::sync::Arc::new(Task(tell)).into();
+        let mut poll =
+            || consumer.poll_ready(&mut std::task::Context::from_waker(&waker)).map(|r| r.unwrap().len());
+        assert!(poll().is_pending());
+        bench.grow(2);
+        bench.fill(1, 1);
+        let polled = std::iter::from_fn(|| woken.recv_timeout(Duration::from_secs(60)).ok()).map(|()| poll());
+        assert_eq!({ polled }.find(std::task::Poll::is_ready), Some(std::task::Poll::Ready(1)));
+    }
+}
+
 // ───────── turns
 
 #[test]

@@ -25,7 +25,7 @@ use crate::limits::FOLLOW_INTERVAL;
 use crate::log::Log;
 use crate::log::follower::{Follower, NAMES_AGE, NAMES_AGE_ASLEEP};
 use crate::storage::{Changes, Storage, Watch};
-use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, Rank, Weak};
+use crate::sync::{Arc, AtomicBool, Mutex, Notify, OnceLock, Ordering, Rank, Weak, callback};
 
 /// How often a log is checked although its changes should be reported. If nothing has changed, this takes one
 /// or two system calls.
@@ -48,6 +48,9 @@ struct WatchedLogs {
     watched: HashMap<i32, Weak<Log>>,
     /// The logs that are checked regularly.
     others: Vec<Weak<Log>>,
+    /// Tasks that wait for new partitions, too. They are woken at the next regular check, and look for themselves.
+    reminders: Vec<Weak<Notify>>,
+    reminded_at: Option<Instant>,
     /// Whether the thread sleeps without a timeout, because no reader was waiting at its last check.
     is_idle: bool,
     thread: Option<JoinHandle<()>>,
@@ -109,6 +112,22 @@ impl Watcher {
         }
     }
 
+    /// Wakes a task once, within [`UNREPORTED_INTERVAL`]. It must be waiting for a log.
+    pub(crate) fn remind(&self, notify: &Arc<Notify>) {
+        let (mut state, notify) = (self.state.lock(), Arc::downgrade(notify));
+        state.reminders.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&notify));
+        state.reminders.push(notify);
+    }
+
+    fn wake_reminders(&self) {
+        let reminders = {
+            let mut state = self.state.lock();
+            state.reminded_at = Some(Instant::now());
+            std::mem::take(&mut state.reminders)
+        };
+        reminders.iter().filter_map(Weak::upgrade).for_each(|notify| callback::notify(notify));
+    }
+
     /// Watches a log. Returns `false` if it must be checked regularly instead.
     fn add(&self, log: &Arc<Log>, dir: &Path) -> bool {
         // The state is locked first, so that an immediate report finds the log.
@@ -163,6 +182,7 @@ impl Watcher {
             self.check_unwatched();
             if checked_at.elapsed() >= UNREPORTED_INTERVAL {
                 self.check_watched();
+                self.wake_reminders();
                 checked_at = Instant::now();
             }
         }
@@ -182,6 +202,11 @@ impl Watcher {
         let mut awaited = Vec::new();
         self.state.lock().others.retain(|log| keep_if_awaited(log, &mut awaited));
         awaited.iter().for_each(|log| check_for_waiters(log, NAMES_AGE));
+        if self.has_no_thread()
+            && self.state.lock().reminded_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL)
+        {
+            self.wake_reminders();
+        }
     }
 
     /// Checks the watched logs that have waiting readers.
