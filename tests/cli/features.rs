@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use logstead::events::{Event, Events, Expected, Query};
+use logstead::codec::Plain;
+use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::stream::{Builder, Session, Sliding, Tumbling};
 use logstead::{Record, Store, TopicConfig};
 use serde_json::json;
@@ -91,6 +92,41 @@ fn streams_are_listed_and_events_are_chosen() {
     shell.bad(2, &words("delete bank"));
     flip_last_byte(&shell.path("data/bank-0/00000000000000000000.log"));
     assert_has(&shell.bad(1, &words("events bank")), &["damaged"]);
+}
+
+#[test]
+fn views_are_listed_with_their_lag_rows_are_found_and_events_have_their_headers() {
+    let shell = shell_with(|store| {
+        add_bank(store);
+        let events = Events::open(store, "bank").unwrap();
+        let config = ViewConfig::<(String, i64), Vec<u8>>::new(Plain).version(3);
+        let view = events.view_with("data", Query::all(), config, |event, rows| {
+            Ok(rows.put((event.stream().to_owned(), -event.position()), &event.data().to_vec())?)
+        });
+        let closed = Event::new("closed", "").header("user", "ada").header("id", [0xff]);
+        events.append("account-2", 1, [closed]).unwrap();
+        view.unwrap().update().unwrap();
+    });
+    let view = |name, version, position, lag| json!({ "event_store": "bank", "view": name, "version": version, "position": position, "lag": lag });
+    assert_eq!(shell.json(&words("views")), json!([view("data", 3, 3, 0), view("kinds", 0, 2, 1)]));
+    assert_eq!(shell.json(&words("views bank kinds")), json!([view("kinds", 0, 2, 1)]));
+    assert_has(&shell.good(&words("views bank")), &["LAG", "kinds"]);
+    assert_eq!(shell.good(&words("views bank kinds account-1")), "paid\n");
+    let row = shell.json(&words("views bank data account-1 -2 --key-as text,i64"));
+    assert_eq!((&row["value"], &row["lag"]), (&json!({ "sum": 5 }), &json!(0)));
+    for (code, arguments, text) in [
+        (1, "bank data account-1 -2", "has no row"),
+        (2, "bank data account-1 x --key-as text,i64", "is no i64"),
+        (2, "bank data account-1 --key-as text,i64", "one for each"),
+        (2, "bank nothing", "there is no view"),
+        (2, "orders", "is no event store"),
+    ] {
+        assert_has(&shell.bad(code, &words(&format!("views {arguments}"))), &[text]);
+    }
+    assert_has(&shell.good(&words("events bank --kind closed")), &["\tclosed\t\t\tuser=ada,id="]);
+    let headers = &shell.objects(&words("events bank --kind closed"))[0]["headers"];
+    assert_eq!((&headers[0]["name"], &headers[0]["value"]), (&json!("user"), &json!("ada")));
+    assert_eq!(headers[1], json!({ "name": "id", "value": "/w==", "value_as": "base64" }));
 }
 
 #[test]

@@ -32,6 +32,7 @@ mod settings;
 mod timers;
 mod topics;
 mod transactions;
+mod views;
 mod when;
 mod write;
 
@@ -157,6 +158,7 @@ enum Command {
     Read(read::Read),
     Write(write::Write),
     Events(events::Events),
+    Views(views::Views),
     Groups(groups::Groups),
     Lag(groups::Lag),
     Reset(groups::Reset),
@@ -214,6 +216,7 @@ fn main() -> ExitCode {
         Command::Lag(command) => command.run(&common),
         Command::Reset(command) => command.run(&common),
         Command::Events(command) => command.run(&common),
+        Command::Views(command) => command.run(&common),
         Command::DeadLetters(command) => command.run(&common),
         Command::Timers(command) => command.run(&common),
         Command::Transactions(command) => command.run(&common),
