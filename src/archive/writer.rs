@@ -280,7 +280,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too.
+    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too and no round
+    /// builds on it.
     fn retract(&mut self, numbers: &[u64]) -> Result<()> {
         let archive = &self.archive;
         if let Some(header) = self.doubtful.filter(|header| numbers.last() > Some(&header.number))
@@ -293,7 +294,12 @@ impl Writer {
                 }
                 Err(_) => false,
             };
-            if !is_whole {
+            let has_child = || -> Result<bool> {
+                let (headers, parent) =
+                    (archive.headers(numbers, &self.common.known)?, (header.number, header.sum()));
+                Ok(headers.values().flatten().any(|other| other.parent == Some(parent)))
+            };
+            if !is_whole && !has_child()? {
                 archive.delete(ObjectName::round(header.number))?;
                 self.common.known.lock().retain(|number| number != header.number);
             }

@@ -65,6 +65,13 @@ impl Content {
         Err(error)
     }
 
+    /// Lets all deletions happen that hang.
+    pub(crate) fn finish_deletions(&mut self) {
+        for (name, _) in self.hanging.extract_if(.., |(_, bytes)| bytes.is_none()) {
+            self.objects.remove(&name);
+        }
+    }
+
     /// Lets one of the requests happen that hang.
     pub(crate) fn arrive_late(&mut self) {
         if !self.hanging.is_empty() {

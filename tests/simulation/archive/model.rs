@@ -161,6 +161,8 @@ impl Model {
     /// Deletes objects behind the backs of the archivers.
     fn lose_objects(&mut self) {
         self.recover();
+        // The numbers of rounds may be used again now. A deletion that arrived after that would be a further loss.
+        self.clients[0].content().finish_deletions();
         let one_in = [1, 4, 20][self.random.below(3) as usize];
         self.clients[0].content().objects.retain(|_, _| !self.random.one_in(one_in));
         let records = *self.program.records.lock().unwrap();
