@@ -280,8 +280,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too and no round
-    /// builds on it.
+    /// Deletes a round that this writer has put in the place of a pruned one, if what it needs is pruned too and no
+    /// round builds on it.
     fn retract(&mut self, numbers: &[u64]) -> Result<()> {
         let archive = &self.archive;
         if let Some(header) = self.doubtful.filter(|header| numbers.last() > Some(&header.number))
