@@ -4,11 +4,14 @@
 use std::cell::Cell;
 use std::fmt;
 use std::marker::PhantomData;
-use std::time::Duration;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 use crate::limits::{CLOCK_TOLERANCE, FUTURE_MS};
-use crate::sync::{Arc, AtomicI64, AtomicU64, Mutex, Ordering, thread_local};
+use crate::sync::{Arc, AtomicI64, AtomicU64, Mutex, Ordering, Weak, thread_local};
 use crate::sys;
+
+type Wake = dyn Fn() + Send + Sync;
 
 /// The source of time of a store.
 ///
@@ -25,6 +28,13 @@ pub trait Clock: fmt::Debug + Send + Sync {
     /// clock. The wall clock is checked against it before anything is deleted because of its age.
     fn steady(&self) -> Duration {
         self.monotonic()
+    }
+    /// Asks the clock to call `wake`, for as long as that exists, each time after it was moved. A clock that does so,
+    /// or that is never faster than real time, returns `true`. Worker pools, timers and stream applications then sleep
+    /// until their next deadline. Otherwise they read the clock every 10 ms while they wait for it.
+    fn wake_on_change(&self, wake: Weak<dyn Fn() + Send + Sync>) -> bool {
+        drop(wake);
+        false
     }
 }
 
@@ -44,32 +54,44 @@ impl Clock for SystemClock {
     fn steady(&self) -> Duration {
         sys::since_boot()
     }
+
+    fn wake_on_change(&self, _: Weak<dyn Fn() + Send + Sync>) -> bool {
+        true
+    }
 }
 
 /// A clock that changes only when it is told to, for tests that must not wait.
 ///
-/// Clones share the same time.
+/// Clones share the same time. A change wakes the threads that wait for this clock.
 #[derive(Clone, Debug, Default)]
 pub struct ManualClock {
     ms: Arc<AtomicU64>,
     /// The difference between the wall clock and `ms`.
     off_ms: Arc<AtomicI64>,
+    waiters: Arc<std::sync::Mutex<Vec<Weak<Wake>>>>,
 }
 
 impl ManualClock {
     /// Creates a clock that shows `ms` milliseconds since 1970.
     pub fn new(ms: u64) -> Self {
-        ManualClock { ms: Arc::new(AtomicU64::new(ms)), off_ms: Arc::default() }
+        ManualClock { ms: Arc::new(AtomicU64::new(ms)), ..ManualClock::default() }
     }
 
     /// Lets time pass.
     pub fn advance(&self, by: Duration) {
         self.ms.fetch_add(u64::try_from(by.as_millis()).unwrap_or(u64::MAX), Ordering::SeqCst);
+        self.wake();
     }
 
     /// Changes the wall clock by `by_ms`, as a user or a time server does. No time passes.
     pub fn jump(&self, by_ms: i64) {
         self.off_ms.fetch_add(by_ms, Ordering::SeqCst);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        let waiters = self.waiters.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        waiters.iter().filter_map(Weak::upgrade).for_each(|wake| wake());
     }
 }
 
@@ -81,6 +103,57 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> Duration {
         Duration::from_millis(self.ms.load(Ordering::SeqCst))
+    }
+
+    fn wake_on_change(&self, wake: Weak<Wake>) -> bool {
+        let mut waiters = self.waiters.lock().unwrap_or_else(PoisonError::into_inner);
+        waiters.retain(|wake| wake.strong_count() > 0);
+        waiters.push(wake);
+        true
+    }
+}
+
+/// The longest sleep before a clock is read again that can be moved without waking anybody.
+const UNWATCHED_SLEEP: Duration = Duration::from_millis(10);
+
+/// The longest sleep until a time of the wall clock. Nobody is woken when that is set, or after the machine has slept.
+pub(crate) const WALL_CLOCK_SLEEP: Duration = Duration::from_secs(5);
+
+/// Lets threads sleep until a time of the store's clock, which the program may move.
+#[derive(Default)]
+pub(crate) struct ClockWatch {
+    changes: Arc<AtomicU64>,
+    /// What the clock calls, if it has agreed to that.
+    wake: std::sync::OnceLock<Arc<Wake>>,
+}
+
+impl ClockWatch {
+    /// Calls `wake` after each change of the clock, for as long as `owner` exists.
+    pub(crate) fn start<T: Send + Sync + 'static>(&self, clock: &dyn Clock, owner: &Arc<T>, wake: fn(&T)) {
+        let (changes, owner) = (Arc::clone(&self.changes), Arc::downgrade(owner));
+        let wake: Arc<Wake> = Arc::new(move || {
+            changes.fetch_add(1, Ordering::SeqCst);
+            owner.upgrade().iter().for_each(|owner| wake(owner));
+        });
+        if clock.wake_on_change(Arc::downgrade(&wake)) {
+            self.wake.get_or_init(|| wake);
+        }
+    }
+
+    /// Returns a number that changes with each change of the clock. A thread must not sleep if it has changed since
+    /// before the thread read the clock.
+    pub(crate) fn changes(&self) -> u64 {
+        self.changes.load(Ordering::SeqCst)
+    }
+
+    /// Returns how long a thread sleeps that waits until `left` has passed on the clock.
+    pub(crate) fn sleep_time(&self, left: Duration) -> Duration {
+        if self.wake.get().is_some() { left } else { left.min(UNWATCHED_SLEEP) }
+    }
+
+    /// Like [`ClockWatch::sleep_time`]. Returns `None` if the sleep never ends.
+    pub(crate) fn deadline(&self, left: Duration) -> Option<Instant> {
+        Instant::now().checked_add(self.sleep_time(left))
     }
 }
 

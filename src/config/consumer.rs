@@ -50,7 +50,10 @@ pub struct ConsumerConfig {
     pub(crate) fetch_max_bytes: usize,
     pub(crate) max_partition_fetch_bytes: usize,
     pub(crate) check_crcs: bool,
-    pub(crate) isolation_level: IsolationLevel,
+    /// `None` unless the program has set it, or the library calls handlers with the records.
+    pub(crate) isolation_level: Option<IsolationLevel>,
+    /// Whether the limits for bytes count compressed batches with their size after decompression.
+    pub(crate) counts_unpacked: bool,
     /// `None` unless the program has set it.
     pub(crate) auto_offset_reset: Option<AutoOffsetReset>,
     pub(crate) group_id: Option<Arc<str>>,
@@ -73,7 +76,8 @@ impl Default for ConsumerConfig {
             fetch_max_bytes: 4 << 20,
             max_partition_fetch_bytes: 1 << 20,
             check_crcs: true,
-            isolation_level: IsolationLevel::ReadUncommitted,
+            isolation_level: None,
+            counts_unpacked: false,
             auto_offset_reset: None,
             group_id: None,
             group_instance_id: None,
@@ -147,12 +151,16 @@ impl ConsumerConfig {
     }
 
     /// `isolation.level`: which records of transactions are read. Default
-    /// [`IsolationLevel::ReadUncommitted`].
+    /// [`IsolationLevel::ReadUncommitted`], and `ReadCommitted` for a consumer that is given to a worker pool.
     #[doc(alias = "isolation.level")]
     #[must_use]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
-        self.isolation_level = level;
+        self.isolation_level = Some(level);
         self
+    }
+
+    pub(crate) fn get_isolation_level(&self) -> IsolationLevel {
+        self.isolation_level.unwrap_or_default()
     }
 
     /// `auto.offset.reset`: where a partition starts if it has no position, or if its position is out of
@@ -294,8 +302,8 @@ impl ConsumerConfig {
             "check.crcs" => self.check_crcs = parse_bool("check.crcs", value)?,
             "isolation.level" => {
                 self.isolation_level = match value.trim() {
-                    "read_uncommitted" => IsolationLevel::ReadUncommitted,
-                    "read_committed" => IsolationLevel::ReadCommitted,
+                    "read_uncommitted" => Some(IsolationLevel::ReadUncommitted),
+                    "read_committed" => Some(IsolationLevel::ReadCommitted),
                     _ => {
                         return Err(invalid(
                             "isolation.level",

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::position::Assigned;
 use super::{Consumer, RebalanceListener};
-use crate::config::{AutoOffsetReset, ConsumerConfig};
+use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{
     AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
@@ -19,7 +19,7 @@ use crate::group::{
 };
 use crate::sync::{Arc, Notify, Ordering};
 use crate::topic::{TopicInner, Topics};
-use crate::types::{TopicName, TopicPartition};
+use crate::types::{Offset, TopicName, TopicPartition};
 
 /// A rule of the user's that selects topics by name.
 type Pattern = Arc<dyn Fn(&str) -> bool + Send + Sync>;
@@ -365,6 +365,31 @@ impl Consumer {
         let _ = member.groups.keep_offsets(&member.cell);
     }
 
+    /// Like [`Consumer::drive`], for a worker pool. Its handlers get only committed records, unless the program has
+    /// chosen otherwise, and the records that it keeps count with their real size.
+    pub(crate) fn drive_for_handlers(&mut self) {
+        self.drive();
+        self.config.counts_unpacked = true;
+        if self.config.isolation_level.is_none() {
+            self.config.isolation_level = Some(IsolationLevel::ReadCommitted);
+            self.assigned.iter_mut().for_each(Assigned::discard_fetched);
+        }
+    }
+
+    /// Returns the partitions of the chosen topics that have records to read, also if they are paused.
+    pub(crate) fn partitions_with_more(&self, is_chosen: impl Fn(&str) -> bool) -> Vec<TopicPartition> {
+        let has_more = |a: &&Assigned| is_chosen(a.topic.name.as_str()) && a.is_behind(&self.config);
+        self.assigned.iter().filter(has_more).map(name_of).collect()
+    }
+
+    /// Returns the partitions whose positions are known without reading anything, with these.
+    pub(crate) fn known_positions(&self) -> Vec<(TopicPartition, Offset)> {
+        self.assigned
+            .iter()
+            .filter_map(|assigned| Some((name_of(assigned), assigned.valid_position()?)))
+            .collect()
+    }
+
     /// Returns the member id, if the consumer is a member of a group now.
     pub fn member_id(&self) -> Option<&str> {
         Some(&self.member.as_ref()?.handle.as_ref()?.member_id)
@@ -447,8 +472,7 @@ impl Consumer {
     }
 
     fn owned(&self) -> Vec<TopicPartition> {
-        let name = |a: &Assigned| TopicPartition { topic: a.topic.name.shared(), partition: a.partition };
-        self.assigned.iter().map(name).collect()
+        self.assigned.iter().map(name_of).collect()
     }
 
     /// Calls the listener, if there is one and `partitions` is not empty. The listener is kept even if it
@@ -521,6 +545,10 @@ impl Consumer {
         let topics = Arc::clone(&self.topics);
         self.unassign(|assigned| !assigned.is_in(&topics))
     }
+}
+
+fn name_of(assigned: &Assigned) -> TopicPartition {
+    TopicPartition { topic: assigned.topic.name.shared(), partition: assigned.partition }
 }
 
 fn names(assigned: &[AssignedPartition]) -> Vec<TopicPartition> {

@@ -236,7 +236,7 @@ impl Consumer {
     /// # Errors
     /// Returns an error if a partition cannot be opened or searched.
     pub fn seek_to_time(&mut self, timestamp_ms: i64) -> Result<()> {
-        let level = self.config.isolation_level;
+        let level = self.config.get_isolation_level();
         self.seek_each(|_, logs| logs.iter().map(|log| log.position_for_time(timestamp_ms, level)).collect())
     }
 
@@ -369,7 +369,7 @@ impl Consumer {
         &self,
         times: impl IntoIterator<Item = (&'t str, i32, i64)>,
     ) -> Result<Vec<Option<(Offset, i64)>>> {
-        let level = self.config.isolation_level;
+        let level = self.config.get_isolation_level();
         let search = |(name, partition, time)| self.topics.get(name)?.log(partition)?.find_time(time, level);
         times.into_iter().map(search).collect()
     }
@@ -433,7 +433,7 @@ impl Consumer {
         let full_by = deadline.min(start + Duration::from_millis(self.config.fetch_max_wait_ms));
         self.disarm();
         let mut records = Records::default();
-        let mut driven = false;
+        let (mut driven, partitions) = (false, self.assigned.len());
         loop {
             if records.is_empty() {
                 if self.woken.swap(false, Ordering::SeqCst) {
@@ -455,6 +455,8 @@ impl Consumer {
             let waited = match if in_time { self.commit_pending(until) } else { Ok(false) } {
                 Ok(true) => continue,
                 Ok(false) if Instant::now() >= until => return Ok(records),
+                // The library polls without a timeout, and must learn that its partitions have changed.
+                Ok(false) if self.is_driven && self.assigned.len() != partitions => return Ok(records),
                 Ok(false) => self.sleep(until, records.is_empty()),
                 Err(error) => Err(error),
             };
@@ -526,7 +528,8 @@ impl Consumer {
     /// until everything that was fetched from it is returned or discarded, so at most one fetch is buffered.
     fn gather(&mut self, records: &mut Records) -> Result<Found> {
         let partitions = self.assigned.len();
-        let is_at_one_moment = self.config.isolation_level == IsolationLevel::ReadCommitted && partitions > 1;
+        let is_at_one_moment =
+            self.config.get_isolation_level() == IsolationLevel::ReadCommitted && partitions > 1;
         if is_at_one_moment {
             self.record_ends();
         } else if let [alone] = self.assigned.as_mut_slice() {

@@ -86,7 +86,7 @@ impl Assigned {
     /// Returns whether there is no readable record from the position on.
     pub(super) fn is_caught_up(&mut self, config: &ConsumerConfig) -> Result<bool> {
         let log = self.log()?;
-        Ok(log.read_end(config.isolation_level)? <= self.position(&log, config)?)
+        Ok(log.read_end(config.get_isolation_level())? <= self.position(&log, config)?)
     }
 
     pub(super) fn known_position(&self) -> Option<Offset> {
@@ -177,12 +177,19 @@ impl Assigned {
         self.read_from = self.is_written_here().then(|| Arc::clone(log));
     }
 
-    /// Returns `true` if readable records follow the position.
+    /// Returns `true` if a poll would return records, or move the position.
     pub(super) fn has_more(&self, config: &ConsumerConfig) -> bool {
-        if self.paused {
-            return false;
-        }
-        let end = self.log().and_then(|log| log.read_end(config.isolation_level));
+        !self.paused && self.is_behind(config)
+    }
+
+    /// Has the records that were fetched and not returned read again.
+    pub(super) fn discard_fetched(&mut self) {
+        (self.fetched, self.place) = (Records::default(), None);
+    }
+
+    /// Returns `true` if readable records follow the position.
+    pub(super) fn is_behind(&self, config: &ConsumerConfig) -> bool {
+        let end = self.log().and_then(|log| log.read_end(config.get_isolation_level()));
         end.is_ok_and(|end| self.position.is_some_and(|position| end > position))
     }
 
@@ -221,10 +228,11 @@ impl Assigned {
             max_bytes: bytes_max.min(config.max_partition_fetch_bytes),
             records_at_once: config.max_poll_records,
             check_crcs: config.check_crcs,
-            isolation_level: config.isolation_level,
+            isolation_level: config.get_isolation_level(),
             up_to: self.up_to.unwrap_or(Offset::MAX),
             decrypt_to: Offset::MAX,
             keeps_stored: false,
+            counts_unpacked: config.counts_unpacked,
         };
         loop {
             let records = match log.read_on(&mut self.place, position, options) {
@@ -284,11 +292,11 @@ impl Assigned {
     ) -> Result<Offset> {
         match reset {
             AutoOffsetReset::Earliest => Ok(log.log_start()),
-            AutoOffsetReset::Latest => log.read_end(config.isolation_level),
+            AutoOffsetReset::Latest => log.read_end(config.get_isolation_level()),
             AutoOffsetReset::ByDuration(age) => {
                 let age = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
                 let since = self.topic.env.clock.now_ms().saturating_sub(age);
-                log.position_for_time(since, config.isolation_level)
+                log.position_for_time(since, config.get_isolation_level())
             }
             AutoOffsetReset::None => {
                 let topic = self.topic.name.to_string();

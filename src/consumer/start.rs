@@ -120,13 +120,13 @@ impl Consumer {
     /// Returns where this consumer has to stop in each log. A transaction is below all these ends or below none.
     pub(super) fn ends_of(&self, logs: Vec<Arc<Log>>) -> Result<Vec<Offset>> {
         let known = self.ends_at_one_moment(&logs.iter().cloned().map(Some).collect::<Vec<_>>());
-        let level = self.config.isolation_level;
+        let level = self.config.get_isolation_level();
         logs.iter().zip(known).map(|(log, end)| end.map_or_else(|| log.read_end(level), Ok)).collect()
     }
 
     /// Like [`Consumer::ends_of`], with `None` where the end is not known.
     fn ends_at_one_moment(&self, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
-        match self.config.isolation_level {
+        match self.config.get_isolation_level() {
             IsolationLevel::ReadCommitted if logs.iter().flatten().count() > 1 => {
                 stable_ends(&self.topics.env, logs)
             }

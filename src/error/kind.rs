@@ -244,6 +244,16 @@ pub enum ErrorKind {
         /// The error of the sync.
         why: String,
     },
+    /// It is not known which timers wait, because a transaction in their topic has not ended.
+    #[error(
+        "the timers in {topic:?} are not known, because the transaction at offset {offset} has not ended; try again, end it with Store::abort_transaction, or open the store for writing if its program has crashed"
+    )]
+    TimersUnknown {
+        /// The topic of the timers.
+        topic: String,
+        /// The first offset that cannot be read yet.
+        offset: i64,
+    },
     /// A read-only store could not make a copy with whole transactions only: between two commits of another program
     /// there was never enough time to note where all partitions end.
     #[error(

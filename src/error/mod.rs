@@ -80,6 +80,7 @@ impl Error {
                 | ErrorKind::StoreFull { .. }
                 | ErrorKind::BufferFull { .. }
                 | ErrorKind::TimedOut { .. }
+                | ErrorKind::TimersUnknown { .. }
                 | ErrorKind::TooManyOpenFiles { .. }
                 | ErrorKind::Woken
                 | ErrorKind::Locked { .. }

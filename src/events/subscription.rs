@@ -25,9 +25,6 @@ use crate::{
     Result, Transaction, Waker,
 };
 
-/// How long one poll waits. Between two polls the subscription notices that its group has given it the events.
-const POLL: Duration = Duration::from_secs(1);
-
 /// How often the position is stored while the events of one poll are handled.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -213,7 +210,7 @@ impl Subscription {
                 records => records?,
             };
             self.take_in(&records)?;
-            wait = deadline.map_or(POLL, |end| end.saturating_duration_since(Instant::now())).min(POLL);
+            wait = deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
             if records.is_empty() && wait.is_zero() {
                 return Ok(None);
             }

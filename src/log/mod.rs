@@ -68,7 +68,7 @@ pub(crate) use age::Ages;
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
 pub(crate) use env::opened::OpenedLog;
-pub(crate) use env::{EnvOptions, LogEnv, Mode, OFFSET_FILES_INTERVAL};
+pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::Completion;
 pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};

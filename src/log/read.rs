@@ -34,6 +34,8 @@ pub(crate) struct ReadOptions {
     pub(crate) decrypt_to: Offset,
     /// Whether the result also has the batches as they are stored.
     pub(crate) keeps_stored: bool,
+    /// Whether a compressed batch counts for `max_bytes` with its size after decompression.
+    pub(crate) counts_unpacked: bool,
 }
 
 impl ReadOptions {
@@ -46,6 +48,7 @@ impl ReadOptions {
             up_to: Offset::MAX,
             decrypt_to: Offset::MAX,
             keeps_stored: false,
+            counts_unpacked: false,
         }
     }
 
@@ -405,7 +408,7 @@ impl Log {
                         let bytes = walk.region.slice(walk.last_at..walk.at);
                         records.keep_stored(&part, bytes, file.cloned().map(SharedFile));
                     }
-                    records.push(part);
+                    if options.counts_unpacked { records.push_unpacked(part) } else { records.push(part) }
                 }
                 Ok(None) => break,
                 // Returns what comes before the damage. The next read starts at the damage.

@@ -244,6 +244,13 @@ impl Records {
         self.parts.push(part);
     }
 
+    /// Like [`Records::push`], and counts at least the size after decompression.
+    pub(super) fn push_unpacked(&mut self, part: Part) {
+        let least = self.bytes + part.section.len();
+        self.push(part);
+        self.bytes = self.bytes.max(least);
+    }
+
     /// Notes that reading continues at `next`, after batches that are not returned.
     pub(crate) fn pass(&mut self, next: Offset) {
         self.next = Some(next);

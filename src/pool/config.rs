@@ -43,6 +43,7 @@ pub struct PoolConfig {
     pub(super) breaker_pause_max_ms: u64,
     pub(super) commit_interval_ms: u64,
     pub(super) buffered_records: usize,
+    pub(super) buffered_bytes: usize,
     pub(super) revoke_timeout_ms: u64,
     pub(super) batch_records: Option<usize>,
     pub(super) batch_bytes: usize,
@@ -71,6 +72,7 @@ impl Default for PoolConfig {
             breaker_pause_max_ms: 60_000,
             commit_interval_ms: 5_000,
             buffered_records: 1_000,
+            buffered_bytes: 32 << 20,
             revoke_timeout_ms: 60_000,
             batch_records: None,
             batch_bytes: 1 << 20,
@@ -173,6 +175,15 @@ impl PoolConfig {
         self
     }
 
+    /// Like [`buffered_records`](PoolConfig::buffered_records), for the bytes of keys, values and headers. The limit
+    /// that is reached first counts. One poll adds about `max.partition.fetch.bytes` to a partition, counted after
+    /// decompression. Default 32 MiB.
+    #[must_use]
+    pub fn buffered_bytes(mut self, bytes: usize) -> Self {
+        self.buffered_bytes = bytes;
+        self
+    }
+
     /// How long a partition that moves to another member waits for its records that are being handled. After
     /// that it moves anyway: these records are not committed, and the other member handles them again. Keep
     /// this below `max.poll.interval.ms`. Default 60000.
@@ -232,7 +243,7 @@ impl PoolConfig {
     }
 
     /// Topics whose records are handled first, the most urgent one first. A record of a later topic, or of one that is
-    /// not named, begins only when the pool has no record of an earlier one that could. Default: none.
+    /// not named, begins only when no new record of an earlier one could. A batch never mixes them. Default: none.
     #[must_use]
     pub fn prefer_topics<'t>(mut self, topics: impl IntoIterator<Item = &'t str>) -> Self {
         self.preferred_topics = topics.into_iter().map(str::to_owned).collect();
@@ -264,6 +275,7 @@ impl PoolConfig {
         };
         positive("threads", self.threads)?;
         positive("buffered_records", self.buffered_records)?;
+        positive("buffered_bytes", self.buffered_bytes)?;
         positive("batch_records", self.batch_records.unwrap_or(1))?;
         positive("batch_bytes", self.batch_bytes)?;
         positive("records_per_second", usize::from(self.records_per_second != Some(0)))?;
@@ -299,6 +311,11 @@ impl PoolConfig {
             within(self.batch_records.unwrap_or(1), self.records_per_second),
             within(self.batch_bytes, self.bytes_per_second),
         )
+    }
+
+    /// Returns the place of a topic among the preferred ones. All other topics share the place after them.
+    pub(super) fn rank_of(&self, topic: &str) -> usize {
+        self.preferred_topics.iter().position(|other| other == topic).unwrap_or(self.preferred_topics.len())
     }
 
     /// Whether a record is tried again after `attempts` failed attempts.
@@ -347,6 +364,7 @@ mod tests {
         for wrong in [
             fine.clone().threads(0),
             fine.clone().buffered_records(0),
+            fine.clone().buffered_bytes(0),
             fine.clone().batch_records(0),
             fine.clone().batch_bytes(0),
             fine.clone().records_per_second(0),

@@ -12,16 +12,16 @@ use super::task::Item;
 use crate::workers::HandlerError;
 use crate::{Error, ErrorKind, Producer, Result, Transaction};
 
-/// Runs `work` in a transaction that marks the records as processed.
+/// Runs `work` in a transaction that marks records as processed. `work` returns how many of them that are.
 pub(super) fn process<E: From<Error>>(
     context: &PoolContext,
     producer: &Producer,
     items: &[Item],
-    work: impl FnOnce(&Transaction) -> Result<(), E>,
-) -> Result<(), E> {
+    work: impl FnOnce(&Transaction) -> Result<usize, E>,
+) -> Result<usize, E> {
     let txn = producer.begin()?;
-    work(&txn)?;
-    let last_ones = items.chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
+    let count = work(&txn)?;
+    let last_ones = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
     let (member, offsets) = context.schedule(|schedule| {
         let next = |item| (item, schedule.offset_after(item));
         (schedule.member.clone(), Vec::from_iter(last_ones.map(next)))
@@ -31,7 +31,8 @@ pub(super) fn process<E: From<Error>>(
         (record.topic(), record.partition(), next)
     });
     txn.commit_offsets_of(&member.ok_or(ErrorKind::NoGroup).map_err(Error::from)?, offsets)?;
-    Ok(txn.commit()?)
+    txn.commit()?;
+    Ok(count)
 }
 
 /// The reason why an attempt in a transaction has failed.

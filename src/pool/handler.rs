@@ -11,10 +11,12 @@ use super::context::PoolContext;
 use super::exactly_once;
 use super::schedule::Schedule;
 use super::task::Task;
-use crate::workers::HandlerError;
+use crate::workers::{HandlerError, Stoppable};
 use crate::{OffsetAndMetadata, Producer, RecordRef, TopicPartition, Transaction};
 
 type Handled = Result<(), HandlerError>;
+/// The number of records that the handler has got, if it has succeeded for them.
+type Count = Result<usize, HandlerError>;
 type OfRecord = dyn Fn(RecordRef<'_>) -> Handled + Send + Sync;
 type OfBatch = dyn Fn(&[RecordRef<'_>]) -> Handled + Send + Sync;
 type InTransaction = dyn Fn(RecordRef<'_>, &Transaction) -> Handled + Send + Sync;
@@ -38,15 +40,18 @@ impl Handler {
         if let Handler::Transactional(_, producer) = self { Some(producer) } else { None }
     }
 
-    /// Calls the handler, and counts an attempt for each record that it gets.
-    pub(super) fn call(&self, context: &PoolContext, thread: usize, task: &mut Task) -> Result<(), Failed> {
+    /// Calls the handler. Returns how many records are done, which are all unless the pool stops.
+    pub(super) fn call(
+        &self,
+        context: &PoolContext,
+        thread: usize,
+        task: &mut Task,
+    ) -> Result<usize, Failed> {
         let record = Cell::new(None);
-        let Err(error) = caught(&|| self.call_for(context, thread, task, &record)) else { return Ok(()) };
-        let tried = record.get().map_or(task.items.len(), |number| number + 1);
-        for item in &mut task.items[..tried] {
-            (item.attempts, item.crashes) = (item.attempts.saturating_add(1), 0);
-        }
-        Err(Failed { error, record: record.get() })
+        caught(&|| self.call_for(context, thread, task, &record)).map_err(|error| {
+            task.count_call(record.get());
+            Failed { error, record: record.get() }
+        })
     }
 
     /// `current` is the number of the record that the handler has, if it gets one at a time.
@@ -56,11 +61,11 @@ impl Handler {
         thread: usize,
         task: &Task,
         current: &Cell<Option<usize>>,
-    ) -> Handled {
+    ) -> Count {
         let items = &task.items;
         // The beginning and the commit of a transaction are outside of the notes. A crash there is no fault of a
         // record.
-        let with_notes = |call: &dyn Fn() -> Handled| {
+        let with_notes = |call: &dyn Fn() -> Count| {
             if !task.needs_note {
                 return call();
             }
@@ -71,13 +76,18 @@ impl Handler {
         };
         let each = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
             with_notes(&|| {
-                for (number, item) in items.iter().enumerate() {
-                    current.set(Some(number));
+                let mut count = 0;
+                for item in items {
+                    if count > 0 && context.is_stopping() {
+                        break;
+                    }
+                    current.set(Some(count));
                     attempt::set(item.attempts.saturating_add(1));
                     handler(item.record.record())?;
+                    count += 1;
                 }
                 current.set(None);
-                Ok(())
+                Ok(count)
             })
         };
         match self {
@@ -87,7 +97,8 @@ impl Handler {
             }
             Handler::Batch(handler) => {
                 attempt::set(items.iter().map(|item| item.attempts).max().unwrap_or(0).saturating_add(1));
-                with_notes(&|| handler(&Vec::from_iter(items.iter().map(|item| item.record.record()))))
+                let records = Vec::from_iter(items.iter().map(|item| item.record.record()));
+                with_notes(&|| handler(&records).map(|()| records.len()))
             }
         }
     }
@@ -95,7 +106,7 @@ impl Handler {
 
 /// Makes an error of a panic. Unwind safety is the handler's responsibility: after a panic it is called again, for
 /// these records or for others.
-fn caught(call: &dyn Fn() -> Handled) -> Handled {
+fn caught(call: &dyn Fn() -> Count) -> Count {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|payload| Err(HandlerError::panicked(&*payload)))
 }
 

@@ -9,17 +9,22 @@
 
 mod attempt;
 mod breaker;
+mod buffer;
 mod config;
 mod context;
 mod crashes;
 mod dead_letters;
 mod exactly_once;
 mod handler;
+#[cfg(test)]
+mod model;
+mod outcome;
 mod partition;
 mod progress;
 mod rate;
 mod reader;
 mod schedule;
+mod scheduler;
 mod task;
 #[cfg(test)]
 mod tests;
@@ -32,10 +37,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::workers::{DeadLetters, Stoppable, ThreadGroup};
-use crate::{
-    Consumer, ConsumerConfig, Error, ErrorKind, Group, IsolationLevel, ProducerConfig, RecordRef, Result,
-    Transaction,
-};
+use crate::{Consumer, Error, ErrorKind, Group, ProducerConfig, RecordRef, Result, Transaction};
 
 pub use crate::workers::{HandlerError, OnError};
 pub use attempt::current_attempt;
@@ -98,7 +100,8 @@ impl Group {
     ///
     /// The pool takes over the consumer and replaces its rebalance listener. Partitions that the consumer
     /// already has are read from its current positions, even if they were paused. The pool treats records
-    /// that the consumer returned earlier as done.
+    /// that the consumer returned earlier as done. It reads only committed records, unless `isolation.level` was set
+    /// for the consumer.
     ///
     /// # Errors
     /// Returns the errors of [`Group::run`], and:
@@ -169,8 +172,8 @@ impl Group {
     /// at all.
     ///
     /// If the handler returns an error or panics, the transaction is aborted and the record is tried again.
-    /// Consumers with [`IsolationLevel::ReadCommitted`] see only the results of attempts that succeeded. The
-    /// pool reads its own records in this way, too. Effects outside of the store are not undone.
+    /// Consumers with [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted), and other pools, see
+    /// only the results of attempts that succeeded. Effects outside of the store are not undone.
     ///
     /// ```
     /// use std::time::Duration;
@@ -204,8 +207,7 @@ impl Group {
     where
         H: Fn(RecordRef<'_>, &Transaction) -> Result<(), HandlerError> + Send + Sync + 'static,
     {
-        let committed = ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted);
-        let mut consumer = self.consumer_with(committed)?;
+        let mut consumer = self.consumer()?;
         consumer.subscribe(topics)?;
         self.run_transactional_with(consumer, PoolConfig::default().threads(n_threads), handler)
     }
@@ -267,7 +269,7 @@ impl Group {
 /// transaction of the pool times out, and the offsets of its group never expire. If retention deletes records
 /// before the pool has read them, it continues at the oldest one and counts them in [`PoolProgress::missed`].
 ///
-/// **Memory.** The pool reads about `buffered_records` ahead. A partition that holds its share of them is
+/// **Memory.** The pool reads about `buffered_records` or `buffered_bytes` ahead. A partition that holds its share is
 /// paused. With [`OrderBy::Key`], records that wait for a retry take up to [`PoolConfig::waiting_bytes`] more.
 ///
 /// A record in a dead-letter topic has the headers that Kafka Connect uses, as text:
@@ -283,12 +285,12 @@ impl Group {
 /// | `__connect.errors.exception.class.name` | the error's type, `panic` or `crash` |
 /// | `__connect.errors.exception.message` | the error's message, at most 1,024 characters |
 /// | `__connect.errors.exception.stacktrace` | the message, then the messages of the errors that caused it |
-/// | `__connect.errors.omitted` | `value`, or `key, value, headers`; present only if something was left out |
+/// | `__connect.errors.omitted` | `value`, `headers`, both, or `key, value, headers`; only if something was left out |
 ///
 /// If a record with these headers exceeds the `max.message.bytes` of the dead-letter topic, it is sent with
 /// an empty value. If it is still too large, its key and its own headers are left out too. The headers tell
 /// where the original record is: read it there before retention deletes it, or give the dead-letter topic a
-/// larger `max.message.bytes`.
+/// larger `max.message.bytes`. The record's own headers are also left out if there would be more than 1,000.
 ///
 /// Dropping a pool stops it as [`WorkerPool::stop`] does, but errors are ignored.
 ///
@@ -358,10 +360,10 @@ impl WorkerPool {
             }
             _ => None,
         };
-        consumer.drive();
+        consumer.drive_for_handlers();
         let (clock, waker) = (group.store().clock(), consumer.waker());
         let (exactly_once, handler) = (handler.producer().cloned(), Arc::new(handler));
-        let context = Arc::new(PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?);
+        let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
         let reader = Reader::new(&context, consumer);
         // From here on, an error stops and joins the threads that were started.
         let mut threads = ThreadGroup::new(&context, "WorkerPool::join");

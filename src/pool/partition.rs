@@ -2,7 +2,9 @@
 
 use std::collections::VecDeque;
 
+use super::buffer::Amount;
 use super::crashes::CrashNotes;
+use super::task::Item;
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
 
 #[derive(Debug)]
@@ -16,8 +18,8 @@ pub(super) struct PartitionState {
     pub(super) committed: Option<Offset>,
     /// Records that were added and are not done.
     pub(super) open: usize,
-    /// Those of them that wait and do not count as buffered.
-    pub(super) aside: usize,
+    /// Those of them that count for the partition's share of the buffer: they are neither being handled nor set aside.
+    pub(super) buffered: Amount,
     pub(super) in_flight: usize,
     pub(super) paused: bool,
     pub(super) leaving: bool,
@@ -44,7 +46,7 @@ impl PartitionState {
             position: committed,
             committed,
             open: 0,
-            aside: 0,
+            buffered: Amount::default(),
             in_flight: 0,
             paused: false,
             leaving: false,
@@ -57,18 +59,14 @@ impl PartitionState {
         self.added.front().map(|(offset, _)| *offset).or(self.position)
     }
 
-    /// Returns how many records count against the partition's share of the buffer.
-    pub(super) fn buffered(&self) -> usize {
-        self.open - self.aside
-    }
-
-    pub(super) fn add(&mut self, offset: Offset) {
+    pub(super) fn add(&mut self, item: &Item) {
         // Otherwise the memory would grow for as long as one record waits.
         if self.added.len() > 1_024 + 2 * self.open {
             self.added.retain(|(_, done)| !done);
         }
-        self.added.push_back((offset, false));
-        self.position = Some(offset + 1);
+        self.added.push_back((item.offset, false));
+        self.position = Some(item.offset + 1);
+        self.buffered.add(item);
         self.open += 1;
     }
 

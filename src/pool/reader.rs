@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::context::{CLOCK_CHECK_INTERVAL, PoolContext};
+use super::context::PoolContext;
 use super::crashes::CrashNotes;
 use super::schedule::Commit;
 use crate::workers::Stoppable;
@@ -23,11 +23,8 @@ use crate::{
     Consumer, ErrorKind, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result, TopicPartition,
 };
 
-/// How long a poll waits while there is nothing to do. The waker ends it earlier.
-const IDLE: Duration = Duration::from_secs(60);
-/// The longest wait of a poll while records are being handled or offsets wait for their commit. Handlers do
-/// not wake the reader when they are done, and the clock may be one that is moved by hand.
-const BUSY: Duration = Duration::from_millis(50);
+/// The shortest pause after a commit that has failed.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 
 pub(super) struct Reader {
     context: Arc<PoolContext>,
@@ -110,20 +107,26 @@ impl Reader {
         self.commit_starts(records)?;
         let waits = !self.context.config.batch_wait.is_zero();
         let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
-        let mut read = Vec::new();
-        for (topic, partition, records) in records.by_partition() {
-            let name = TopicPartition { topic: topic.into(), partition };
-            if !self.context.change(|schedule| schedule.add(&name, records.shared(), now)) {
-                // If the pool continued, these records would be lost.
-                return Err(ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into());
+        let (config, positions) = (&self.context.config, self.consumer.known_positions());
+        let behind = match config.preferred_topics.len() {
+            0 => Vec::new(),
+            last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
+        };
+        // All records and the partitions that are behind become known together, so that no urgent record is overtaken.
+        let is_changed = self.context.advance(|schedule| {
+            for (topic, partition, records) in records.by_partition() {
+                if !schedule.add(&TopicPartition { topic: topic.into(), partition }, records.shared(), now) {
+                    // If the pool continued, these records would be lost.
+                    return Err(ErrorKind::NotAssigned { topic: topic.to_owned(), partition });
+                }
             }
-            read.push(name);
+            // Positions also move past transaction markers and aborted records, which are not returned.
+            positions.iter().for_each(|(name, position)| schedule.read_up_to(name, *position));
+            Ok(schedule.set_behind(&behind) || !records.is_empty())
+        })?;
+        if is_changed {
+            self.context.wake_workers();
         }
-        if records.is_empty() {
-            // Positions also move past transaction markers, which return no records.
-            read = self.context.schedule(|schedule| schedule.idle());
-        }
-        self.update_positions(read);
         Ok(())
     }
 
@@ -152,11 +155,14 @@ impl Reader {
     }
 
     fn update_positions(&mut self, partitions: Vec<TopicPartition>) {
-        for name in partitions {
-            // If there is no position, the next poll returns the reason.
-            if let Ok(position) = self.consumer.position(&name.topic, name.partition) {
-                self.context.change(|schedule| schedule.read_up_to(&name, position));
-            }
+        // If there is no position, the next poll returns the reason.
+        let with_position =
+            |name: TopicPartition| Some((self.consumer.position(&name.topic, name.partition).ok()?, name));
+        let positions = Vec::from_iter(partitions.into_iter().filter_map(with_position));
+        if !positions.is_empty() {
+            self.context.advance(|schedule| {
+                positions.iter().for_each(|(position, name)| schedule.read_up_to(name, *position))
+            });
         }
     }
 
@@ -175,20 +181,27 @@ impl Reader {
         Ok(())
     }
 
-    /// Commits if the interval has passed. Returns how long the next poll may wait.
+    /// Commits if the interval has passed. Returns how long the next poll may wait. Handlers end that wait when there
+    /// is something to commit again.
     fn commit_if_due(&mut self) -> Result<Duration> {
-        if !self.context.schedule(|schedule| schedule.is_busy()) {
-            return Ok(IDLE);
+        let interval = Duration::from_millis(self.context.config.commit_interval_ms);
+        if !self.context.schedule(|schedule| schedule.has_moved) {
+            return Ok(Duration::MAX);
         }
         let now = self.context.clock.monotonic();
-        let due = self.committed_at + Duration::from_millis(self.context.config.commit_interval_ms);
+        let due = self.committed_at.saturating_add(interval);
         if now < due {
-            return Ok((due - now).clamp(CLOCK_CHECK_INTERVAL, BUSY));
+            return Ok(self.context.watch.sleep_time(due - now));
         }
         self.committed_at = now;
+        self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
+        if committed.is_ok() {
+            return Ok(Duration::MAX);
+        }
+        self.context.schedule(|schedule| schedule.has_moved = true);
         self.ignore_recoverable(committed)?;
-        Ok(CLOCK_CHECK_INTERVAL)
+        Ok(self.context.watch.sleep_time(interval.max(RETRY_PAUSE_MIN)))
     }
 }
 
@@ -225,7 +238,7 @@ fn commit_offsets(
     consumer.commit_offsets(
         offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())),
     )?;
-    context.change(|schedule| {
+    context.advance(|schedule| {
         for (name, offset) in offsets {
             schedule.committed(name, offset.offset);
         }
@@ -303,9 +316,8 @@ mod tests {
         let mut consumer = group.consumer().unwrap();
         consumer.subscribe(["t"]).unwrap();
         let config = PoolConfig::default().buffered_records(4);
-        let context = Arc::new(
-            PoolContext::new(&group, config, group.store().clock(), None, None, consumer.waker()).unwrap(),
-        );
+        let context =
+            PoolContext::new(&group, config, group.store().clock(), None, None, consumer.waker()).unwrap();
         let mut reader = Reader::new(&context, consumer);
         let name = TopicPartition::new("t", 0);
         let records = partition.read(0, 1 << 20).unwrap();
@@ -315,8 +327,8 @@ mod tests {
         });
         assert!(reader.pause_and_resume().is_ok(), "it is to be paused, and the consumer has it no more");
         context.change(|schedule| {
-            while let Some(task) = schedule.take(Duration::ZERO) {
-                schedule.finish(task);
+            while let Some(task) = schedule.take(Duration::ZERO, false) {
+                schedule.finish(task, 1);
             }
         });
         assert!(reader.pause_and_resume().is_ok(), "and to be read on");

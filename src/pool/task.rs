@@ -13,8 +13,8 @@ pub(super) struct QueueId {
     pub(super) rank: usize,
 }
 
-/// The batch of records that have not failed. They can be taken together with any others of that kind.
-pub(super) const ANY_BATCH: u64 = 0;
+/// The part of ordinary records. They can be taken together with any others of that kind.
+pub(super) const NO_PART: u64 = 0;
 
 /// A record that is not done.
 #[derive(Debug)]
@@ -24,10 +24,13 @@ pub(super) struct Item {
     pub(super) queue: QueueId,
     /// The size of the key and the value.
     pub(super) bytes: usize,
-    /// When the pool has read it. Only set if batches wait.
-    pub(super) read_at: Duration,
-    /// Only records with the same number are taken together.
-    pub(super) batch: u64,
+    /// The same with the headers.
+    pub(super) memory: usize,
+    /// When the pool has read it, if batches wait. For a record of a part, when it may be tried.
+    pub(super) time: Duration,
+    /// Numbers a half of a batch that was split, or a record that must be handled alone. Only records with the same
+    /// number are taken together.
+    pub(super) part: u64,
     /// How often the handler was called for it.
     pub(super) attempts: u32,
     /// The failed attempts of its current batch.
@@ -36,8 +39,20 @@ pub(super) struct Item {
     pub(super) crashes: u32,
     /// Its batch is a part of one that was given up.
     pub(super) is_split: bool,
-    /// The memory that it takes as a record that waits and does not count as buffered, or 0.
-    pub(super) aside_bytes: usize,
+    /// It waits, and counts for `waiting_bytes` instead of the buffer.
+    pub(super) is_aside: bool,
+}
+
+impl Item {
+    /// Returns about how much memory it takes as a record that waits, with a queue of its own.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.memory + 2 * size_of::<Item>()
+    }
+
+    /// Returns how much it counts for `waiting_bytes`.
+    pub(super) fn aside_bytes(&self) -> usize {
+        if self.is_aside { self.waiting_bytes() } else { 0 }
+    }
 }
 
 /// The records that a thread is handling. There is at least one, and those of a queue follow each other.
@@ -48,6 +63,8 @@ pub(super) struct Task {
     pub(super) needs_note: bool,
     /// Its one record may have caused a crash, so nothing else is handled at the same time.
     pub(super) is_suspect: bool,
+    /// Its outcome decides whether the circuit breaker closes.
+    pub(super) is_trial: bool,
 }
 
 impl Task {
@@ -58,5 +75,13 @@ impl Task {
     /// Returns the earlier failed attempts.
     pub(super) fn failures(&self) -> u32 {
         self.first().failures
+    }
+
+    /// Counts a failed call for each record that the handler has got. `record` is the number of the last one, if the
+    /// handler gets one at a time.
+    pub(super) fn count_call(&mut self, record: Option<usize>) {
+        for item in self.items.iter_mut().take(record.map_or(usize::MAX, |number| number + 1)) {
+            (item.attempts, item.crashes) = (item.attempts.saturating_add(1), 0);
+        }
     }
 }

@@ -41,6 +41,11 @@ fn add(schedule: &mut Schedule, records: &[Records], partition: i32, offsets: st
     schedule.add(&name(partition), of_partition.skip(offsets.start).take(offsets.len()), Duration::ZERO);
 }
 
+fn finish(schedule: &mut Schedule, task: Task) {
+    let count = task.items.len();
+    schedule.finish(task, count);
+}
+
 fn offset(task: &Task) -> Offset {
     task.first().offset
 }
@@ -67,15 +72,15 @@ fn done_is_the_lowest_offset_that_is_not_done() {
     let mut schedule = Schedule::new(&PoolConfig::default().order_by(OrderBy::Key).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO).unwrap()).collect();
-    assert!(schedule.take(Duration::ZERO).is_none());
+    let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO, false).unwrap()).collect();
+    assert!(schedule.take(Duration::ZERO, false).is_none());
     let first = tasks.remove(0);
     for task in tasks.into_iter().rev() {
-        schedule.finish(task);
+        finish(&mut schedule, task);
         assert_eq!(done(&schedule, 0), Some(0), "the first is in hand");
     }
     assert_eq!(schedule.to_commit(Commit::All), []);
-    schedule.finish(first);
+    finish(&mut schedule, first);
     assert_eq!(schedule.to_commit(Commit::All), [(name(0), 4.into())]);
     // The log may continue with entries that consumers never see, such as transaction markers.
     schedule.read_up_to(&name(0), 7);
@@ -91,16 +96,16 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
         Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let task = schedule.take(Duration::ZERO).unwrap();
+    let task = schedule.take(Duration::ZERO, false).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
-    assert!(schedule.take(Duration::ZERO).is_none(), "it gives out nothing more");
+    assert!(schedule.take(Duration::ZERO, false).is_none(), "it gives out nothing more");
     schedule.forget(&name(0));
     // The partition is assigned again, from its committed offset.
     schedule.assign(&name(0), Some(0), None);
-    schedule.finish(task);
+    finish(&mut schedule, task);
     assert_eq!((done(&schedule, 0), schedule.to_commit(Commit::All)), (Some(0), vec![]));
     add(&mut schedule, &records, 0, 0..4);
-    assert_eq!(offset(&schedule.take(Duration::ZERO).unwrap()), 0);
+    assert_eq!(offset(&schedule.take(Duration::ZERO, false).unwrap()), 0);
 }
 
 #[test]
@@ -110,9 +115,9 @@ fn a_record_being_handled_at_a_revocation_counts_until_the_partition_is_forgotte
         Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let task = schedule.take(Duration::ZERO).unwrap();
+    let task = schedule.take(Duration::ZERO, false).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
-    schedule.finish(task);
+    finish(&mut schedule, task);
     assert_eq!(schedule.leave(&name(0)), 0);
     assert_eq!(schedule.to_commit(Commit::All), [(name(0), 1.into())]);
 }
@@ -129,9 +134,11 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     add(&mut schedule, &records, 0, 9..15);
     assert_eq!(schedule.pauses_and_resumes(), (vec![name(0)], vec![]));
     assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
+    schedule.has_moved = true;
     for left in (0..15).rev() {
-        let task = schedule.take(Duration::ZERO).unwrap();
-        assert_eq!(schedule.finish(task), left <= 5, "{left} left");
+        let task = schedule.take(Duration::ZERO, false).unwrap();
+        assert_eq!(std::mem::take(&mut schedule.needs_reader), left <= 5, "{left} left");
+        finish(&mut schedule, task);
         if left == 5 {
             assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![name(0)]));
             return;
@@ -235,7 +242,7 @@ fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
                 *next = offsets.end;
                 add(&mut schedule, records, *p, offsets);
             }
-            Event::Take => match schedule.take(now) {
+            Event::Take => match schedule.take(now, false) {
                 None => assert_eq!(model.may_go(order, now, &[]), BTreeSet::new(), "these could go"),
                 Some(task) => {
                     let mut taken = Vec::new();
@@ -260,10 +267,10 @@ fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
                     _ => Some(now),
                 };
                 match (event, due) {
-                    (Event::Split(_), _) => schedule.split(task),
-                    (Event::Isolate(_), _) => schedule.isolate(task, at / 7 % taken.len()),
-                    (_, Some(due)) => drop(schedule.retry(task, due)),
-                    (_, None) => drop(schedule.finish(task)),
+                    (Event::Split(_), _) => schedule.split(task, now),
+                    (Event::Isolate(_), _) => schedule.isolate(task, at / 7 % taken.len(), now),
+                    (_, Some(due)) => schedule.retry(task, due),
+                    (_, None) => finish(&mut schedule, task),
                 }
                 for (partition, offset) in
                     taken.into_iter().filter(|(p, _)| before[*p as usize] == assignments[*p as usize])
@@ -286,7 +293,7 @@ fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
         }
     }
     for (.., task) in tasks {
-        schedule.finish(task);
+        finish(&mut schedule, task);
     }
     (0..PARTITIONS).for_each(|partition| schedule.forget(&name(partition)));
     assert_eq!(schedule.aside_bytes(), 0);

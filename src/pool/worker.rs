@@ -9,15 +9,18 @@ use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
-use super::context::{CLOCK_CHECK_INTERVAL, Failure, NextAction, Outcome, PoolContext};
+use super::context::PoolContext;
 use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
+use super::outcome::{Failure, NextAction, Outcome};
 use super::task::Task;
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable, TurnGuard};
 use crate::{Error, ErrorKind, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.
 const SUSPECT_WAIT_MAX: Duration = Duration::from_secs(60);
+/// How often it looks meanwhile whether its own pool stops.
+const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) fn run(context: &PoolContext, thread: usize, handler: &Handler) {
     let mut last = None;
@@ -52,35 +55,32 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
             (Failed { error: HandlerError::crashed(crashes), record: None }, FailureKind::Failed)
         } else {
             let _turn = task.is_suspect.then(|| wait_for_other_suspects(context));
-            let Err(failed) = handler.call(context, thread, task) else { return Outcome::Handled };
+            let failed = match handler.call(context, thread, task) {
+                Ok(count) => return Outcome::Handled(count),
+                Err(failed) => failed,
+            };
             let kind =
                 handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
             (failed, kind)
         };
-    let is_batch = task.items.len() > 1;
     let tries_again = !error.is_permanent() && context.config.tries_again(task.failures().saturating_add(1));
-    let next = match (kind, record) {
-        (FailureKind::Lost, _) => NextAction::Retry(None),
-        (FailureKind::Full, _) if tries_again => NextAction::Retry(None),
-        (FailureKind::InDoubt | FailureKind::Full, _) => {
+    let next = match kind {
+        FailureKind::Lost => NextAction::Retry(None),
+        FailureKind::Full if tries_again => NextAction::Retry(None),
+        FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(failed(context, task, error.to_string()))
         }
-        (FailureKind::Failed, Some(number)) if is_batch => NextAction::Isolate(number),
-        // The whole batch has had its retries, and each record that fails alone gets its own.
-        _ if is_batch && task.first().is_split && error.retry_wait().is_none() => NextAction::Split,
-        _ if tries_again => NextAction::Retry(error.retry_wait()),
-        _ if is_batch => NextAction::Split,
-        _ => give_up(context, thread, task, &error),
+        FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
+            .unwrap_or_else(|| give_up(context, thread, task, &error)),
     };
-    let is_expected = error.is_permanent() || error.retry_wait().is_some();
-    Outcome::Failed(Failure { text: error.to_string(), is_expected, panicked: error.is_panic(), next })
+    Outcome::Failed(Failure::new(&error, next))
 }
 
 /// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.
 fn wait_for_other_suspects(context: &PoolContext) -> Option<TurnGuard<'_>> {
     let given_up = Instant::now() + SUSPECT_WAIT_MAX;
     loop {
-        let turn = context.suspects.take_until(Instant::now() + CLOCK_CHECK_INTERVAL);
+        let turn = context.suspects.take_until(Instant::now() + SUSPECT_CHECK_INTERVAL);
         if turn.is_some() || context.is_stopping() || Instant::now() >= given_up {
             return turn;
         }
@@ -100,7 +100,8 @@ fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerErr
             let sent = match &context.exactly_once {
                 // The dead letter and the offset of the record are committed together.
                 Some(producer) => dead.send_by(record, &failure, &|letter| {
-                    exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(drop))
+                    exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1))
+                        .map(drop)
                 }),
                 None => dead.send(record, &failure, None),
             };
@@ -116,7 +117,7 @@ fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerErr
 /// In a transactional pool, commits the offset of a record that is skipped.
 fn skip(context: &PoolContext, task: &Task) -> Result<()> {
     let Some(producer) = &context.exactly_once else { return Ok(()) };
-    exactly_once::process(context, producer, &task.items, |_| Ok(()))
+    exactly_once::process(context, producer, &task.items, |_| Ok(1)).map(drop)
 }
 
 fn failed(context: &PoolContext, task: &Task, why: String) -> Error {

@@ -177,6 +177,11 @@ impl<'a> Headers<'a> {
         std::iter::from_fn(move || rest.take_one())
     }
 
+    /// Returns how many bytes the headers take.
+    pub(crate) fn stored_len(&self) -> usize {
+        self.stored().0.len()
+    }
+
     /// Returns the stored bytes of the headers and the number of headers.
     #[inline]
     pub(super) fn stored(&self) -> (&'a [u8], u32) {

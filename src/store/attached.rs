@@ -68,6 +68,11 @@ impl Store {
         Ok(new)
     }
 
+    /// Tries again now to end the transactions whose commit or abort has failed.
+    pub(crate) fn end_failed_transactions(&self) -> Result<()> {
+        self.shared().coordinator.tick()
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         self.shared().env.is_read_only()
     }

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
 };
-use crate::log::{LogEnv, OFFSET_FILES_INTERVAL};
+use crate::log::{FEW_COMMITS_INTERVAL, LogEnv, OFFSET_FILES_INTERVAL};
 use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
 use crate::types::{Offset, TopicName};
@@ -39,7 +39,10 @@ impl OffsetFiles {
     /// Returns when the files should be written, or `None` if nothing has changed or another thread writes them.
     pub(super) fn due(&self) -> Option<Duration> {
         let (_, written_at) = *self.saved.try_lock()?;
-        self.env.flush.offset_files_due.load(Ordering::SeqCst).then_some(written_at + OFFSET_FILES_INTERVAL)
+        let flush = &self.env.flush;
+        let soon = flush.offset_files_due.load(Ordering::SeqCst).then_some(OFFSET_FILES_INTERVAL);
+        let later = (flush.committed_bytes.load(Ordering::SeqCst) > 0).then_some(FEW_COMMITS_INTERVAL);
+        soon.or(later).map(|interval| written_at + interval)
     }
 
     /// Writes the files whose offsets have changed.
@@ -47,6 +50,7 @@ impl OffsetFiles {
         let (_frozen, is_due) = (self.env.freeze_clock(), &self.env.flush.offset_files_due);
         let (saved, written_at) = &mut *self.saved.lock();
         // Clear the flag before the logs are read, so that later changes cause another write.
+        self.env.flush.committed_bytes.store(0, Ordering::SeqCst);
         is_due.store(false, Ordering::SeqCst);
         let written = self.write_changed(saved);
         *written_at = self.env.clock.monotonic();

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::callback;
+use super::{Weak, callback};
 use crate::time::{Clock, ClockFreeze};
 
 #[derive(Debug)]
@@ -25,5 +25,9 @@ impl<C: Clock> Clock for UserClock<C> {
 
     fn steady(&self) -> Duration {
         ClockFreeze::frozen().map_or_else(|| callback::ask(|| self.0.steady()), |frozen| frozen.steady)
+    }
+
+    fn wake_on_change(&self, wake: Weak<dyn Fn() + Send + Sync>) -> bool {
+        callback::ask(|| self.0.wake_on_change(wake))
     }
 }

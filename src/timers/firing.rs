@@ -41,7 +41,8 @@ impl SharedTimers {
             true => CHECK_INTERVAL,
             false => Duration::from_millis(due_ms.saturating_sub(now_ms).max(0).unsigned_abs()),
         });
-        Ok(next.into_iter().chain(state.retry_at.map(|at| at.saturating_sub(now))).min())
+        let next = next.into_iter().chain(state.index.has_unread().then_some(RETRY_PAUSE));
+        Ok(next.chain(state.retry_at.map(|at| at.saturating_sub(now))).min())
     }
 
     /// Fires what is due, and returns how many timers that were. With `retries` that includes the failed ones. `stop`
@@ -66,8 +67,8 @@ impl SharedTimers {
     fn fire_in_rounds(&self, stop: &dyn Fn() -> bool) -> Result<usize> {
         let (mut fired, mut has_synced) = (0, false);
         while !stop() {
-            self.catch_up()?;
             let now_ms = self.now_ms();
+            self.catch_up()?;
             let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
             let due = self.state().index.begin_firing(now_ms, limit);
             let mut is_cut = due.is_cut;

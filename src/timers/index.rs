@@ -3,7 +3,8 @@
 //! Invariants:
 //! - The queues have what the committed records below `position` say, without the timers that have fired since.
 //! - An id is *held* from before a record with it is written until the index has read past that record. A held timer
-//!   does not fire, because it may be cancelled or replaced.
+//!   does not fire, because it may be cancelled or replaced. Later timers wait for it.
+//! - A timer fires only when all records are read that were written before its time. They may have an earlier timer.
 //! - Nothing is written with the id of a timer while it fires. Otherwise its tombstone could delete a newer timer.
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -31,6 +32,9 @@ pub(super) struct Index {
     written: Vec<IdHash>,
     /// Held ids whose records are below an offset.
     unread: VecDeque<(Offset, Vec<IdHash>)>,
+    /// A time, and the offset below which all records are that were written before it. Records that are written later
+    /// do not move it, so timers also fire while there is always an open transaction.
+    awaited: Option<(i64, Offset)>,
     firing: HashSet<IdHash>,
 }
 
@@ -40,7 +44,7 @@ pub(super) struct DueTimers {
     pub(super) entries: Vec<Entry>,
     /// There may be more of them.
     pub(super) is_cut: bool,
-    /// A due timer was left out because it is held.
+    /// A due timer was left out because records are not read yet.
     pub(super) has_held: bool,
 }
 
@@ -51,6 +55,7 @@ impl Index {
     pub(super) fn restart(&mut self, instance: u64, start: Offset, end: Offset) {
         (self.waiting, self.failed, self.retrying) = Default::default();
         (self.instance, self.position, self.loads_to, self.damage) = (Some(instance), start, end, None);
+        self.awaited = None;
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
     }
 
@@ -145,11 +150,12 @@ impl Index {
     }
 
     /// Chooses up to `count` due timers and as many of those that are tried again, in the order in which they fire.
+    /// `now_ms` must be from before the last call of [`Index::note_end`].
     pub(super) fn begin_firing(&mut self, now_ms: i64, count: usize) -> DueTimers {
-        let mut due = DueTimers { has_held: self.position < self.loads_to, ..DueTimers::default() };
-        if due.has_held {
-            return due;
-        }
+        let Some(until_ms) = self.known_until(now_ms) else {
+            return DueTimers { has_held: true, ..DueTimers::default() };
+        };
+        let mut due = DueTimers { is_cut: until_ms < now_ms, ..DueTimers::default() };
         for queue in [&self.waiting, &self.retrying] {
             let before = due.entries.len();
             let is_free = |entry: &Entry| {
@@ -158,13 +164,31 @@ impl Index {
                 !is_held
             };
             due.entries.extend(
-                queue.in_order().take_while(|entry| entry.due_ms <= now_ms).filter(is_free).take(count),
+                queue.in_order().take_while(|entry| entry.due_ms <= until_ms).take_while(is_free).take(count),
             );
             due.is_cut |= due.entries.len() - before == count;
         }
         due.entries.sort_unstable();
         self.firing.extend(due.entries.iter().map(|entry| entry.id));
         due
+    }
+
+    /// Returns the latest time before which all written records are read, or `None` if they have to be waited for.
+    fn known_until(&mut self, now_ms: i64) -> Option<i64> {
+        if self.position < self.loads_to {
+            return None;
+        }
+        let Some((last, _)) = self.unread.back() else {
+            self.awaited = None;
+            return Some(now_ms);
+        };
+        let (time, end) = *self.awaited.get_or_insert((now_ms, *last));
+        self.awaited.take_if(|_| end <= self.position).map(|_| time.min(now_ms))
+    }
+
+    /// Returns `true` if records were written that are not read yet. They may have a timer that is due.
+    pub(super) fn has_unread(&self) -> bool {
+        !self.unread.is_empty()
     }
 
     /// Removes a timer, unless it was replaced.
@@ -222,5 +246,31 @@ mod tests {
         index.set(Entry::new(ID, 5, 0));
         index.advance(2);
         assert!(fires(&mut index));
+    }
+
+    #[test]
+    fn a_timer_waits_for_records_that_were_written_before_its_time_but_not_for_later_ones() {
+        let (mut index, [first, other]) = (Index::default(), [4, 5].map(|n| IdHash([n; 3])));
+        let write = |index: &mut Index, id, end| {
+            index.hold(&[id]);
+            index.release(&[id]);
+            index.note_end(end);
+        };
+        index.restart(0, 0, 0);
+        index.set(Entry::new(ID, 5, 0));
+        index.advance(1);
+        // The earlier timer is behind an open transaction.
+        write(&mut index, first, 9);
+        assert!(!fires(&mut index));
+        write(&mut index, other, 20);
+        index.set(Entry::new(first, 4, 8));
+        index.advance(9);
+        let due = index.begin_firing(6, 10);
+        assert_eq!(Vec::from_iter(due.entries.iter().map(|entry| entry.id)), [first, ID]);
+        index.end_firing();
+        index.advance(20);
+        // A change of the earlier timer may still fail.
+        index.hold(&[first]);
+        assert!(!fires(&mut index));
     }
 }

@@ -160,18 +160,19 @@ impl Timers {
     /// already, or if there was none.
     ///
     /// # Errors
-    /// Returns the errors of reading the topic and of [`Partition::append`](crate::Partition::append).
+    /// Returns the errors of [`Timers::status`], and then nothing is cancelled, or those of
+    /// [`Partition::append`](crate::Partition::append).
     pub fn cancel(&self, id: &str) -> Result<bool> {
         let shared = self.writable("Timers::cancel")?;
         let hash = shared.hash(id.as_bytes());
         let _hold = Hold::begin(shared, vec![hash], false);
-        let is_complete = shared.catch_up_fully()?;
+        shared.catch_up_fully()?;
         let (was_waiting, is_damaged) = {
             let index = &shared.state().index;
             (index.get(hash).is_some(), index.damage.is_some())
         };
         // The timer may also be among the records that could not be read.
-        if was_waiting || is_damaged || !is_complete {
+        if was_waiting || is_damaged {
             self.append(&Change::cancel(id))?;
         }
         Ok(was_waiting)
@@ -200,7 +201,7 @@ impl Timers {
     /// Returns the waiting timer with this id.
     ///
     /// # Errors
-    /// Returns the errors of reading the topic, and [`ErrorKind::Undecodable`] if the record is not a timer.
+    /// Returns the errors of [`Timers::status`], and [`ErrorKind::Undecodable`] if the record is not a timer.
     pub fn get(&self, id: &str) -> Result<Option<Timer>> {
         let mut missed = None;
         loop {
@@ -219,7 +220,7 @@ impl Timers {
     /// item is an error if records cannot be read, and the others follow.
     ///
     /// # Errors
-    /// Returns the errors of reading the topic.
+    /// Returns the errors of [`Timers::status`].
     pub fn list(&self) -> Result<impl Iterator<Item = Result<Timer>> + use<>> {
         self.shared.catch_up_fully()?;
         let (mut places, damage) = {
@@ -235,7 +236,8 @@ impl Timers {
     /// Returns how many timers wait and how many cannot fire, and the last error.
     ///
     /// # Errors
-    /// Returns the errors of reading the topic. No timer fires while they last.
+    /// Returns the errors of reading the topic. If a transaction hides the last changes and cannot be ended, returns
+    /// the reason, such as [`ErrorKind::Full`], or [`ErrorKind::TimersUnknown`] after a second.
     pub fn status(&self) -> Result<TimersStatus> {
         self.shared.catch_up_fully()?;
         let state = self.shared.state();

@@ -23,8 +23,11 @@ use crate::{
 
 const READ_BYTES: usize = 256 * 1024;
 
-/// The longest wait for something that wakes nobody: a clock of the program, or the sync of a marker.
+/// The longest wait for the marker of a transaction, whose sync wakes nobody here.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long a call waits for a transaction that is open and that this program is not committing.
+const OPEN_TRANSACTION_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) struct SharedTimers {
     pub(super) store: Store,
@@ -208,23 +211,41 @@ impl SharedTimers {
         }
     }
 
-    /// Like [`SharedTimers::catch_up`], but waits for the transactions that are being committed. So it includes every
-    /// change whose call has returned, unless it returns `false`.
-    pub(super) fn catch_up_fully(&self) -> Result<bool> {
+    /// Like [`SharedTimers::catch_up`], but waits for open transactions. So it includes every change whose call has
+    /// returned, or returns an error.
+    pub(super) fn catch_up_fully(&self) -> Result<()> {
         let end = self.partition.try_high_watermark()?;
+        let mut stuck_since = None;
         loop {
             let (seen, committing) = {
                 let state = self.state.lock();
                 (state.changes, state.committing)
             };
             if self.catch_up()? || self.state.lock().index.position >= end {
-                return Ok(true);
+                return Ok(());
             }
-            if committing == 0 && seen == self.changes() {
-                return Ok(false);
+            if committing == 0 {
+                let ended = self.end_failed_transactions();
+                if self.catch_up()? || self.state.lock().index.position >= end {
+                    return Ok(());
+                }
+                ended?;
+                if stuck_since.get_or_insert_with(Instant::now).elapsed() >= OPEN_TRANSACTION_WAIT {
+                    let (topic, offset) = (self.topic.name().to_owned(), self.state.lock().index.position);
+                    return Err(ErrorKind::TimersUnknown { topic, offset }.into());
+                }
             }
             self.wait_for_change(seen, CHECK_INTERVAL);
         }
+    }
+
+    /// Writes and syncs the markers that are missing, for example because the disk was full.
+    fn end_failed_transactions(&self) -> Result<()> {
+        if self.producer.is_err() {
+            return Ok(());
+        }
+        let ended = self.store.end_failed_transactions();
+        self.partition.wait_committed(self.partition.try_log_end_offset()?, None).and(ended)
     }
 
     /// Reads a timer. Returns `None` if a compaction has removed it, or if its encryption key was forgotten.

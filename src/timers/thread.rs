@@ -4,14 +4,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::firing::RETRY_PAUSE;
-use super::shared::{CHECK_INTERVAL, SharedTimers};
+use super::shared::SharedTimers;
 use crate::store::Attachment;
 use crate::sync::Arc;
+use crate::time::{ClockWatch, WALL_CLOCK_SLEEP};
 use crate::workers::{StopSignal, Stoppable, ThreadGroup};
 use crate::{ErrorKind, Result};
-
-/// The longest sleep. The system's clock may be set, and the machine may be suspended, without waking the thread.
-const SLEEP_MAX: Duration = Duration::from_secs(1);
 
 /// Dropping it stops the thread after its current transaction.
 pub(super) struct FiringThread {
@@ -21,11 +19,14 @@ pub(super) struct FiringThread {
 struct Context {
     shared: Arc<SharedTimers>,
     signal: StopSignal,
+    watch: ClockWatch,
 }
 
 impl FiringThread {
     pub(super) fn start(shared: &Arc<SharedTimers>) -> Result<FiringThread> {
-        let context = Arc::new(Context { shared: Arc::clone(shared), signal: StopSignal::default() });
+        let (signal, watch) = Default::default();
+        let context = Arc::new(Context { shared: Arc::clone(shared), signal, watch });
+        context.watch.start(&*shared.clock, &context, Stoppable::wake_all);
         let mut thread = ThreadGroup::new(&context, "dropping Timers");
         thread.spawn("logstead-timers", Context::run)?;
         Ok(FiringThread { _thread: thread })
@@ -37,7 +38,7 @@ impl Attachment for FiringThread {}
 impl Context {
     fn run(&self) {
         let shared = &self.shared;
-        let longest = if shared.store.has_system_clock() { SLEEP_MAX } else { CHECK_INTERVAL };
+        let longest = self.watch.sleep_time(WALL_CLOCK_SLEEP);
         loop {
             let seen = shared.changes();
             if self.is_stopping() {
@@ -55,7 +56,10 @@ impl Context {
                 Ok(Some(Duration::ZERO))
             });
             // `Timers::status` has the error.
-            shared.wait_for_change(seen, next.ok().flatten().map_or(longest, |next| next.min(longest)));
+            shared.wait_for_change(
+                seen,
+                next.unwrap_or(Some(RETRY_PAUSE)).map_or(longest, |next| next.min(longest)),
+            );
         }
     }
 }

@@ -7,6 +7,7 @@
 use std::fmt::Write;
 
 use super::handler_error::HandlerError;
+use crate::limits::HEADERS_MAX;
 use crate::{
     ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic, Transaction,
     header,
@@ -140,15 +141,23 @@ impl DeadLetters {
             header("__connect.errors.exception.message", &message),
             header("__connect.errors.exception.stacktrace", &trace),
         ];
-        let omitted = |what| header("__connect.errors.omitted", what);
         // These come last, as in Connect: a lookup by name returns the last header of that name.
-        let headers: Vec<Header<'_>> = match form.parts {
-            Parts::All => origin.into_iter().chain(context).collect(),
-            Parts::NoValue => origin.into_iter().chain(context).chain([omitted("value")]).collect(),
-            Parts::Origin => origin.into_iter().chain([omitted("key, value, headers")]).collect(),
-        };
-        let mut dead = Record::to(&self.topic).headers(&headers);
+        let mut headers: Vec<Header<'_>> = origin.to_vec();
         if form.parts != Parts::Origin {
+            headers.extend(context);
+        }
+        let has_room =
+            record.headers().len() + headers.len() + usize::from(form.parts != Parts::All) <= HEADERS_MAX;
+        let omitted = match (form.parts, has_room) {
+            (Parts::All, true) => None,
+            (Parts::All, false) => Some("headers"),
+            (Parts::NoValue, true) => Some("value"),
+            (Parts::NoValue, false) => Some("value, headers"),
+            (Parts::Origin, _) => Some("key, value, headers"),
+        };
+        headers.extend(omitted.map(|what| header("__connect.errors.omitted", what)));
+        let mut dead = Record::to(&self.topic).headers(&headers);
+        if form.parts != Parts::Origin && has_room {
             dead = dead.copied_headers(record.headers());
         }
         let name = format!("{}-{partition}-{offset}", record.topic());

@@ -36,6 +36,7 @@ mod panics;
 mod pool;
 mod positions;
 mod producer;
+mod quiet;
 mod resume;
 mod retention;
 mod space;

@@ -922,7 +922,7 @@ fn a_delayed_partition_is_paused_and_the_others_continue() {
     let progress = pool.progress();
     let held = &progress.partitions[0];
     assert_eq!((held.done, held.in_hand, held.is_paused), (Some(0), 1, true));
-    assert!((20..30).contains(&held.buffered), "{progress}");
+    assert!((20..=30).contains(&held.buffered), "{progress}");
     assert_eq!((held.lag(), progress.lag()), (400, 400));
     for offset in 0..400 {
         world.gate.pass((0, offset), Answer::Fine);

@@ -18,7 +18,7 @@ use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
-use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering, ThreadPool, Timer, Weak, callback};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering, ThreadPool, Timer, Weak, callback};
 use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
 use crate::types::ReadVisibility;
 use cleaner::CleanerQueue;
@@ -28,6 +28,11 @@ use quota::Quota;
 
 /// The shortest time between two writes of the offset files.
 pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A few records that are committed are noted in the offset files only after this time, or with this many bytes in all.
+/// Until then `logstead-committed` shows that they were synced, and recovery reads them again.
+pub(crate) const FEW_COMMITS_INTERVAL: Duration = Duration::from_secs(300);
+const FEW_COMMITS_BYTES: u64 = 1 << 20;
 
 /// The environment of the logs of one store.
 #[derive(Debug)]
@@ -90,8 +95,10 @@ pub(crate) struct FlushScheduler {
     pub(super) rounds: SyncRounds,
     pub(crate) unsynced: UnsyncedLogs,
     max_open_files: usize,
-    /// Set if a recovery point has changed since the offset files were written.
+    /// Set if the offset files have to be written soon.
     pub(crate) offset_files_due: AtomicBool,
+    /// The bytes that were committed since the offset files were written, without setting `offset_files_due`.
+    pub(crate) committed_bytes: AtomicU64,
     /// Wakes the thread that looks for work that is due.
     pub(crate) timer: Timer,
 }
@@ -305,6 +312,16 @@ impl LogEnv {
         if !self.flush.offset_files_due.swap(true, Ordering::SeqCst) {
             let now = self.clock.monotonic();
             self.flush.timer.wake_by(now, now.saturating_add(OFFSET_FILES_INTERVAL));
+        }
+    }
+
+    /// Like [`LogEnv::ask_for_offset_files`], but the files are written much later if few bytes were committed.
+    pub(super) fn note_committed(&self, bytes: u64) {
+        let before = self.flush.committed_bytes.fetch_add(bytes.max(1), Ordering::SeqCst);
+        if before + bytes >= FEW_COMMITS_BYTES {
+            self.ask_for_offset_files();
+        } else if before == 0 {
+            self.flush.timer.wake();
         }
     }
 

@@ -221,10 +221,13 @@ impl Log {
         // Set after the file was written. So a transaction is decided only when readers in other processes know all
         // of its records.
         let proven = if active_too { end } else { active.base() };
-        if self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel) < proven {
-            self.env.ask_for_offset_files();
+        let before = self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel);
+        let bytes = self.flush.unsynced.end();
+        // The first recovery point shows that a partition is not empty, also if its directory is lost.
+        let can_wait = commits && before > 0 && covered.sealed.is_empty();
+        if before < proven {
+            if can_wait { self.env.note_committed(bytes) } else { self.env.ask_for_offset_files() }
         }
-        self.flush.unsynced.end();
         if commits {
             for segment in &covered.sealed {
                 segment.show(segment.written());

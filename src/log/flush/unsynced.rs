@@ -131,9 +131,9 @@ impl Unsynced {
         let _ = self.since_ms.compare_exchange(0, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count.
-    pub(super) fn end(&self) {
-        self.in_sync_bytes.store(0, Ordering::Release);
+    /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count. Returns them.
+    pub(super) fn end(&self) -> u64 {
+        self.in_sync_bytes.swap(0, Ordering::Release)
     }
 }
 

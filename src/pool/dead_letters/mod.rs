@@ -67,7 +67,7 @@ impl DeadLetterTopic {
     /// Each record is sent once, also if it has several letters, or if the call is repeated or interrupted. The topic
     /// `<name>.sent-back` remembers them, and the letters stay. A record that fails again becomes a new letter, which
     /// the next call sends. A record keeps its timestamp, unless its topic would refuse it or delete it at once for
-    /// that.
+    /// that. In a compacted topic, a record is refused unless it is still the last one of its key.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`](crate::Producer::flush), and an error if the keys of an encrypted

@@ -1,13 +1,14 @@
 //! Makes the original records from dead letters, and stores them again.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::journal::Journal;
 use super::letter::{DeadLetter, ERRORS, Origin};
 use crate::producer::check_storable;
 use crate::workers::{OwnedHeaders, check_destination};
 use crate::{
-    Compression, Error, ErrorKind, Producer, ProducerConfig, Record, Result, SharedRecord, Store, Topic,
+    Compression, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Record,
+    Result, SharedRecord, Store, Topic,
 };
 
 /// Records are sent when this many of them wait, or when they have this many bytes.
@@ -36,13 +37,15 @@ pub struct RefusedLetter {
     /// Its partition in the dead-letter topic.
     pub partition: i32,
     /// Its offset there.
-    pub offset: crate::Offset,
+    pub offset: Offset,
     /// The reason, such as a deleted topic.
     pub error: Error,
 }
 
 /// A record as it was before it failed.
 struct Original {
+    /// The partition and the offset of its letter.
+    letter: (i32, Offset),
     origin: Origin,
     topic: Topic,
     whole: SharedRecord,
@@ -77,6 +80,7 @@ impl Original {
         let has_expired = kept_for
             .is_some_and(|kept| time >= 0 && i128::from(now) - i128::from(time) > kept.as_millis() as i128);
         let original = Original {
+            letter: (letter.record().partition(), letter.record().offset()),
             has_key: record.key() != Some(place.as_bytes()),
             headers: OwnedHeaders::without(record.headers(), ERRORS),
             timestamp_ms: Some(time)
@@ -156,8 +160,14 @@ impl<'s> Sender<'s> {
                 .or_default()
                 .push(original);
         }
-        for ((topic, partition), originals) in by_partition {
+        for ((topic, partition), mut originals) in by_partition {
             let to = self.store.topic(topic)?.partition(partition)?;
+            if originals[0].topic.config().get_cleanup_policy().compact {
+                refuse_outdated(&to, &mut originals, &mut self.report.refused);
+                if originals.is_empty() {
+                    continue;
+                }
+            }
             let origins = Vec::from_iter(originals.iter().map(|original| &original.origin));
             self.journal.begin(self.store, &self.producer, &to, &origins)?;
             for original in &originals {
@@ -172,4 +182,49 @@ impl<'s> Sender<'s> {
         self.waiting_bytes = 0;
         Ok(())
     }
+}
+
+/// Removes the records that are not the last ones of their keys in a compacted partition. They would replace a newer
+/// value, or bring a deleted key back.
+fn refuse_outdated(to: &Partition, originals: &mut Vec<&Original>, refused: &mut Vec<RefusedLetter>) {
+    let lasts = last_offsets(to, originals);
+    originals.retain(|original| {
+        let error = match &lasts {
+            Ok(lasts)
+                if original.record().key.and_then(|key| lasts.get(key)) == Some(&original.origin.offset) =>
+            {
+                return true;
+            }
+            Ok(_) => {
+                let why = "its key has got a newer value or was deleted, and its topic is compacted";
+                ErrorKind::InvalidRecord { why }.into()
+            }
+            Err(error) => error.clone(),
+        };
+        refused.push(RefusedLetter { partition: original.letter.0, offset: original.letter.1, error });
+        false
+    });
+}
+
+/// Returns the offset of the last record for the key of each original. Records of open transactions count too.
+fn last_offsets<'o>(partition: &Partition, originals: &[&'o Original]) -> Result<HashMap<&'o [u8], Offset>> {
+    let keys = HashSet::<&[u8]>::from_iter(originals.iter().filter_map(|original| original.record().key));
+    let mut lasts = HashMap::new();
+    let first = originals.iter().map(|original| original.origin.offset).min().unwrap_or_default();
+    let mut from = first.max(partition.try_log_start_offset()?);
+    for level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
+        partition.wait_committed(partition.try_log_end_offset()?, None)?;
+        let stable = partition.last_stable_offset()?;
+        for records in
+            partition.clone().isolation_level(level).scan(from.min(partition.try_high_watermark()?))
+        {
+            for record in &records? {
+                if let Some(key) = record.key().and_then(|key| keys.get(key)) {
+                    lasts.insert(*key, record.offset());
+                }
+            }
+        }
+        from = from.max(stable);
+    }
+    Ok(lasts)
 }

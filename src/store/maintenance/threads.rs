@@ -13,8 +13,10 @@ use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::{Job, RELEASE_INTERVAL, SlowWork};
 use crate::error::Result;
+use crate::log::LogEnv;
 use crate::store::StoreInner;
 use crate::sync::{Arc, Background, Mutex, Task, TaskQueue};
+use crate::time::ClockWatch;
 
 /// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
@@ -27,6 +29,7 @@ pub(in crate::store) struct Threads {
     /// Is disconnected when no task has the store any more.
     ended: Receiver<()>,
     background: Arc<Background>,
+    _watch: ClockWatch,
 }
 
 /// What the tasks of a store share.
@@ -72,18 +75,24 @@ impl Threads {
                 work.timer(&store.env).start(&tasks.queue, move || for_work.do_slow_work(work));
             }
         }
-        Ok(Threads { tasks, ended, background })
+        let _watch = ClockWatch::default();
+        _watch.start(&*store.env.clock, &store.env, wake_all);
+        Ok(Threads { tasks, ended, background, _watch })
     }
 
     /// Stops the tasks after they have finished their jobs. A compaction that has not ended by `end` is cancelled.
     pub(in crate::store) fn stop(self, store: &StoreInner, end: Instant) {
         self.tasks.stop.get_or_init(|| end);
-        store.env.flush.timer.wake_always();
-        SlowWork::ALL.iter().for_each(|work| work.timer(&store.env).wake_always());
+        wake_all(&store.env);
         drop(self.tasks);
         let _ = self.ended.recv();
         drop(self.background);
     }
+}
+
+fn wake_all(env: &LogEnv) {
+    env.flush.timer.wake_always();
+    SlowWork::ALL.iter().for_each(|work| work.timer(env).wake_always());
 }
 
 impl Tasks {

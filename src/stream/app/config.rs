@@ -24,6 +24,7 @@ pub struct AppConfig {
     pub(super) threads: usize,
     pub(super) commit_interval_ms: Option<u64>,
     pub(super) exactly_once: bool,
+    isolation_level: IsolationLevel,
     pub(super) on_error: OnError,
     max_future_ms: Option<u64>,
     pub(super) storage: StateStorage,
@@ -37,6 +38,7 @@ impl Default for AppConfig {
             threads: 1,
             commit_interval_ms: None,
             exactly_once: false,
+            isolation_level: IsolationLevel::ReadCommitted,
             on_error: OnError::Stop,
             max_future_ms: None,
             storage: StateStorage::default(),
@@ -86,12 +88,18 @@ impl AppConfig {
         Duration::from_millis(self.commit_interval_ms.unwrap_or(default))
     }
 
-    /// An application that processes each record once must not read what may still be taken back.
-    pub(super) fn isolation_level(&self) -> IsolationLevel {
-        match self.exactly_once {
-            true => IsolationLevel::ReadCommitted,
-            false => IsolationLevel::ReadUncommitted,
-        }
+    /// `isolation.level`: which records of transactions the application reads. With
+    /// [`exactly_once`](AppConfig::exactly_once) these are always the committed ones. Default
+    /// [`IsolationLevel::ReadCommitted`].
+    #[doc(alias = "isolation.level")]
+    #[must_use]
+    pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
+        self.isolation_level = level;
+        self
+    }
+
+    pub(super) fn get_isolation_level(&self) -> IsolationLevel {
+        if self.exactly_once { IsolationLevel::ReadCommitted } else { self.isolation_level }
     }
 
     /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result

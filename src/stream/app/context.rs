@@ -11,6 +11,7 @@ use super::plan::numbers;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
+use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, ErrorKind, Offset, Result, Store, Waker};
 
@@ -37,6 +38,7 @@ pub(super) struct AppContext {
     pub(super) config: AppConfig,
     pub(super) store: Store,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) watch: ClockWatch,
     pub(super) dead_letters: Option<DeadLetters>,
     pub(super) status: Arc<Status>,
 }
@@ -87,6 +89,10 @@ impl Status {
         }
     }
 
+    fn wake(&self) {
+        self.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
+    }
+
     fn change<T>(&self, change: impl FnOnce(&mut StatusInner) -> T) -> T {
         let done = change(&mut self.inner.lock());
         self.changed.notify_all();
@@ -100,7 +106,7 @@ impl Stoppable for AppContext {
     }
 
     fn wake_all(&self) {
-        self.status.change(|inner| inner.waker.clone()).iter().for_each(Waker::wake);
+        self.status.wake();
     }
 }
 
@@ -112,7 +118,9 @@ impl AppContext {
         dead_letters: Option<DeadLetters>,
     ) -> Self {
         let (clock, store) = (store.clock(), store.clone());
-        AppContext { topology, config, store, clock, dead_letters, status: Arc::default() }
+        let (watch, status) = (ClockWatch::default(), Arc::default());
+        watch.start(&*clock, &status, Status::wake);
+        AppContext { topology, config, store, clock, watch, dead_letters, status }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -200,7 +208,7 @@ impl AppContext {
                 }
                 inner = self.status.inner.lock();
             }
-            // Neither the end of a transaction nor a timer ends its sleep.
+            // It may sleep although the wall clock was set, or a position has moved without a record.
             if woken_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
                 && std::mem::take(&mut inner.is_asleep)
             {

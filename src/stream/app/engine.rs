@@ -27,6 +27,8 @@ const RECORDS_MAX: usize = 8_192;
 const BYTES_MAX: usize = 8 << 20;
 /// The smallest round has this many records for each thread, so that slow functions still run at the same time.
 const RECORDS_PER_THREAD: usize = 4;
+/// The largest round has this many. A round cannot be interrupted, so this limits the calls after a request to stop.
+const RECORDS_PER_THREAD_MAX: usize = 200;
 
 pub(super) struct Engine<'a> {
     context: &'a AppContext,
@@ -147,7 +149,8 @@ impl<'a> Engine<'a> {
         if taken > 0 {
             let took = elapsed().max(real_start.elapsed());
             let in_time = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
-            self.round_size = usize::try_from(in_time).unwrap_or(usize::MAX).min(2 * taken).min(RECORDS_MAX);
+            let most = (2 * taken).min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
+            self.round_size = usize::try_from(in_time).unwrap_or(usize::MAX).min(most);
         }
         Ok(taken > 0)
     }

@@ -111,7 +111,7 @@ fn topics<'p>(plan: &'p Plan, resume: &'p Resume) -> impl Iterator<Item = (Topic
 
 fn config(context: &AppContext, partitions: usize) -> ConsumerConfig {
     let bytes = (AHEAD_BYTES / partitions.max(1)).clamp(PARTITION_BYTES.0, PARTITION_BYTES.1);
-    let config = ConsumerConfig::default().isolation_level(context.config.isolation_level());
+    let config = ConsumerConfig::default().isolation_level(context.config.get_isolation_level());
     config.max_poll_records(POLL_RECORDS).max_partition_fetch_bytes(bytes)
 }
 
@@ -365,6 +365,11 @@ impl<'a> Inputs<'a> {
     /// The topic, the partition and the position of each input whose position is known.
     pub(super) fn positions(&self) -> impl Iterator<Item = (TopicId, i32, Offset)> {
         self.inputs.iter().filter_map(|input| Some((input.id, input.number, input.position()?)))
+    }
+
+    /// Returns `true` if a position has changed since the last commit.
+    pub(super) fn have_moved(&self) -> bool {
+        self.inputs.iter().any(|input| input.position().or(input.committed) != input.committed)
     }
 
     /// Calls `commit` with the positions that have changed, and notes that they are committed.

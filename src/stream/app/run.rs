@@ -23,14 +23,10 @@ use crate::stream::graph::TimerClock;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::{Builtin, LocalState, SharedState};
 use crate::stream::task::Task;
+use crate::time::WALL_CLOCK_SLEEP;
 use crate::workers::Stoppable;
 use crate::{Consumer, Error, ErrorKind, Result};
 
-/// How long a poll waits while there is nothing to do. Records end it earlier, but not the end of a transaction.
-const IDLE: Duration = Duration::from_secs(1);
-/// The longest wait while something is to be committed or a timer runs. The clock may be one that is moved by
-/// hand.
-const BUSY: Duration = Duration::from_millis(50);
 /// How long tasks hold partial counts while there are records to process.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of changed rows after which the application commits early, so that the list of changes stays
@@ -221,7 +217,7 @@ impl Run<'_> {
                 self.commit()?;
             }
             if !is_busy && !self.inputs.have_grown {
-                self.wait_for_records(if self.has_worked || has_timers { BUSY } else { IDLE })?;
+                self.wait_for_records()?;
             }
         }
         self.commit()
@@ -233,10 +229,20 @@ impl Run<'_> {
         self.engine.next_due().map(|due| due.saturating_add(i64::from(due == self.started_ms)))
     }
 
-    /// Makes the results visible, and waits for records.
-    fn wait_for_records(&mut self, timeout: Duration) -> Result<()> {
+    /// Makes the results visible, and waits for records, the next commit or the next timer.
+    fn wait_for_records(&mut self) -> Result<()> {
+        let AppContext { clock, config, watch, .. } = self.context;
         self.engine.outbox.as_ref().map_or(Ok(()), Outbox::flush)?;
         self.inputs.update_positions()?;
+        let commit_at = self.committed_at.saturating_add(config.get_commit_interval());
+        let commit = (self.has_worked || self.inputs.have_moved())
+            .then(|| commit_at.saturating_sub(clock.monotonic()));
+        let timer = self.next_due().map(|due| {
+            Duration::from_millis(due.saturating_sub(clock.now_ms()).max(0).unsigned_abs())
+                .min(WALL_CLOCK_SLEEP)
+        });
+        let timeout =
+            commit.into_iter().chain(timer).min().map_or(Duration::MAX, |left| watch.sleep_time(left));
         if self.context.set_idle(self.inputs.positions(), self.next_due()) {
             self.inputs.wait(timeout)?;
         }

@@ -72,6 +72,51 @@ fn on_a_full_disk_timers_wait_and_keep_their_order() {
 }
 
 #[test]
+fn after_a_commit_has_failed_on_a_full_disk_a_later_timer_is_found_and_cancelled() {
+    let mut failures = 0;
+    for nth in 1..8 {
+        let world = World::new();
+        let (timers, producer) = (world.store.timers("d").unwrap(), world.store.producer().unwrap());
+        let set_in_transaction = || {
+            let txn = producer.begin()?;
+            timers.within(&txn).send_after("other", SECOND, Record::to("t"))?;
+            txn.commit()
+        };
+        set_in_transaction().unwrap();
+        world.disk.fail_nth(
+            logstead::testing::FaultOp::Write,
+            nth,
+            logstead::testing::FaultKind::NoSpace,
+            true,
+        );
+        failures += usize::from(set_in_transaction().is_err());
+        world.disk.clear_faults();
+        set(&timers, 7, world.at(1_000));
+        assert!(timers.get("7").unwrap().is_some(), "{nth}");
+        assert!(timers.cancel("7").unwrap(), "{nth}");
+    }
+    assert!(failures > 0);
+}
+
+#[test]
+fn a_timer_behind_an_open_transaction_is_an_error_and_is_neither_cancelled_nor_overtaken() {
+    let world = World::new();
+    let timers = world.store.timers("d").unwrap();
+    set(&timers, 2, world.at(20));
+    let txn = world.store.producer().unwrap().begin().unwrap();
+    txn.send(Record::to("d.timers").key("other")).unwrap().wait().unwrap();
+    set(&timers, 1, world.at(10));
+    world.clock.advance(SECOND);
+    world.store.maintain().unwrap();
+    let error = timers.cancel("1").unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::TimersUnknown { offset: 1, .. }) && error.is_retriable());
+    assert!(world.numbers("t").is_empty());
+    txn.abort().unwrap();
+    timers.fire_due().unwrap();
+    assert_eq!(world.numbers("t"), [1, 2]);
+}
+
+#[test]
 fn timers_that_do_not_fit_into_a_limited_store_together_fire_a_few_at_a_time() {
     let World { clock, .. } = World::new();
     let (disk, value) = (logstead::SimDisk::new(1), [7; 1_000]);

@@ -11,6 +11,7 @@ mod old;
 mod ranges;
 mod resume;
 mod space;
+mod stopping;
 mod top;
 
 use std::collections::BTreeMap;

@@ -1,0 +1,64 @@
+//! How much a pool reads ahead in each partition.
+
+use super::config::PoolConfig;
+use super::task::Item;
+
+/// A number of records and their memory.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Amount {
+    records: usize,
+    bytes: usize,
+}
+
+impl Amount {
+    /// Counts a record, unless it is set aside.
+    pub(super) fn add(&mut self, item: &Item) {
+        if !item.is_aside {
+            (self.records, self.bytes) = (self.records + 1, self.bytes + item.memory);
+        }
+    }
+
+    /// Undoes [`Amount::add`].
+    pub(super) fn remove(&mut self, item: &Item) {
+        if !item.is_aside {
+            (self.records, self.bytes) = (self.records - 1, self.bytes - item.memory);
+        }
+    }
+
+    fn reaches(self, limit: Amount) -> bool {
+        self.records >= limit.records || self.bytes >= limit.bytes
+    }
+
+    fn is_over_half_of(self, limit: Amount) -> bool {
+        self.records > limit.records / 2 || self.bytes > limit.bytes / 2
+    }
+}
+
+/// What one partition may hold: its part of the buffer, or two batches if that is more.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Share {
+    of_buffer: Amount,
+    least: Amount,
+}
+
+impl Share {
+    pub(super) fn new(config: &PoolConfig, partitions: usize) -> Share {
+        let part = |all: usize| (all / partitions.max(1)).max(1);
+        let least = match config.batch_limits() {
+            (1, _) => Amount { records: 1, bytes: 1 },
+            (records, bytes) => Amount { records: records.saturating_mul(2), bytes: bytes.saturating_mul(2) },
+        };
+        let of_buffer = Amount { records: part(config.buffered_records), bytes: part(config.buffered_bytes) };
+        Share { of_buffer, least }
+    }
+
+    /// Returns `true` if a partition that holds this much is paused.
+    pub(super) fn is_full(&self, held: Amount) -> bool {
+        held.reaches(self.of_buffer) && held.reaches(self.least)
+    }
+
+    /// Returns `true` if a partition that holds this much is read on. Otherwise it has enough for a batch.
+    pub(super) fn is_low(&self, held: Amount) -> bool {
+        !(held.is_over_half_of(self.of_buffer) && held.is_over_half_of(self.least))
+    }
+}

@@ -1,0 +1,344 @@
+//! Checks the list "What a pool promises" in the guide. A simulated reader and simulated threads drive the
+//! [`Scheduler`] with random settings and records. Time moves only to the deadlines that the scheduler names.
+
+use std::time::Duration;
+
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::config::{OrderBy, PoolConfig};
+use super::outcome::{Failure, NextAction, Outcome};
+use super::scheduler::{Next, Scheduler};
+use super::task::Task;
+use crate::{Acks, HandlerError, Record, SharedRecord, Store, TopicConfig, TopicPartition};
+
+const TOPICS: [&str; 3] = ["high", "middle", "low"];
+/// Two for each topic.
+const PARTITIONS: usize = 6;
+const RECORDS: usize = 40;
+const RECORD_BYTES_MAX: usize = 1_001;
+const POLL_RECORDS: usize = 3;
+const ASKED_PAUSE: Duration = Duration::from_secs(7);
+const CALLS_MAX: usize = 20_000;
+
+/// A partition and an offset.
+type Id = (usize, usize);
+
+const fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+fn name(partition: usize) -> TopicPartition {
+    TopicPartition::new(TOPICS[partition / 2], (partition % 2) as i32)
+}
+
+fn key(offset: usize) -> usize {
+    offset * offset % 11
+}
+
+fn bytes((partition, offset): Id) -> usize {
+    if (partition + offset) % 3 == 0 { 20 } else { RECORD_BYTES_MAX }
+}
+
+fn written() -> Vec<Vec<SharedRecord>> {
+    let (store, value) = (Store::in_memory().unwrap(), [0; RECORD_BYTES_MAX]);
+    let keys = Vec::from_iter((0..RECORDS).map(|offset| [key(offset) as u8]));
+    let write = |number: usize| {
+        let topic = store.open_topic(TOPICS[number / 2], TopicConfig::default().partitions(2)).unwrap();
+        let partition = topic.partition(name(number).partition).unwrap();
+        let record = |at: usize| Record::to(&topic).key(&keys[at]).value(&value[1..bytes((number, at))]);
+        partition.append((0..RECORDS).map(record), None, Acks::All).unwrap();
+        partition.read(0, 1 << 20).unwrap().iter().shared().collect()
+    };
+    (0..PARTITIONS).map(write).collect()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Handler {
+    Record,
+    Batch,
+    Transactional,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    FailsTwice,
+    AsksForPause,
+    Permanent,
+    AlwaysFails,
+}
+
+#[derive(Clone, Debug)]
+struct Case {
+    config: PoolConfig,
+    handler: Handler,
+    faults: Vec<(Id, Fault)>,
+    call_time: Duration,
+    poll_time: Duration,
+}
+
+fn case() -> impl Strategy<Value = Case> {
+    let handler = select(vec![Handler::Record, Handler::Batch, Handler::Transactional]);
+    let batches = (2..12_usize, select(vec![2_500, 1 << 20]), select(vec![0, 300]));
+    let rates = (select(vec![None, None, Some(1), Some(50)]), select(vec![None, None, Some(4_000)]));
+    let retries = (select(vec![0, 2, u32::MAX]), select(vec![0, 100]), select(vec![0, 3]));
+    let memory = (select(vec![1, 1_000]), select(vec![6_000, 1 << 20]), select(vec![0, 5_000]));
+    let kinds = select(vec![Fault::FailsTwice, Fault::AsksForPause, Fault::Permanent, Fault::AlwaysFails]);
+    let faults = proptest::collection::vec(((0..PARTITIONS, 0..RECORDS), kinds), 0..8);
+    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (1..400_u64, 0..30_u64));
+    (handler, threads, batches, rates, retries, memory, faults, times).prop_map(
+        |(handler, (threads, by_key, preferred), batches, rates, retries, memory, faults, times)| {
+            let by_key = by_key && handler != Handler::Transactional;
+            let mut config = PoolConfig::default()
+                .threads(threads)
+                .order_by(if by_key { OrderBy::Key } else { OrderBy::Partition })
+                .prefer_topics(TOPICS[..preferred].iter().copied())
+                .batch_bytes(batches.1)
+                .batch_wait(ms(batches.2))
+                .retries(retries.0)
+                .retry_backoff_ms(retries.1)
+                .breaker_failures(retries.2)
+                .buffered_records(memory.0)
+                .buffered_bytes(memory.1)
+                .waiting_bytes(memory.2);
+            config.batch_records = (handler != Handler::Record).then_some(batches.0);
+            (config.records_per_second, config.bytes_per_second) = rates;
+            Case { config, handler, faults, call_time: ms(times.0), poll_time: ms(times.1) }
+        },
+    )
+}
+
+/// What the model knows of a record.
+#[derive(Clone, Default)]
+struct Known {
+    calls: u32,
+    is_running: bool,
+    is_done: bool,
+    not_before: Duration,
+    /// The records with which it must be tried again.
+    batch: Option<Vec<Id>>,
+}
+
+struct Run<'a> {
+    case: &'a Case,
+    written: &'a [Vec<SharedRecord>],
+    scheduler: Scheduler,
+    now: Duration,
+    known: Vec<Vec<Known>>,
+    /// How many records the reader has added in each partition, and whether that is paused.
+    read: [(usize, bool); PARTITIONS],
+    /// When the reader polls next, if it is awake, and the partition whose turn it is.
+    poll_at: Option<Duration>,
+    turn: usize,
+    running: Vec<(Duration, Task)>,
+    /// The time, the records and the bytes of each call.
+    calls: Vec<(Duration, usize, usize)>,
+}
+
+fn ids(task: &Task) -> Vec<Id> {
+    let id = |record: crate::RecordRef<'_>| {
+        let topic = TOPICS.iter().position(|topic| *topic == record.topic()).unwrap();
+        (2 * topic + record.partition() as usize, record.offset() as usize)
+    };
+    task.items.iter().map(|item| id(item.record.record())).collect()
+}
+
+impl Run<'_> {
+    fn rank(&self, partition: usize) -> usize {
+        (partition / 2).min(self.case.config.preferred_topics.len())
+    }
+
+    /// Returns the records that must be done before this one, and are not.
+    fn ahead_of(&self, (partition, offset): Id) -> impl Iterator<Item = Id> {
+        let is_same =
+            move |at: &usize| self.case.config.order == OrderBy::Partition || key(*at) == key(offset);
+        let open = (0..offset).filter(is_same).filter(move |at| !self.known[partition][*at].is_done);
+        open.map(move |at| (partition, at))
+    }
+
+    /// Returns the records that the pool holds.
+    fn held(&self, partition: usize) -> impl Iterator<Item = usize> {
+        (0..self.read[partition].0).filter(move |at| !self.known[partition][*at].is_done)
+    }
+
+    fn poll(&mut self) {
+        let (pause, resume) = self.scheduler.schedule.pauses_and_resumes();
+        for (partition, (_, is_paused)) in self.read.iter_mut().enumerate() {
+            *is_paused = pause.contains(&name(partition)) || *is_paused && !resume.contains(&name(partition));
+        }
+        // The least urgent partitions come first.
+        let mut turns = (1..=PARTITIONS).map(|step| (self.turn + PARTITIONS - step) % PARTITIONS);
+        let next = turns.find(|at| self.read[*at].0 < RECORDS && !self.read[*at].1);
+        self.poll_at = next.map(|_| self.now + self.case.poll_time);
+        let Some(partition) = next else { return };
+        let records = self.written[partition].iter().skip(self.read[partition].0).take(POLL_RECORDS);
+        (self.turn, self.read[partition].0) = (partition, self.read[partition].0 + records.len());
+        assert!(self.scheduler.schedule.add(&name(partition), records.cloned(), self.now));
+        let preferred = 0..2 * self.case.config.preferred_topics.len();
+        let behind = Vec::from_iter(preferred.filter(|at| self.read[*at].0 < RECORDS).map(name));
+        self.scheduler.schedule.set_behind(&behind);
+        self.check_memory(partition);
+    }
+
+    fn check_memory(&self, partition: usize) {
+        let config = &self.case.config;
+        let batch = if self.case.handler == Handler::Record { 0 } else { config.batch_bytes };
+        let share = (config.buffered_bytes / PARTITIONS).max(2 * batch);
+        let in_hand = config.threads * batch.max(RECORD_BYTES_MAX);
+        let most = share + POLL_RECORDS * RECORD_BYTES_MAX + in_hand + config.waiting_bytes;
+        let held: usize = self.held(partition).map(|at| bytes((partition, at))).sum();
+        assert!(held <= most, "memory: {held} bytes of partition {partition}, and {most} are allowed");
+    }
+
+    fn check_priority(&self, rank: usize) {
+        for partition in (0..PARTITIONS).filter(|partition| self.rank(*partition) < rank) {
+            let has_room = self.held(partition).all(|at| self.known[partition][at].is_running);
+            for at in 0..if has_room { RECORDS } else { self.read[partition].0 } {
+                let known = &self.known[partition][at];
+                let is_new = known.calls == 0 && !known.is_running && !known.is_done && known.batch.is_none();
+                let could_begin = is_new && self.ahead_of((partition, at)).next().is_none();
+                assert!(
+                    !could_begin,
+                    "priority: rank {rank} goes before offset {at} of partition {partition}"
+                );
+            }
+        }
+    }
+
+    fn begin(&mut self, task: Task) {
+        let ids = ids(&task);
+        let size = ids.iter().copied().map(bytes).sum();
+        assert!(ids.len() <= self.case.config.batch_records.unwrap_or(1), "size: {ids:?}");
+        assert!(ids.len() == 1 || size <= self.case.config.batch_bytes, "size: {ids:?}");
+        for (number, id) in ids.iter().enumerate() {
+            let known = &self.known[id.0][id.1];
+            assert!(!known.is_running && !known.is_done, "order: {id:?} comes twice");
+            assert!(self.ahead_of(*id).all(|other| ids[..number].contains(&other)), "order: {ids:?}");
+            assert!(known.not_before <= self.now, "pause: {id:?} comes before {:?}", known.not_before);
+            assert!(known.batch.as_ref().is_none_or(|batch| *batch == ids), "identity: {ids:?}");
+            self.check_priority(self.rank(id.0));
+            self.known[id.0][id.1].is_running = true;
+        }
+        self.calls.push((self.now, ids.len(), size));
+        self.running.push((self.now + self.case.call_time, task));
+    }
+
+    /// Calls the simulated handler for a record.
+    fn call(&mut self, id: Id) -> Option<HandlerError> {
+        let calls = &mut self.known[id.0][id.1].calls;
+        *calls += 1;
+        match self.case.faults.iter().find(|(other, _)| *other == id)?.1 {
+            Fault::FailsTwice => (*calls <= 2).then(|| "not yet".into()),
+            Fault::AsksForPause => (*calls <= 3).then(|| HandlerError::retry_after(ASKED_PAUSE, "busy")),
+            Fault::Permanent => Some(HandlerError::permanent("bad")),
+            Fault::AlwaysFails => Some("no answer".into()),
+        }
+    }
+
+    fn end(&mut self, mut task: Task) {
+        let ids = ids(&task);
+        let failed = match self.case.handler {
+            Handler::Batch => ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error)),
+            _ => ids.iter().enumerate().find_map(|(number, id)| Some((Some(number), self.call(*id)?))),
+        };
+        let next = failed.as_ref().map(|(record, error)| {
+            task.count_call(*record);
+            NextAction::after(error, *record, &task, &self.case.config).unwrap_or(NextAction::Skip)
+        });
+        for (number, id) in ids.iter().enumerate() {
+            let known = &mut self.known[id.0][id.1];
+            (known.is_running, known.is_done) = (false, matches!(next, None | Some(NextAction::Skip)));
+            known.batch = matches!(next, Some(NextAction::Retry(_))).then(|| ids.clone());
+            if let Some((record, error)) = &failed
+                && record.is_none_or(|record| record == number)
+            {
+                known.not_before = self.now + error.retry_wait().unwrap_or_default();
+            }
+        }
+        let outcome = match failed.zip(next) {
+            None => Outcome::Handled(ids.len()),
+            Some(((_, error), next)) => Outcome::Failed(Failure::new(&error, next)),
+        };
+        self.scheduler.end(task, outcome, self.now).unwrap();
+    }
+
+    /// Returns the partitions that must get done: all that no record holds up which is retried for ever.
+    fn must_end(&self) -> Vec<usize> {
+        let holds_up = |partition: usize, ((other, _), fault): &(Id, Fault)| {
+            let shares_batches =
+                self.case.handler == Handler::Batch && self.rank(*other) == self.rank(partition);
+            let is_endless = *fault == Fault::AlwaysFails && self.case.config.retries == u32::MAX;
+            is_endless && (*other == partition || shares_batches)
+        };
+        (0..PARTITIONS).filter(|at| !self.case.faults.iter().any(|fault| holds_up(*at, fault))).collect()
+    }
+
+    fn run(&mut self) {
+        let must_end = self.must_end();
+        while !must_end.iter().all(|partition| self.known[*partition].iter().all(|known| known.is_done)) {
+            assert!(self.calls.len() < CALLS_MAX, "progress: records that fail take all calls");
+            if self.poll_at.is_some_and(|at| at <= self.now) {
+                self.poll();
+            }
+            let mut due = None;
+            while self.running.len() < self.case.config.threads {
+                match self.scheduler.next(self.now) {
+                    Next::Run(task) => self.begin(task),
+                    Next::Wait(until) => {
+                        assert!(until.is_none_or(|until| until > self.now), "a thread would not sleep");
+                        due = until;
+                        break;
+                    }
+                }
+            }
+            if std::mem::take(&mut self.scheduler.schedule.needs_reader) {
+                self.poll_at.get_or_insert(self.now + self.case.poll_time);
+            }
+            let next = self.running.iter().map(|(end, _)| *end).chain(due).chain(self.poll_at).min();
+            self.now = next.expect("progress: all threads sleep for ever");
+            if let Some(at) = self.running.iter().position(|(end, _)| *end <= self.now) {
+                let (_, task) = self.running.remove(at);
+                self.end(task);
+            }
+        }
+    }
+
+    /// In any window, the calls before the last one have at most what the rate allows for its length and 20 ms.
+    fn check_rate(&self, rate: Option<u64>, amount: fn(&(Duration, usize, usize)) -> usize) {
+        let Some(rate) = rate else { return };
+        // The seconds of the rate that the earlier calls have taken, and the most that was left over at one of them.
+        let (mut used, mut most_spare) = (0.0, f64::MIN);
+        for call in &self.calls {
+            let spare = call.0.as_secs_f64() - used;
+            assert!(most_spare - spare <= 0.020_1, "rate: too much until {:?}", call.0);
+            (used, most_spare) = (used + amount(call) as f64 / rate as f64, most_spare.max(spare));
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn the_promises_hold_with_any_settings(case in case()) {
+        thread_local! {
+            static WRITTEN: Vec<Vec<SharedRecord>> = written();
+        }
+        WRITTEN.with(|written| {
+            let mut run = Run {
+                case: &case,
+                written,
+                scheduler: Scheduler::new(&case.config, 1),
+                now: Duration::ZERO,
+                known: vec![vec![Known::default(); RECORDS]; PARTITIONS],
+                read: Default::default(),
+                poll_at: Some(Duration::ZERO),
+                turn: 0,
+                running: Vec::new(),
+                calls: Vec::new(),
+            };
+            (0..PARTITIONS).for_each(|partition| run.scheduler.schedule.assign(&name(partition), Some(0), None));
+            run.run();
+            run.check_rate(case.config.records_per_second, |call| call.1);
+            run.check_rate(case.config.bytes_per_second, |call| call.2);
+        });
+    }
+}

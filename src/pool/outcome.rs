@@ -1,0 +1,68 @@
+//! How an attempt has ended, and what follows from a failure.
+
+use std::time::Duration;
+
+use super::config::PoolConfig;
+use super::task::Task;
+use crate::Error;
+use crate::workers::HandlerError;
+
+/// The outcome of one attempt.
+pub(super) enum Outcome {
+    /// So many records are done. The others were not begun, because the pool stops.
+    Handled(usize),
+    Failed(Failure),
+}
+
+pub(super) struct Failure {
+    pub(super) text: String,
+    /// The handler has said what to do about the failure, so it works.
+    pub(super) is_expected: bool,
+    pub(super) panicked: bool,
+    pub(super) next: NextAction,
+}
+
+impl Failure {
+    pub(super) fn new(error: &HandlerError, next: NextAction) -> Failure {
+        let is_expected = error.is_permanent() || error.retry_wait().is_some();
+        Failure { text: error.to_string(), is_expected, panicked: error.is_panic(), next }
+    }
+}
+
+/// The next step for records whose attempt failed. A pause of `None` is that of `retry.backoff.ms`.
+pub(super) enum NextAction {
+    /// They are tried again after the pause.
+    Retry(Option<Duration>),
+    /// The halves of the batch are tried after the pause, to find the records that fail.
+    Split(Duration),
+    /// The record with this number has failed in a transaction with others. It is tried alone after the pause.
+    Isolate(usize, Option<Duration>),
+    Skip,
+    DeadLettered,
+    /// The pool stops with this error.
+    Stop(Error),
+}
+
+impl NextAction {
+    /// Returns how the records are tried again, or `None` if the one record of the task is given up. `record` is the
+    /// number of the one that has failed, if that is known.
+    pub(super) fn after(
+        error: &HandlerError,
+        record: Option<usize>,
+        task: &Task,
+        config: &PoolConfig,
+    ) -> Option<NextAction> {
+        let (is_batch, pause) = (task.items.len() > 1, error.retry_wait());
+        let tries_again = !error.is_permanent() && config.tries_again(task.failures().saturating_add(1));
+        Some(match record {
+            Some(number) if is_batch => {
+                NextAction::Isolate(number, pause.or((!tries_again).then_some(Duration::ZERO)))
+            }
+            // The whole batch has had its retries, and each record that fails alone gets its own.
+            _ if is_batch && task.first().is_split && pause.is_none() => NextAction::Split(Duration::ZERO),
+            _ if tries_again => NextAction::Retry(pause),
+            _ if is_batch => NextAction::Split(pause.unwrap_or_default()),
+            _ => return None,
+        })
+    }
+}

@@ -1,0 +1,398 @@
+//! Decides which records a thread takes next and tracks how far each partition is done. It uses no threads, no
+//! clock and no log.
+//!
+//! Each queue has records that must be handled one after another: those of a partition, or those of
+//! a key. A task has the first records of one or more queues of one rank. If it fails, it waits for its retry as it is.
+//!
+//! Invariants:
+//! - A queue is ready, or its first records are in exactly one task, which runs or waits. Its next records follow when
+//!   these are done.
+//! - `done` of a partition is the lowest offset that is not done, even if later records are done.
+//! - A partition that was revoked hands out no more records. Its records that are still being handled no
+//!   longer count once the partition is forgotten.
+//! - While a suspect of a crash is being handled, no other record is.
+
+mod offsets;
+mod take;
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+
+use super::buffer::Share;
+use super::config::{OrderBy, PoolConfig};
+use super::crashes::CrashNotes;
+use super::partition::{PartitionSnapshot, PartitionState};
+use super::task::{Item, NO_PART, QueueId, Task};
+use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
+pub(super) use offsets::Commit;
+
+#[derive(Debug, Default)]
+struct RecordQueue {
+    items: VecDeque<Item>,
+    /// The record before these waits for a retry.
+    is_held_up: bool,
+}
+
+/// The work of the topics that are preferred equally.
+#[derive(Debug, Default)]
+struct Rank {
+    ready: VecDeque<QueueId>,
+    /// The tasks that wait for their next attempt, by its time and a number.
+    waiting: BTreeMap<(Duration, u64), Vec<Item>>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Schedule {
+    config: PoolConfig,
+    /// The most records and bytes of a task.
+    limits: (usize, usize),
+    share: Share,
+    /// The membership of the pool's consumer, with which other threads commit.
+    pub(super) member: Option<GroupMetadata>,
+    assigned: BTreeMap<TopicPartition, u64>,
+    partitions: HashMap<u64, PartitionState>,
+    /// The ranks and assignments of preferred partitions that have records which the reader has not added yet.
+    behind: Vec<(usize, u64)>,
+    /// The last number that an assignment, a part or a wait has got.
+    last_number: u64,
+    queues: HashMap<QueueId, RecordQueue>,
+    /// The most urgent first.
+    ranks: Vec<Rank>,
+    /// The last task was a retry, so new records have the next turn.
+    has_retried: bool,
+    /// When the ready records have waited long enough for more.
+    batch_due: Option<Duration>,
+    /// The memory of the records that wait and do not count as buffered.
+    aside_bytes: usize,
+    /// How many tasks are being handled, and whether that is a suspect.
+    tasks: usize,
+    has_suspect: bool,
+    /// There may be offsets to commit. The reader clears this before it commits.
+    pub(super) has_moved: bool,
+    /// The reader must be woken: a partition can be resumed, or `has_moved` was set. Who wakes it clears this.
+    pub(super) needs_reader: bool,
+    /// The buffers of queues and tasks that have ended, kept for reuse.
+    spare_queues: Vec<VecDeque<Item>>,
+    spare_tasks: Vec<Vec<Item>>,
+}
+
+/// The largest number of empty buffers of queues that are kept.
+const SPARE_MAX: usize = 64;
+
+impl Schedule {
+    pub(super) fn new(config: &PoolConfig) -> Self {
+        let ranks = (0..=config.preferred_topics.len()).map(|_| Rank::default()).collect();
+        Schedule { config: config.clone(), limits: config.batch_limits(), ranks, ..Schedule::default() }
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn progress(&mut self, name: &TopicPartition) -> Option<&mut PartitionState> {
+        self.partitions.get_mut(self.assigned.get(name)?)
+    }
+
+    // ───────── partitions
+
+    pub(super) fn assign(
+        &mut self,
+        name: &TopicPartition,
+        committed: Option<Offset>,
+        notes: Option<CrashNotes>,
+    ) {
+        self.forget(name);
+        let assignment = self.next_number();
+        self.assigned.insert(name.clone(), assignment);
+        self.partitions.insert(assignment, PartitionState::new(name, committed, notes));
+        self.share = Share::new(&self.config, self.partitions.len());
+    }
+
+    /// Stops handing out records of a partition. Returns how many of its records are still being handled.
+    pub(super) fn leave(&mut self, name: &TopicPartition) -> usize {
+        // The reader waits for the handlers now, so they must not wait for it.
+        self.behind.clear();
+        let Some(&assignment) = self.assigned.get(name) else { return 0 };
+        let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
+        if !std::mem::replace(&mut progress.leaving, true) && progress.open > 0 {
+            let removed = self.queues.extract_if(|id, _| id.assignment == assignment);
+            self.aside_bytes -=
+                removed.flat_map(|(_, queue)| queue.items).map(|item| item.aside_bytes()).sum::<usize>();
+            for rank in &mut self.ranks {
+                rank.ready.retain(|id| id.assignment != assignment);
+                rank.waiting.retain(|_, items| {
+                    let removed = items.extract_if(.., |item| item.queue.assignment == assignment);
+                    self.aside_bytes -= removed.map(|item| item.aside_bytes()).sum::<usize>();
+                    !items.is_empty()
+                });
+            }
+        }
+        progress.in_flight
+    }
+
+    pub(super) fn forget(&mut self, name: &TopicPartition) {
+        self.leave(name);
+        if let Some(assignment) = self.assigned.remove(name) {
+            self.partitions.remove(&assignment);
+            self.share = Share::new(&self.config, self.partitions.len());
+        }
+    }
+
+    // ───────── reading
+
+    /// Adds records of one partition, in order. Returns `false`, and adds none, if the partition is not
+    /// assigned.
+    pub(super) fn add(
+        &mut self,
+        name: &TopicPartition,
+        records: impl Iterator<Item = SharedRecord>,
+        now: Duration,
+    ) -> bool {
+        let Some(&assignment) = self.assigned.get(name) else { return false };
+        let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
+        let rank = self.config.rank_of(&name.topic);
+        let mut last: Option<(QueueId, &mut RecordQueue)> = None;
+        for shared in records {
+            let record = shared.record();
+            let offset = record.offset();
+            let key = match self.config.order {
+                OrderBy::Partition => 0,
+                OrderBy::Key => record.key().map_or(offset as u64, hash),
+            };
+            let id = QueueId { assignment, key, rank };
+            let queue = match last {
+                Some((same, queue)) if same == id => queue,
+                _ => self.queues.entry(id).or_insert_with(|| {
+                    self.ranks[rank].ready.push_back(id);
+                    let items = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
+                    RecordQueue { items, is_held_up: false }
+                }),
+            };
+            let crashes = progress.notes.as_ref().map_or(0, |notes| notes.crashes_of(offset));
+            self.last_number += u64::from(crashes > 0);
+            let bytes = record.key().map_or(0, <[u8]>::len) + record.value().map_or(0, <[u8]>::len);
+            let mut item = Item {
+                offset,
+                queue: id,
+                bytes,
+                memory: bytes + record.headers().stored_len(),
+                time: if crashes > 0 { Duration::ZERO } else { now },
+                part: if crashes > 0 { self.last_number } else { NO_PART },
+                attempts: crashes,
+                failures: 0,
+                crashes,
+                is_split: false,
+                is_aside: false,
+                record: shared,
+            };
+            progress.add(&item);
+            if queue.is_held_up {
+                set_aside(&mut item, progress, &mut self.aside_bytes, &self.config);
+            }
+            queue.items.push_back(item);
+            last = Some((id, queue));
+        }
+        true
+    }
+
+    /// Sets the preferred partitions that have more records than were added. Returns `true` if that is a change.
+    pub(super) fn set_behind(&mut self, names: &[TopicPartition]) -> bool {
+        let place =
+            |name: &TopicPartition| Some((self.config.rank_of(&name.topic), *self.assigned.get(name)?));
+        let behind = Vec::from_iter(names.iter().filter_map(place));
+        std::mem::replace(&mut self.behind, behind) != self.behind
+    }
+
+    /// Returns the partitions to pause, because they hold too many records, and those to resume. They are
+    /// marked as paused or resumed from now on.
+    pub(super) fn pauses_and_resumes(&mut self) -> (Vec<TopicPartition>, Vec<TopicPartition>) {
+        let (mut pause, mut resume) = (Vec::new(), Vec::new());
+        for progress in self.partitions.values_mut() {
+            match progress.paused {
+                false if self.share.is_full(progress.buffered) => pause.push(progress.name.clone()),
+                true if self.share.is_low(progress.buffered) => resume.push(progress.name.clone()),
+                _ => continue,
+            }
+            progress.paused = !progress.paused;
+        }
+        (pause, resume)
+    }
+
+    // ───────── returning records
+
+    /// Marks the first `count` records as done. The others were not begun.
+    pub(super) fn finish(&mut self, mut task: Task, count: usize) {
+        if count < task.items.len() {
+            let last = count.checked_sub(1).map(|last| task.items[last].queue);
+            self.try_next(task.items.drain(count..), last);
+        }
+        for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
+            let id = items[0].queue;
+            self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
+            self.next_of(id);
+            let Some(progress) = self.partitions.get_mut(&id.assignment) else { continue };
+            progress.in_flight -= items.len();
+            items.iter().for_each(|item| progress.finish(item.offset));
+            self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
+        }
+        self.end(task);
+    }
+
+    /// Lets the records wait together for another attempt at `due`.
+    pub(super) fn retry(&mut self, mut task: Task, due: Duration) {
+        let mut items = Vec::with_capacity(task.items.len());
+        for mut item in task.items.drain(..) {
+            item.failures = item.failures.saturating_add(1);
+            items.extend(self.take_back(item));
+        }
+        self.hold(items, due);
+        self.end(task);
+    }
+
+    /// Puts the records back as two parts, which are tried next, from `due` on.
+    pub(super) fn split(&mut self, mut task: Task, due: Duration) {
+        let half = task.items.len().div_ceil(2);
+        for items in task.items.chunks_mut(half) {
+            let part = self.next_number();
+            for item in items {
+                (item.part, item.time, item.failures, item.is_split) = (part, due, 0, true);
+            }
+        }
+        self.finish(task, 0);
+    }
+
+    /// Puts the records back to be tried next. The one with this number has failed, and is tried alone from `due` on.
+    pub(super) fn isolate(&mut self, mut task: Task, number: usize, due: Duration) {
+        for item in &mut task.items {
+            (item.part, item.time, item.failures, item.is_split) = (NO_PART, Duration::ZERO, 0, false);
+        }
+        if let Some(item) = task.items.get_mut(number) {
+            (item.part, item.time, item.failures) = (self.next_number(), due, 1);
+        }
+        self.finish(task, 0);
+    }
+
+    /// Puts records back into their queues, and makes these the first that are ready, apart from `busy`.
+    fn try_next(&mut self, items: impl DoubleEndedIterator<Item = Item>, busy: Option<QueueId>) {
+        for item in items.rev() {
+            let id = item.queue;
+            let Some((item, queue)) = self.take_back(item).zip(self.queues.get_mut(&id)) else { continue };
+            queue.items.push_front(item);
+            let ready = &mut self.ranks[id.rank].ready;
+            if busy != Some(id) && ready.front() != Some(&id) {
+                ready.push_front(id);
+            }
+        }
+    }
+
+    /// Notes that a record is no longer being handled, and is not done. Drops it if its partition was revoked.
+    fn take_back(&mut self, item: Item) -> Option<Item> {
+        if let Some(progress) = self.partitions.get_mut(&item.queue.assignment) {
+            progress.in_flight -= 1;
+            if !progress.leaving {
+                progress.buffered.add(&item);
+                return Some(item);
+            }
+        }
+        self.aside_bytes -= item.aside_bytes();
+        None
+    }
+
+    /// Lets the first records of queues wait until `due`.
+    fn hold(&mut self, mut items: Vec<Item>, due: Duration) {
+        let Some(rank) = items.first().map(|item| item.queue.rank) else { return };
+        // In a partition's only queue, reading on would find no record that could be handled.
+        if self.config.order == OrderBy::Key {
+            items.chunk_by_mut(|a, b| a.queue == b.queue).for_each(|items| self.hold_up(items));
+        }
+        let number = self.next_number();
+        self.ranks[rank].waiting.insert((due, number), items);
+    }
+
+    /// Lets the first records of a queue, and those that follow, not count as buffered.
+    fn hold_up(&mut self, first: &mut [Item]) {
+        let id = first[0].queue;
+        let Some((queue, progress)) = self.queues.get_mut(&id).zip(self.partitions.get_mut(&id.assignment))
+        else {
+            return;
+        };
+        queue.is_held_up = true;
+        let following = queue.items.iter_mut().rev().take_while(|item| !item.is_aside);
+        for item in first.iter_mut().filter(|item| !item.is_aside).chain(following) {
+            if !set_aside(item, progress, &mut self.aside_bytes, &self.config) {
+                break;
+            }
+        }
+        self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
+    }
+
+    /// Continues the queue of records that are done, or removes the queue if it is empty.
+    fn next_of(&mut self, id: QueueId) {
+        let Some(queue) = self.queues.get_mut(&id) else { return };
+        queue.is_held_up = false;
+        match queue.items.front().map(|next| next.part) {
+            Some(NO_PART) => self.ranks[id.rank].ready.push_back(id),
+            // The search for a bad record is finished first.
+            Some(_) => self.ranks[id.rank].ready.push_front(id),
+            None => {
+                let ended = self.queues.remove(&id).filter(|_| self.spare_queues.len() < SPARE_MAX);
+                self.spare_queues.extend(ended.map(|ended| ended.items));
+            }
+        }
+    }
+
+    fn end(&mut self, mut task: Task) {
+        (self.tasks, self.has_suspect) = (self.tasks - 1, false);
+        task.items.clear();
+        if self.spare_tasks.len() < self.config.threads {
+            self.spare_tasks.push(task.items);
+        }
+    }
+
+    // ───────── questions
+
+    pub(super) fn view(&self) -> Vec<PartitionSnapshot> {
+        self.in_order().map(PartitionState::view).collect()
+    }
+
+    #[cfg(test)]
+    pub(super) fn aside_bytes(&self) -> usize {
+        self.aside_bytes
+    }
+
+    /// The partitions for which it is not known yet where reading begins.
+    pub(super) fn unread(&self) -> Vec<TopicPartition> {
+        self.in_order().filter(|p| p.position.is_none()).map(|p| p.name.clone()).collect()
+    }
+
+    pub(super) fn names(&self) -> Vec<TopicPartition> {
+        self.assigned.keys().cloned().collect()
+    }
+
+    pub(super) fn name_of(&self, task: &Task) -> Option<&TopicPartition> {
+        self.partitions.get(&task.first().queue.assignment).map(|progress| &progress.name)
+    }
+
+    fn in_order(&self) -> impl Iterator<Item = &PartitionState> {
+        self.assigned.values().filter_map(|assignment| self.partitions.get(assignment))
+    }
+}
+
+/// Lets a record not count as buffered, if there is memory for it besides the `used` bytes.
+fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, config: &PoolConfig) -> bool {
+    let fits = item.waiting_bytes() <= config.waiting_bytes - *used;
+    if fits {
+        progress.buffered.remove(item);
+        (item.record, item.is_aside) = (item.record.detached(), true);
+        *used += item.waiting_bytes();
+    }
+    fits
+}
+
+fn hash(key: &[u8]) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    hasher.write(key);
+    hasher.finish()
+}

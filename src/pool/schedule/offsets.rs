@@ -1,0 +1,106 @@
+//! Which offsets a pool commits, with their notes about crashes.
+
+use super::Schedule;
+use crate::pool::crashes::CrashNotes;
+use crate::pool::partition::PartitionState;
+use crate::pool::task::{Item, Task};
+use crate::{Offset, OffsetAndMetadata, TopicPartition};
+
+/// The partitions whose offsets the reader may commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::pool) enum Commit {
+    All,
+    /// Those in which every added record is done.
+    Idle,
+    /// Also those that are given back and of which no record is being handled, if they have a note about crashes.
+    IdleOrLeft,
+}
+
+impl Schedule {
+    /// Sets the offset of the next record that will be read from a partition.
+    pub(in crate::pool) fn read_up_to(&mut self, name: &TopicPartition, position: Offset) {
+        if self.progress(name).is_some_and(|progress| progress.position.replace(position) != Some(position)) {
+            self.has_moved = true;
+        }
+    }
+
+    /// Returns `true` if no offset of the partition is committed, and none can be committed by a thread with a record.
+    pub(in crate::pool) fn begins(&self, name: &TopicPartition) -> bool {
+        let progress = self.assigned.get(name).and_then(|assignment| self.partitions.get(assignment));
+        progress.is_some_and(|progress| {
+            progress.committed.is_none()
+                && progress.open == 0
+                && !progress.notes.as_ref().is_some_and(CrashNotes::is_written)
+        })
+    }
+
+    pub(in crate::pool) fn committed(&mut self, name: &TopicPartition, offset: Offset) {
+        if let Some(progress) = self.progress(name) {
+            progress.committed = Some(offset);
+        }
+    }
+
+    /// Returns the offsets that are done and not yet committed, and those whose note must not stay.
+    pub(in crate::pool) fn to_commit(&self, which: Commit) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+        let done = |progress: &PartitionState| {
+            let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
+            let is_allowed = match which {
+                Commit::All => true,
+                Commit::Idle => progress.open == 0,
+                Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
+            };
+            let done = progress
+                .done()
+                .filter(|done| is_allowed && (ends_note || progress.committed != Some(*done)))?;
+            Some((progress.name.clone(), progress.with_note(done)))
+        };
+        self.in_order().filter_map(done).collect()
+    }
+
+    // ───────── notes about crashes
+
+    /// Notes that a thread hands records to the handler. Returns the offsets to commit before that.
+    pub(in crate::pool) fn note_begin(
+        &mut self,
+        thread: usize,
+        task: &Task,
+    ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+        self.note(task, |notes, item| {
+            notes.begin(thread, item.offset, item.crashes);
+            true
+        })
+    }
+
+    /// Notes that the handler has returned. Returns the offsets to commit for that.
+    pub(in crate::pool) fn note_end(
+        &mut self,
+        thread: usize,
+        task: &Task,
+    ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+        self.note(task, |notes, _| notes.end(thread))
+    }
+
+    fn note(
+        &mut self,
+        task: &Task,
+        change: impl Fn(&mut CrashNotes, &Item) -> bool,
+    ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
+        let mut changed = Vec::new();
+        for item in &task.items {
+            let notes = self.partitions.get_mut(&item.queue.assignment).and_then(|p| p.notes.as_mut());
+            if notes.is_some_and(|notes| change(notes, item)) && !changed.contains(&item.queue.assignment) {
+                changed.push(item.queue.assignment);
+            }
+        }
+        let changed = changed.iter().filter_map(|assignment| self.partitions.get(assignment));
+        changed
+            .filter_map(|progress| Some((progress.name.clone(), progress.with_note(progress.done()?))))
+            .collect()
+    }
+
+    /// Returns the offset that marks a record, and all before it, as done.
+    pub(in crate::pool) fn offset_after(&self, item: &Item) -> OffsetAndMetadata {
+        let next = item.offset + 1;
+        self.partitions.get(&item.queue.assignment).map_or(next.into(), |progress| progress.with_note(next))
+    }
+}

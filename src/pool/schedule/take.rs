@@ -1,0 +1,152 @@
+//! Chooses the next task.
+//!
+//! The most urgent rank that has new records decides which tasks compete: its next batch, and the retry that is due
+//! for the longest time among this and more urgent ranks. If there are both, they take turns.
+
+use std::time::Duration;
+
+use super::Schedule;
+use crate::pool::config::OrderBy;
+use crate::pool::task::{Item, NO_PART, Task};
+
+/// The ready records of a rank that would be taken together.
+struct Batch {
+    count: usize,
+    /// Until when they wait for more.
+    due: Duration,
+}
+
+impl Schedule {
+    /// Takes the next records that may be handled at `now`. With `prefers_new`, retries have no turn.
+    pub(in crate::pool) fn take(&mut self, now: Duration, prefers_new: bool) -> Option<Task> {
+        self.batch_due = None;
+        while !self.has_suspect {
+            let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
+            let last = self.ranks.len() - 1;
+            let rank = (0..last).find(has_new).unwrap_or(last);
+            let mut new = self.batch(rank);
+            if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
+                self.batch_due = new.take().map(|new| new.due);
+            }
+            let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
+            if let Some((key, rank)) = retry.filter(|_| new.is_none() || !(prefers_new || self.has_retried)) {
+                self.has_retried = true;
+                let items = self.ranks[rank].waiting.remove(&key)?;
+                return Some(self.begin(items));
+            }
+            let (count, first) = (new?.count, self.ready_queues(rank).next()?.next()?);
+            if first.crashes > 0 && self.tasks > 0 {
+                return None;
+            }
+            let (part, time) = (first.part, first.time);
+            let items = self.take_ready(rank, count, part);
+            if part == NO_PART || time <= now {
+                self.has_retried = false;
+                return Some(self.begin(items));
+            }
+            self.hold(items, time);
+        }
+        None
+    }
+
+    /// Returns when records can be taken only because time has passed, after [`Schedule::take`] has found none.
+    pub(in crate::pool) fn next_due(&self, now: Duration) -> Option<Duration> {
+        let retries = self.ranks.iter().filter_map(|rank| Some(rank.waiting.first_key_value()?.0.0));
+        retries.chain(self.batch_due).filter(|due| now < *due).min()
+    }
+
+    /// Returns `true` if the reader is about to add records of this rank that could begin.
+    fn is_being_read(&self, rank: usize) -> bool {
+        let behind = self.behind.iter().filter(|(other, _)| *other == rank);
+        behind.filter_map(|(_, assignment)| self.partitions.get(assignment)).any(|progress| {
+            self.share.is_low(progress.buffered) && (self.config.order == OrderBy::Key || progress.open == 0)
+        })
+    }
+
+    /// Returns `true` if records of a less urgent rank could begin. Then those of `rank` do not wait for more.
+    fn would_be_overtaken(&self, rank: usize, now: Duration) -> bool {
+        (rank + 1..self.ranks.len()).any(|rank| {
+            self.due_retry(rank, now).is_some() || self.batch(rank).is_some_and(|batch| batch.due <= now)
+        })
+    }
+
+    fn due_retry(&self, rank: usize, now: Duration) -> Option<(Duration, u64)> {
+        self.ranks[rank].waiting.first_key_value().map(|(key, _)| *key).filter(|(due, _)| *due <= now)
+    }
+
+    fn ready_queues(&self, rank: usize) -> impl Iterator<Item = impl Iterator<Item = &Item>> {
+        self.ranks[rank].ready.iter().filter_map(|id| Some(self.queues.get(id)?.items.iter()))
+    }
+
+    fn batch(&self, rank: usize) -> Option<Batch> {
+        let at_once = |count| Some(Batch { count, due: Duration::ZERO });
+        if self.limits.0 == 1 {
+            return self.ranks[rank].ready.front().and(at_once(1));
+        }
+        let part = self.ready_queues(rank).next()?.next()?.part;
+        let (mut count, mut bytes, mut oldest) = (0, 0_usize, Duration::MAX);
+        let mut can_grow = part == NO_PART;
+        for queue in self.ready_queues(rank) {
+            let before = count;
+            for item in queue {
+                if item.part != part {
+                    can_grow = false;
+                    break;
+                }
+                bytes = bytes.saturating_add(item.bytes);
+                if count > 0 && bytes > self.limits.1 {
+                    return at_once(count);
+                }
+                (count, oldest) = (count + 1, oldest.min(item.time));
+                if count == self.limits.0 || bytes >= self.limits.1 {
+                    return at_once(count);
+                }
+            }
+            if count == before {
+                break;
+            }
+        }
+        // A partition with a full buffer gets no more records.
+        let is_read_on = |assignment| {
+            self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
+        };
+        let waits = can_grow
+            && !self.config.batch_wait.is_zero()
+            && self.ranks[rank].ready.iter().all(|id| is_read_on(&id.assignment));
+        if waits {
+            Some(Batch { count, due: oldest.saturating_add(self.config.batch_wait) })
+        } else {
+            at_once(count)
+        }
+    }
+
+    /// Removes the records of [`Schedule::batch`] from their queues.
+    fn take_ready(&mut self, rank: usize, count: usize, part: u64) -> Vec<Item> {
+        let mut items = self.spare_tasks.pop().unwrap_or_default();
+        while items.len() < count
+            && let Some(id) = self.ranks[rank].ready.pop_front()
+            && let Some(queue) = self.queues.get_mut(&id)
+        {
+            let taken =
+                queue.items.iter().take(count - items.len()).take_while(|item| item.part == part).count();
+            items.extend(queue.items.drain(..taken));
+        }
+        items
+    }
+
+    fn begin(&mut self, items: Vec<Item>) -> Task {
+        let mut needs_note = false;
+        for items in items.chunk_by(|a, b| a.queue.assignment == b.queue.assignment) {
+            let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { continue };
+            if let Some(notes) = &progress.notes {
+                needs_note |= items.iter().any(|item| notes.is_needed_for(item.offset));
+            }
+            progress.in_flight += items.len();
+            items.iter().for_each(|item| progress.buffered.remove(item));
+            self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
+        }
+        let is_suspect = items.first().is_some_and(|item| item.crashes > 0);
+        (self.tasks, self.has_suspect) = (self.tasks + 1, is_suspect);
+        Task { items, needs_note, is_suspect, is_trial: false }
+    }
+}

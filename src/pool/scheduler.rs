@@ -1,0 +1,127 @@
+//! Decides when an attempt begins and what its outcome changes: the schedule, the circuit breaker and the rate limit
+//! together. It uses no threads, no clock and no log, so `model.rs` can check the promises of the guide.
+
+use std::time::Duration;
+
+use super::breaker::CircuitBreaker;
+use super::config::PoolConfig;
+use super::outcome::{Failure, NextAction, Outcome};
+use super::rate::RateLimit;
+use super::schedule::Schedule;
+use super::task::Task;
+use crate::Result;
+
+pub(super) struct Scheduler {
+    config: PoolConfig,
+    pub(super) schedule: Schedule,
+    pub(super) breaker: CircuitBreaker,
+    rate: RateLimit,
+    pub(super) counts: Counts,
+    pub(super) last_error: Option<String>,
+    random: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counts {
+    pub(super) handled: u64,
+    pub(super) failures: u64,
+    pub(super) panics: u64,
+    pub(super) skipped: u64,
+    pub(super) dead_lettered: u64,
+    pub(super) missed: u64,
+}
+
+/// What a thread without records does.
+pub(super) enum Next {
+    Run(Task),
+    /// It waits for a change of the scheduler, and at most until this time.
+    Wait(Option<Duration>),
+}
+
+impl Scheduler {
+    /// `seed` varies the pauses before retries.
+    pub(super) fn new(config: &PoolConfig, seed: u64) -> Scheduler {
+        Scheduler {
+            config: config.clone(),
+            schedule: Schedule::new(config),
+            breaker: CircuitBreaker::new(),
+            rate: RateLimit::new(config),
+            counts: Counts::default(),
+            last_error: None,
+            random: seed,
+        }
+    }
+
+    /// Begins an attempt, if one may begin at `now`.
+    pub(super) fn next(&mut self, now: Duration) -> Next {
+        if !self.breaker.allows(now) {
+            return Next::Wait(self.breaker.due());
+        }
+        if let Some(due) = self.rate.due().filter(|due| now < *due) {
+            return Next::Wait(Some(due));
+        }
+        // A few records that always fail must not keep the breaker open for the others.
+        let Some(mut task) = self.schedule.take(now, !self.breaker.is_closed()) else {
+            return Next::Wait(self.schedule.next_due(now));
+        };
+        self.rate.count(&task, now);
+        task.is_trial = self.breaker.begin();
+        Next::Run(task)
+    }
+
+    /// Ends an attempt. Returns the error with which the pool must stop.
+    pub(super) fn end(&mut self, task: Task, outcome: Outcome, now: Duration) -> Result<()> {
+        match outcome {
+            Outcome::Handled(count) => {
+                self.counts.handled += count as u64;
+                self.breaker.succeeded();
+                self.schedule.finish(task, count);
+                Ok(())
+            }
+            Outcome::Failed(failure) => self.fail(task, failure, now),
+        }
+    }
+
+    fn fail(&mut self, task: Task, failure: Failure, now: Duration) -> Result<()> {
+        self.counts.failures += 1;
+        self.counts.panics += u64::from(failure.panicked);
+        self.last_error = Some(failure.text);
+        let is_search = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
+        if failure.is_expected {
+            self.breaker.succeeded();
+        } else if task.is_trial || !is_search {
+            // The search for one bad record fails many times in a row, which is no sign of an outage.
+            self.breaker.failed(task.is_trial, now, &self.config);
+        }
+        let random = self.random();
+        let backoff = self.config.backoff(task.failures().saturating_add(1), random);
+        let after = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
+        match failure.next {
+            NextAction::Retry(pause) => self.schedule.retry(task, after(pause)),
+            NextAction::Split(pause) => self.schedule.split(task, after(Some(pause))),
+            NextAction::Isolate(number, pause) => self.schedule.isolate(task, number, after(pause)),
+            NextAction::Skip => {
+                self.counts.skipped += 1;
+                self.schedule.finish(task, 1);
+            }
+            NextAction::DeadLettered => {
+                self.counts.dead_lettered += 1;
+                self.schedule.finish(task, 1);
+            }
+            NextAction::Stop(error) => {
+                self.schedule.finish(task, 0);
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a pseudorandom number from 0 up to, but not including, 1 (splitmix64).
+    fn random(&mut self) -> f64 {
+        self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mut z = self.random;
+        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        ((z ^ (z >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
+    }
+}

@@ -1,0 +1,131 @@
+//! What a pool promises beyond its scheduler: committed records, memory, stopping, and dead letters.
+
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
+
+use logstead::pool::StopHandle;
+use logstead::{
+    CleanupPolicy, Compression, ConsumerConfig, HandlerError, IsolationLevel, OnError, PoolConfig,
+    ProducerConfig, Record, TopicConfig, header,
+};
+
+use super::{PATIENCE, World, committed, number, until};
+
+#[test]
+fn a_handler_gets_committed_records_only_unless_the_program_has_chosen_otherwise() {
+    let world = World::new();
+    let producer = world.store.producer().unwrap();
+    world.send("t", [0]);
+    for (value, commits) in [("1", false), ("2", true)] {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to("t").value(value)).unwrap().wait().unwrap();
+        if commits { txn.commit() } else { txn.abort() }.unwrap();
+    }
+    let one_by_one = ConsumerConfig::default().max_poll_records(1);
+    let uncommitted = one_by_one.clone().isolation_level(IsolationLevel::ReadUncommitted);
+    for (name, config, expected) in [("a", one_by_one, vec![2]), ("b", uncommitted, vec![1, 2])] {
+        let (group, (sender, handled)) = (world.store.group(name).from_beginning(), mpsc::channel());
+        let mut consumer = group.consumer_with(config).unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        // This also fetches the aborted record.
+        assert_eq!(consumer.poll(PATIENCE).unwrap().len(), 1);
+        let pool =
+            group.run_with(consumer, PoolConfig::default(), move |record| Ok(sender.send(number(record))?));
+        assert!(pool.unwrap().wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(Vec::from_iter(handled.try_iter()), expected);
+    }
+}
+
+#[test]
+fn large_records_are_read_ahead_by_their_size_after_decompression() {
+    let world = World::new();
+    let compression = if cfg!(feature = "lz4") { Compression::Lz4 } else { Compression::None };
+    let producer = world.store.producer_with(ProducerConfig::default().compression(compression)).unwrap();
+    for _ in 0..60 {
+        producer.send(Record::to("t").value(&[b'x'; 100_000])).unwrap().wait().unwrap();
+    }
+    let ((group, consumer), (open, gate)) = (world.member("g", &["t"]), mpsc::channel::<()>());
+    let gate = Mutex::new(gate);
+    let pool = group.run_with(consumer, PoolConfig::default().buffered_bytes(500_000), move |_| {
+        let _ = gate.lock().unwrap().recv_timeout(PATIENCE);
+        Ok(())
+    });
+    let pool = pool.unwrap();
+    until(|| pool.progress().partitions.first().is_some_and(|partition| partition.is_paused));
+    let held = pool.progress().partitions[0].buffered;
+    drop(open);
+    assert!((5..=17).contains(&held), "{held} records");
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+}
+
+#[test]
+fn a_pool_that_is_stopped_in_a_transaction_commits_what_has_begun_and_begins_no_more() {
+    let world = World::new();
+    world.store.create_topic("out", TopicConfig::keep_all()).unwrap();
+    let ((group, consumer), stopper) = (world.member("g", &["t"]), Arc::new(OnceLock::<StopHandle>::new()));
+    let (config, stop) = (PoolConfig::default().batch_records(50).batch_wait(PATIENCE), Arc::clone(&stopper));
+    let pool = group.run_transactional_with(consumer, config, move |record, txn| {
+        if number(record) == 2 {
+            stop.get().unwrap().stop();
+        }
+        Ok(txn.send(Record::to("out").value(record.value().unwrap())).map(drop)?)
+    });
+    let pool = pool.unwrap();
+    stopper.set(pool.stopper()).unwrap();
+    world.send("t", 0..50);
+    pool.join().unwrap();
+    assert_eq!((world.numbers("out"), group.committed().unwrap()[0].1.offset), (vec![0, 1, 2], 3));
+}
+
+/// Lets a pool give up the records of `t` whose value is `bad`.
+fn give_up_bad_records(world: &World) {
+    let (group, consumer) = world.member("g", &["t"]);
+    let pool =
+        group.run_with(consumer, PoolConfig::default().on_error(OnError::dead_letter("dead")), |record| {
+            if record.value() == Some(b"bad") { Err(HandlerError::permanent("bad")) } else { Ok(()) }
+        });
+    assert!(pool.unwrap().wait_caught_up(PATIENCE).unwrap());
+}
+
+#[test]
+fn a_record_with_any_number_of_headers_becomes_a_dead_letter_and_is_sent_back_whole() {
+    let (world, headers) = (World::new(), vec![header("hop", "x"); 1_000]);
+    let records = [989, 990, 1_000].map(|count| Record::to("t").value("bad").headers(&headers[..count]));
+    world.store.producer().unwrap().send_all(records).unwrap();
+    give_up_bad_records(&world);
+    let letters = committed(&world.store, "dead", |letter| {
+        let omitted = letter.headers().get("__connect.errors.omitted").map(<[u8]>::to_vec);
+        (letter.headers().len(), omitted, letter.value() == Some(b"bad"))
+    });
+    let shortened = (12, Some(b"headers".to_vec()), true);
+    assert_eq!(letters, [(1_000, None, true), shortened.clone(), shortened]);
+    assert_eq!(world.store.dead_letters("dead").unwrap().send_back().unwrap().sent, 3);
+    assert_eq!(committed(&world.store, "t", |record| record.headers().len())[3..], [989, 990, 1_000]);
+}
+
+#[test]
+fn only_the_last_record_of_a_key_is_sent_back_to_a_compacted_topic() {
+    for compacts in [false, true] {
+        let world = World::new();
+        world.store.alter_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+        let (producer, of) = (world.store.producer().unwrap(), |key| Record::to("t").key(key));
+        producer
+            .send_all(["new", "deleted", "last", "aborted", "open"].map(|key| of(key).value("bad")))
+            .unwrap();
+        give_up_bad_records(&world);
+        producer.send_all([of("new").value("good"), of("deleted")]).unwrap();
+        let [aborted, open] = ["aborted", "open"].map(|key| {
+            let txn = producer.begin().unwrap();
+            txn.send(of(key).value("good")).unwrap().wait().unwrap();
+            txn
+        });
+        aborted.abort().unwrap();
+        if compacts {
+            world.store.compact_now("t").unwrap();
+        }
+        let report = world.store.dead_letters("dead").unwrap().send_back().unwrap();
+        let refused = Vec::from_iter(report.refused.iter().map(|letter| letter.offset));
+        assert_eq!((report.sent, refused), (2, vec![0, 1, 4]));
+        assert!(report.refused[0].error.to_string().contains("newer value"));
+        open.commit().unwrap();
+    }
+}

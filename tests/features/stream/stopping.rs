@@ -1,0 +1,56 @@
+//! Which records an application hands to its functions: committed ones, and few after it was told to stop.
+
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, mpsc};
+
+use logstead::stream::{AppConfig, Builder, Running};
+use logstead::{IsolationLevel, Record};
+
+use super::{PATIENCE, run, send, store};
+
+fn counting(name: &str, calls: &Arc<AtomicU64>, then: impl Fn(u64) + Send + Sync + 'static) -> Builder {
+    let (app, calls) = (Builder::new(name), Arc::clone(calls));
+    app.stream::<String, String>("in").for_each(move |_, _| then(calls.fetch_add(1, SeqCst) + 1));
+    app
+}
+
+#[test]
+fn after_a_stop_each_thread_gets_at_most_200_records_and_the_next_run_gets_the_rest() {
+    const RECORDS: u64 = 20_000;
+    let store = store(&[("in", 2)]);
+    let records = (0..RECORDS).map(|n| Record::to("in").partition(n as i32 % 2).key("k").value("v"));
+    store.producer().unwrap().send_all(records).unwrap();
+    let (calls, (hand_over, own), (tell, stopped)) =
+        (Arc::default(), mpsc::channel::<Running>(), mpsc::channel());
+    let (own, counted) = (Mutex::new(own), Arc::clone(&calls));
+    let app = counting("app", &calls, move |call| {
+        if call == RECORDS / 2 {
+            // A function cannot wait for its own application, but this stops it.
+            own.lock().unwrap().recv_timeout(PATIENCE).unwrap().stop().unwrap_err();
+            tell.send(counted.load(SeqCst)).unwrap();
+        }
+    });
+    let config = AppConfig::default().threads(2);
+    hand_over.send(app.start_with(&store, config.clone()).unwrap()).unwrap();
+    let at_stop = stopped.recv_timeout(PATIENCE).unwrap();
+    // The application drops its function, and with it the sender, after its last commit.
+    assert_eq!(stopped.recv_timeout(PATIENCE), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert!(calls.load(SeqCst) - at_stop <= 400, "{calls:?} calls, and {at_stop} at the stop");
+    run(counting("app", &calls, drop), &store, config).stop().unwrap();
+    assert_eq!(calls.load(SeqCst), RECORDS);
+}
+
+#[test]
+fn records_of_aborted_transactions_are_read_only_if_the_program_asks_for_them() {
+    let store = store(&[("in", 1)]);
+    let txn = store.producer().unwrap().begin().unwrap();
+    txn.send(Record::to("in").key("k").value("aborted")).unwrap().wait().unwrap();
+    txn.abort().unwrap();
+    send(&store, "in", &[("k", "v", 1)]);
+    let uncommitted = AppConfig::default().isolation_level(IsolationLevel::ReadUncommitted);
+    for (name, config, expected) in [("a", AppConfig::default(), 1), ("b", uncommitted, 2)] {
+        let calls = Arc::default();
+        run(counting(name, &calls, drop), &store, config).stop().unwrap();
+        assert_eq!(calls.load(SeqCst), expected);
+    }
+}
