@@ -71,7 +71,7 @@ fn copy_dir(from: &Path, to: &Path) {
 fn open(dir: &Path) -> Duration {
     let start = Instant::now();
     let store = Store::open(dir).unwrap();
-    let end = store.topic(TOPIC).unwrap().partition(0).unwrap().log_end_offset();
+    let end = store.topic(TOPIC).unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
     let time = start.elapsed();
     assert!(end > 0);
     store.close().unwrap();

@@ -86,7 +86,7 @@ fn scans(criterion: &mut Criterion) {
 }
 
 fn get_random(partition: &Partition, reads: u64) -> Duration {
-    let end = partition.high_watermark() as u64;
+    let end = partition.try_high_watermark().unwrap() as u64;
     let mut random = Random::new(2);
     let start = Instant::now();
     for _ in 0..reads {
@@ -98,7 +98,7 @@ fn get_random(partition: &Partition, reads: u64) -> Duration {
 }
 
 fn find_times(partition: &Partition, reads: u64) -> Duration {
-    let end = partition.high_watermark() as u64;
+    let end = partition.try_high_watermark().unwrap() as u64;
     let mut random = Random::new(2);
     let start = Instant::now();
     for _ in 0..reads {

@@ -110,7 +110,7 @@ fn scans(bench: &Bench, count: u64) -> Duration {
 fn gets(bench: &Bench, count: u64) -> Duration {
     let partition = bench.topic.partition(0).unwrap();
     let mut random = Random::new(2);
-    let end = partition.high_watermark() as u64;
+    let end = partition.try_high_watermark().unwrap() as u64;
     let start = Instant::now();
     for _ in 0..count {
         let record = partition.get(random.below(end) as i64).unwrap().unwrap();
@@ -122,7 +122,7 @@ fn gets(bench: &Bench, count: u64) -> Duration {
 fn times(bench: &Bench, count: u64) -> Duration {
     let partition = bench.topic.partition(0).unwrap();
     let mut random = Random::new(2);
-    let end = partition.high_watermark() as u64;
+    let end = partition.try_high_watermark().unwrap() as u64;
     let start = Instant::now();
     for _ in 0..count {
         std::hint::black_box(partition.offset_for_time(FIRST_TIME + random.below(end) as i64).unwrap());

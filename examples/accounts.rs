@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn prepare(store: &Store) -> Result<(), Box<dyn Error>> {
     store.open_topic("accounts", TopicConfig::keep_all().partitions(4))?;
     store.open_topic("orders", TopicConfig::keep_all())?;
-    if store.topic("orders")?.partition(0)?.high_watermark() > 0 {
+    if store.topic("orders")?.partition(0)?.try_high_watermark()? > 0 {
         return Ok(());
     }
     let producer = store.producer()?;

@@ -116,7 +116,7 @@ pub fn dump(dir: &Path, only: Option<&str>, out: &mut impl Write) -> Result<usiz
 /// Prints the records of a partition batch by batch, so that at most about [`READ_BYTES`] are in memory.
 fn print(partition: &Partition, name: &str, out: &mut impl Write) -> Result<(), Failure> {
     let transactions = Transactions::of(partition)?;
-    let start = partition.log_start_offset();
+    let start = partition.try_log_start_offset()?;
     let mut line = String::new();
     each_batch(partition, |batch| {
         if batch.is_control() {
@@ -143,8 +143,8 @@ fn each_batch(
     partition: &Partition,
     mut see: impl FnMut(logstead::BatchRef<'_>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let end = partition.high_watermark();
-    let mut from = partition.log_start_offset();
+    let end = partition.try_high_watermark()?;
+    let mut from = partition.try_log_start_offset()?;
     while from < end {
         let records = partition.read(from, READ_BYTES)?;
         for batch in records.batches() {
@@ -181,7 +181,7 @@ impl Transactions {
             }
             Ok(())
         })?;
-        transactions.end(partition.high_watermark());
+        transactions.end(partition.try_high_watermark()?);
         Ok(transactions)
     }
 

@@ -142,7 +142,7 @@ fn experiment(dir: &Path, arguments: &[&str]) -> Result<()> {
         let store = open(dir)?;
         let (pool, end) = (
             upload(&store, Server(dir.to_owned()))?,
-            store.topic("readings")?.partition(0)?.high_watermark(),
+            store.topic("readings")?.partition(0)?.try_high_watermark()?,
         );
         assert!(pool.wait_caught_up(Duration::from_secs(600))?);
         pool.stop()?;

@@ -43,7 +43,7 @@ fn run(options: &Options) -> Result<Report> {
     let mut starts = Vec::new();
     let mut bytes_before = 0;
     for p in 0..topic.partitions() as i32 {
-        starts.push((p, topic.partition(p)?.log_end_offset()));
+        starts.push((p, topic.partition(p)?.try_log_end_offset()?));
         bytes_before += topic.partition(p)?.size_bytes();
     }
 

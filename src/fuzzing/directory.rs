@@ -229,8 +229,10 @@ fn each_partition(store: &Store, mut see: impl FnMut(&Partition)) {
 
 /// Reads from the start to the end, and continues after damage.
 fn read_all(partition: &Partition) {
-    let end = partition.high_watermark();
-    let mut at = partition.log_start_offset();
+    let (Ok(start), Ok(end)) = (partition.try_log_start_offset(), partition.try_high_watermark()) else {
+        return;
+    };
+    let mut at = start;
     while at < end {
         let next = match partition.read(at, 1_000) {
             Ok(records) => {
@@ -254,7 +256,7 @@ fn read_all(partition: &Partition) {
     }
     for time in [i64::MIN, -1, 0, 5, 11, 250, i64::MAX] {
         if let Ok(Some((offset, found))) = partition.offset_for_time(time) {
-            assert!(found >= time && (partition.log_start_offset()..end).contains(&offset));
+            assert!(found >= time && (start..end).contains(&offset));
         }
     }
     let _ = (partition.size_bytes(), partition.get(at), partition.get(end - 1));

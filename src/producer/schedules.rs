@@ -39,7 +39,7 @@ fn check(scheduler: impl Scheduler + 'static) {
             }
         }));
         threads.into_iter().for_each(|thread| thread.join().unwrap());
-        assert_eq!(topic.partition(0).unwrap().log_end_offset(), 12);
+        assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), 12);
     });
 }
 

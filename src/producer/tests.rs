@@ -49,16 +49,16 @@ fn records_sent_from_a_hook_do_not_wait_for_a_sync_and_are_stored() {
         .unwrap();
     producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
     let partition = topic.partition(0).unwrap();
-    assert!(partition.log_end_offset() < 21, "all of it went behind one sync");
+    assert!(partition.try_log_end_offset().unwrap() < 21, "all of it went behind one sync");
     assert!(unsynced(&disk, &topic) <= WINDOW);
     assert_eq!(
         store.maintain().unwrap().next_due.unwrap().min(Duration::from_secs(2)),
         Duration::from_secs(1)
     );
-    assert_eq!(partition.log_end_offset(), 21);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 21);
     assert!(unsynced(&disk, &topic) <= WINDOW);
     producer.flush().unwrap();
-    assert_eq!(partition.high_watermark(), 21);
+    assert_eq!(partition.try_high_watermark().unwrap(), 21);
 }
 
 #[test]
@@ -67,7 +67,7 @@ fn records_that_exceed_the_unsynced_window_are_committed_in_rounds() {
     for acks in [Acks::Leader, Acks::All] {
         let config = ProducerConfig::default().batch_size(300).linger_ms(1_000).acks(acks);
         let producer = store.producer_with(config).unwrap();
-        let before = topic.partition(0).unwrap().log_end_offset();
+        let before = topic.partition(0).unwrap().try_log_end_offset().unwrap();
         let sent: Vec<_> =
             (0..50).map(|_| producer.send(Record::to(&topic).value(&[7; 100])).unwrap()).collect();
         for (offset, delivery) in (before..).zip(sent) {

@@ -197,10 +197,10 @@ mod tests {
             producer.send(Record::to("t").value("v")).unwrap();
         }
         assert!(store.maintain().unwrap().next_due.unwrap() <= clock.monotonic() + Duration::from_secs(1));
-        assert_eq!((looked_at(), partition.log_end_offset()), (2, 100));
+        assert_eq!((looked_at(), partition.try_log_end_offset().unwrap()), (2, 100));
         clock.advance(Duration::from_secs(1));
         store.maintain().unwrap();
-        assert_eq!(partition.log_end_offset(), 102);
+        assert_eq!(partition.try_log_end_offset().unwrap(), 102);
         assert_eq!(looked_at(), 0);
     }
 

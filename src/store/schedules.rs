@@ -62,7 +62,7 @@ fn every_waiting_thread_is_served_when_the_sync_leader_changes() {
                 let topic = topic.clone();
                 shuttle::thread::spawn(move || {
                     let receipt = producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
-                    assert!(topic.partition(0).unwrap().high_watermark() > receipt.offset);
+                    assert!(topic.partition(0).unwrap().try_high_watermark().unwrap() > receipt.offset);
                     receipt.offset
                 })
             })

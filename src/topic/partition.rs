@@ -348,6 +348,7 @@ impl Partition {
     }
 
     /// Returns the first offset that can be read, or -1 if [`Partition::try_log_start_offset`] fails.
+    #[deprecated(note = "it returns -1 for an error; use `try_log_start_offset`")]
     pub fn log_start_offset(&self) -> Offset {
         self.try_log_start_offset().unwrap_or(-1)
     }
@@ -361,6 +362,7 @@ impl Partition {
     }
 
     /// Returns the high watermark, or -1 if [`Partition::try_high_watermark`] fails.
+    #[deprecated(note = "it returns -1 for an error; use `try_high_watermark`")]
     pub fn high_watermark(&self) -> Offset {
         self.try_high_watermark().unwrap_or(-1)
     }
@@ -389,6 +391,7 @@ impl Partition {
     }
 
     /// Returns the end of the log, or -1 if [`Partition::try_log_end_offset`] fails.
+    #[deprecated(note = "it returns -1 for an error; use `try_log_end_offset`")]
     pub fn log_end_offset(&self) -> Offset {
         self.try_log_end_offset().unwrap_or(-1)
     }

@@ -73,7 +73,7 @@ fn records_that_many_threads_await_are_all_delivered() {
             });
         }
     });
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 4 * 39);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 4 * 39);
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn without_threads_maintain_delivers_and_wakes_each_task_once() {
             assert!(poll(delivery, &Arc::clone(count).into()).is_pending());
         }
     }
-    while topic.partition(0).unwrap().high_watermark() < 3 {
+    while topic.partition(0).unwrap().try_high_watermark().unwrap() < 3 {
         store.maintain().unwrap();
     }
     let woken: Vec<usize> = counts.iter().map(|count| count.0.load(Ordering::SeqCst)).collect();
@@ -129,7 +129,7 @@ fn a_compare_and_append_that_came_too_late_shows_what_was_appended_before_it() {
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to(&topic).value("first")], Some(0), Acks::Leader).unwrap();
-    assert_eq!(partition.high_watermark(), 0, "not committed yet");
+    assert_eq!(partition.try_high_watermark().unwrap(), 0, "not committed yet");
     let late = partition.append([Record::to(&topic).value("second")], Some(0), Acks::All).unwrap_err();
     assert!(matches!(late.kind(), ErrorKind::OffsetMismatch { expected: 0, actual: 1, .. }), "{late}");
     let new = partition.read(0, 1_000).unwrap();

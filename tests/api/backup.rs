@@ -84,7 +84,9 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
                 let fresh = round % 5 == 4;
                 let dir = home.path().join(if fresh { format!("fresh-{round}") } else { "copy".to_owned() });
                 let ends: Vec<i64> = all
-                    .map(|(topic, p)| store.topic(topic).unwrap().partition(p).unwrap().high_watermark())
+                    .map(|(topic, p)| {
+                        store.topic(topic).unwrap().partition(p).unwrap().try_high_watermark().unwrap()
+                    })
                     .to_vec();
                 *allowed.lock().unwrap() += 2_000;
                 more.notify_all();
@@ -113,7 +115,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
                             next += 1;
                         }
                     }
-                    assert_eq!(next, partition.high_watermark());
+                    assert_eq!(next, partition.try_high_watermark().unwrap());
                     assert!(next >= end && next >= read_to[i], "{next} of {end} in {topic}-{p}");
                     read_to[i] = next;
                     records += next - from;
@@ -269,7 +271,7 @@ impl Story {
             let found = copy.recovery_report().to_string();
             assert!(!found.contains("damaged") && !found.contains("renamed"), "{found}");
             for name in copied.keys() {
-                let end = copy.topic(name).unwrap().partition(0).unwrap().high_watermark();
+                let end = copy.topic(name).unwrap().partition(0).unwrap().try_high_watermark().unwrap();
                 append_one(&copy, name, usize::try_from(end).unwrap(), &value(1, 2, 5_000));
             }
             copy.close().unwrap();
@@ -290,7 +292,7 @@ impl Story {
             .topic_names()
             .iter()
             .map(|name| {
-                let end = source.topic(name).unwrap().partition(0).unwrap().high_watermark();
+                let end = source.topic(name).unwrap().partition(0).unwrap().try_high_watermark().unwrap();
                 (*self.sent.get_key_value(name.as_str()).unwrap().0, usize::try_from(end).unwrap())
             })
             .collect();
@@ -515,7 +517,7 @@ fn topics_can_be_created_altered_and_deleted_during_a_checkpoint() {
                     let partition = copy.topic(&name).unwrap().partition(0).unwrap();
                     if name == "stays" {
                         assert_eq!(check(&partition, &sent).unwrap(), 20);
-                    } else if partition.high_watermark() > 0 {
+                    } else if partition.try_high_watermark().unwrap() > 0 {
                         let first = partition.get(0).unwrap().unwrap();
                         let life =
                             u64::from_le_bytes(first.record().value().unwrap()[8..16].try_into().unwrap());
@@ -617,7 +619,7 @@ fn a_damaged_partition_is_named_and_all_others_are_copied() {
     let ends = |dir: &str| {
         let store = Store::open_read_only(at(dir)).unwrap();
         let topic = store.topic("t").unwrap();
-        [0, 1, 2].map(|p| topic.partition(p).map(|partition| partition.high_watermark()).ok())
+        [0, 1, 2].map(|p| topic.partition(p).map(|partition| partition.try_high_watermark().unwrap()).ok())
     };
     let store = Store::open(at("data")).unwrap();
     store.create_topic("t", topic_config(Durability::Disk).partitions(3)).unwrap();
@@ -952,9 +954,9 @@ fn the_next_checkpoint_deletes_temporary_files_of_an_interrupted_one() {
 
 /// Commits the end of each topic for a group, as if it had read everything.
 fn read_all(store: &Store, topics: &[&str]) {
-    let ends = topics
-        .iter()
-        .map(|name| (*name, 0, store.topic(name).unwrap().partition(0).unwrap().high_watermark()));
+    let ends = topics.iter().map(|name| {
+        (*name, 0, store.topic(name).unwrap().partition(0).unwrap().try_high_watermark().unwrap())
+    });
     store.group("billing").commit_offsets(ends).unwrap();
 }
 
@@ -1065,7 +1067,7 @@ fn committed_offsets_match_the_previous_copy_of_a_damaged_partition() {
     store.checkpoint(COPY).unwrap_err();
     let copy = options().open_read_only(COPY).unwrap();
     assert_eq!(committed_in(&copy), 2);
-    assert_eq!(copy.topic("b").unwrap().partition(0).unwrap().high_watermark(), 20);
+    assert_eq!(copy.topic("b").unwrap().partition(0).unwrap().try_high_watermark().unwrap(), 20);
     store.recover("a", 0).unwrap();
     store.checkpoint(COPY).unwrap();
     assert_eq!(committed_in(&options().open_read_only(COPY).unwrap()), 2);

@@ -86,7 +86,7 @@ fn append(store: &Store, value: &str) {
 #[track_caller]
 fn still_works(store: &Store) {
     let partition = store.topic("t").unwrap().partition(0).unwrap();
-    let end = partition.log_end_offset();
+    let end = partition.try_log_end_offset().unwrap();
     append(store, "and on");
     let producer = store.producer().unwrap();
     assert_eq!(
@@ -217,7 +217,7 @@ fn a_record_larger_than_max_request_size_never_enters_a_batch() {
     );
     assert!(!error.is_retriable());
     producer.flush().unwrap();
-    assert_eq!(bench.store.topic("t").unwrap().partition(0).unwrap().log_end_offset(), 1);
+    assert_eq!(bench.store.topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap(), 1);
     bench.still_works();
 }
 
@@ -248,7 +248,7 @@ fn a_batch_larger_than_the_topic_takes_fails_its_deliveries_and_no_others() {
             too_large,
             &[setting],
         );
-        assert_eq!(partition.log_end_offset(), 1);
+        assert_eq!(partition.try_log_end_offset().unwrap(), 1);
         assert_eq!(fs::read(log_file(&bench.dir(), 0)).unwrap(), before);
         bench.still_works();
     }
@@ -263,7 +263,7 @@ fn a_record_that_can_not_be_stored_is_refused_at_once() {
     let headers = vec![logstead::header("k", "v"); 1_001];
     refused(producer.send(Record::to("t").partition(0).headers(&headers)), invalid, &["header"]);
     producer.flush().unwrap();
-    assert_eq!(bench.store.topic("t").unwrap().partition(0).unwrap().log_end_offset(), 1);
+    assert_eq!(bench.store.topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap(), 1);
     bench.still_works();
 }
 
@@ -320,7 +320,7 @@ fn an_append_that_expects_another_end_appends_nothing() {
             &[&expected.to_string(), "read the new records"],
         );
     }
-    assert_eq!(partition.log_end_offset(), 1);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 1);
     bench.still_works();
 }
 
@@ -478,7 +478,7 @@ fn a_full_disk_stores_no_partial_batch_and_works_again_with_free_space() {
     let full = is!(ErrorKind::Full { .. });
     for room in [0, 1, 60, 100] {
         disk.set_capacity(Some(used(&disk) + room));
-        let before = (disk.content_hash(), partition.log_end_offset());
+        let before = (disk.content_hash(), partition.try_log_end_offset().unwrap());
         let words = ["00000000000000000000.log", "free space"];
         let error =
             refused(partition.append([Record::to(&topic).value(&[1; 100])], None, Acks::All), full, &words);
@@ -487,7 +487,7 @@ fn a_full_disk_stores_no_partial_batch_and_works_again_with_free_space() {
         let delivery = producer.send(Record::to(&topic).partition(0).value(&[1; 100])).unwrap();
         refused(delivery.wait(), full, &words);
         refused(producer.flush(), full, &words);
-        assert_eq!((disk.content_hash(), partition.log_end_offset()), before, "{room}");
+        assert_eq!((disk.content_hash(), partition.try_log_end_offset().unwrap()), before, "{room}");
         assert_eq!(partition.read(0, 1).unwrap().len(), 1);
         disk.set_capacity(None);
         drop(producer);
@@ -535,7 +535,7 @@ fn a_new_segment_without_space_or_descriptors_fails_only_the_append() {
         append(&store, "second");
         let topic = store.topic("t").unwrap();
         let partition = topic.partition(0).unwrap();
-        let end = partition.log_end_offset();
+        let end = partition.try_log_end_offset().unwrap();
         disk.fail_nth(op, 1, kind, true);
         let error = partition.append([Record::to(&topic).value(&[1; 100])], None, Acks::All).unwrap_err();
         let expected = match kind {
@@ -546,7 +546,7 @@ fn a_new_segment_without_space_or_descriptors_fails_only_the_append() {
         assert!(expected, "{op:?} {kind:?}: {error:?}");
         assert!(common::with_slashes(&error).contains("/s/t-0/"), "{error}");
         disk.clear_faults();
-        assert_eq!(partition.log_end_offset(), end);
+        assert_eq!(partition.try_log_end_offset().unwrap(), end);
         still_works(&store);
         store.close().unwrap();
         let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
@@ -825,7 +825,7 @@ fn a_read_only_store_changes_not_a_byte_and_refuses_to_write() {
         let topic = store.topic("t").unwrap();
         let partition = topic.partition(0).unwrap();
         assert_eq!(partition.read(0, 1 << 20).unwrap().len(), 1);
-        assert_eq!(topic.partition(1).unwrap().high_watermark(), 0);
+        assert_eq!(topic.partition(1).unwrap().try_high_watermark().unwrap(), 0);
         let mut consumer = store.consumer().unwrap();
         consumer.assign_all(["t"]).unwrap();
         consumer.seek_to_time(0).unwrap();
@@ -852,7 +852,7 @@ fn a_read_only_store_beside_a_live_writer_shows_what_was_committed() {
     partition.append([Record::to(&topic).value("not synced")], None, Acks::Leader).unwrap();
     let reader = Store::open_read_only(bench.dir()).unwrap();
     let seen = reader.topic("t").unwrap().partition(0).unwrap();
-    assert!(seen.high_watermark() <= 2 && seen.high_watermark() >= 1);
+    assert!(seen.try_high_watermark().unwrap() <= 2 && seen.try_high_watermark().unwrap() >= 1);
     assert_eq!(seen.read(0, 1 << 20).unwrap().iter().next().unwrap().value(), Some(b"first".as_slice()));
     drop(reader);
     bench.still_works();
@@ -868,7 +868,7 @@ fn a_failed_sync_is_final_for_its_partition_until_it_is_recovered() {
     let words = ["t-0", "could not sync", "recover"];
     refused(partition.append([Record::to(&topic).value("lost")], None, Acks::All), poisoned, &words);
     refused(partition.append([Record::to(&topic).value("v")], None, Acks::Leader), poisoned, &words);
-    assert_eq!(partition.high_watermark(), 1);
+    assert_eq!(partition.try_high_watermark().unwrap(), 1);
     assert_eq!(partition.read(0, 1 << 20).unwrap().len(), 1);
     // The other partition still accepts records.
     topic.partition(1).unwrap().append([Record::to(&topic).value("v")], None, Acks::All).unwrap();

@@ -83,7 +83,7 @@ fn rows(store: &Store) -> Vec<Rows> {
     let read = |p| {
         let partition = topic.partition(p).unwrap();
         let mut rows = Vec::new();
-        for records in partition.scan(partition.log_start_offset()) {
+        for records in partition.scan(partition.try_log_start_offset().unwrap()) {
             for r in &records.unwrap() {
                 let header = r.headers().into_iter().next().and_then(|h| h.value.map(<[u8]>::to_vec));
                 let (key, value) = (r.key().map(<[u8]>::to_vec), r.value().map(<[u8]>::to_vec));

@@ -30,7 +30,7 @@ fn append(store: &Store, topic: &str, values: &[&str]) {
 
 fn values(store: &Store, topic: &str) -> Vec<String> {
     let partition = store.topic(topic).unwrap().partition(0).unwrap();
-    let (mut values, mut at) = (Vec::new(), partition.log_start_offset());
+    let (mut values, mut at) = (Vec::new(), partition.try_log_start_offset().unwrap());
     loop {
         let records = partition.read(at, 1 << 20).unwrap();
         values.extend(records.iter().map(|r| String::from_utf8(r.value().unwrap().to_vec()).unwrap()));
@@ -261,7 +261,7 @@ fn partitions_on_other_brokers_are_unknown_not_empty() {
         let error = topic.partition(missing).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::UnknownPartition { .. }), "{error}");
     }
-    assert_eq!(topic.partition(2).unwrap().high_watermark(), 0);
+    assert_eq!(topic.partition(2).unwrap().try_high_watermark().unwrap(), 0);
 }
 
 #[test]

@@ -117,13 +117,13 @@ fn a_topic_that_becomes_a_page_cache_topic_shows_what_was_written_without_a_sync
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to(&topic).value("a")], None, Acks::Leader).unwrap();
-    assert_eq!(partition.high_watermark(), 0);
+    assert_eq!(partition.try_high_watermark().unwrap(), 0);
     let syncs = disk.counts().syncs;
     store.alter_topic("t", topic.config().durability(Durability::PageCache)).unwrap();
-    assert_eq!(partition.high_watermark(), 1);
+    assert_eq!(partition.try_high_watermark().unwrap(), 1);
     let of_the_catalog = disk.counts().syncs - syncs;
     let receipt = partition.append([Record::to(&topic).value("b")], None, Acks::All).unwrap();
-    assert_eq!((receipt.durability, partition.high_watermark()), (Durability::PageCache, 2));
+    assert_eq!((receipt.durability, partition.try_high_watermark().unwrap()), (Durability::PageCache, 2));
     assert_eq!(disk.counts().syncs - syncs, of_the_catalog);
 }
 

@@ -156,7 +156,7 @@ fn all_partitions_of_a_checkpoint_end_at_the_same_instant() {
         let ends = |_| -> logstead::Result<Vec<i64>> {
             store.checkpoint(COPY)?;
             let topic = options(&disk).open_read_only(COPY)?.topic("t")?;
-            (0..8).map(|partition| Ok(topic.partition(partition)?.high_watermark())).collect()
+            (0..8).map(|partition| Ok(topic.partition(partition)?.try_high_watermark().unwrap())).collect()
         };
         let copies: Vec<_> = (0..5).map(ends).collect();
         done.store(true, Ordering::SeqCst);

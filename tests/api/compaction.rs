@@ -53,7 +53,7 @@ fn text(bytes: &[u8]) -> String {
 /// The records of a partition from `from` on, with their offsets.
 fn read_from(partition: &Partition, from: i64) -> logstead::Result<Vec<(i64, Put)>> {
     let (mut found, mut at) = (Vec::new(), from);
-    while at < partition.high_watermark() {
+    while at < partition.try_high_watermark().unwrap() {
         let records = partition.read(at, 500)?;
         for record in &records {
             let (key, value) = (text(record.key().unwrap()), record.value().map(text));
@@ -213,7 +213,7 @@ impl World {
                 }
                 // If the log failed, it is not known whether the records were appended. The next open
                 // decides.
-                if partition.log_end_offset() > end {
+                if partition.try_log_end_offset().unwrap() > end {
                     self.history.extend(puts);
                 }
             }
@@ -236,7 +236,7 @@ impl World {
 
     fn look(&mut self) {
         let Ok(partition) = self.partition() else { return assert!(self.faulty) };
-        let end = partition.high_watermark();
+        let end = partition.try_high_watermark().unwrap();
         match read_from(&partition, 0) {
             Ok(found) => check(&found, &self.history, end as usize),
             Err(error) => assert!(self.faulty, "{error:?}"),
@@ -248,7 +248,7 @@ impl World {
     fn read_on(&mut self) {
         let Ok(partition) = self.partition() else { return assert!(self.faulty) };
         let too_slow = self.now - self.reader.since >= RETENTION_MS;
-        if too_slow || self.reader.position > partition.high_watermark() {
+        if too_slow || self.reader.position > partition.try_high_watermark().unwrap() {
             self.reader = Reader { position: 0, values: Values::new(), since: self.now };
         }
         let records = match partition.read(self.reader.position, 200) {
@@ -263,7 +263,7 @@ impl World {
         if let Some(next) = records.next_offset() {
             self.reader.position = next;
         }
-        if self.reader.position == partition.high_watermark() {
+        if self.reader.position == partition.try_high_watermark().unwrap() {
             let mut should = Values::new();
             apply(&mut should, &self.history[..self.reader.position as usize]);
             assert_eq!(self.reader.values, should, "a reader that was fast enough missed something");
@@ -279,7 +279,7 @@ impl World {
         drop(std::mem::replace(&mut self.store, store));
         self.disk = disk;
         let partition = self.partition().unwrap_or_else(|error| panic!("{error}"));
-        let end = partition.log_end_offset() as usize;
+        let end = partition.try_log_end_offset().unwrap() as usize;
         let least = if all && !was_faulty { self.history.len() } else { self.durable };
         assert!(end >= least.min(self.history.len()), "{end} of {least}\n{}", self.store.recovery_report());
         assert!(end <= self.history.len(), "{end} of {}", self.history.len());
@@ -365,7 +365,7 @@ impl Run {
             .unwrap()
             .partition(0)
             .unwrap_or_else(|e| panic!("{e}\n{}", store.recovery_report()));
-        assert_eq!(partition.high_watermark(), self.history.len() as i64);
+        assert_eq!(partition.try_high_watermark().unwrap(), self.history.len() as i64);
         let found = read_from(&partition, 0).unwrap_or_else(|e| panic!("{e}\n{}", store.recovery_report()));
         check(&found, &self.history, self.history.len());
     }
@@ -374,7 +374,7 @@ impl Run {
     /// latest value, so fewer records can be visible.
     fn shows(&self, store: &Store) {
         let partition = store.topic("c").unwrap().partition(0).unwrap_or_else(|e| panic!("{e}"));
-        let end = partition.high_watermark() as usize;
+        let end = partition.try_high_watermark().unwrap() as usize;
         check(&read_from(&partition, 0).unwrap_or_else(|e| panic!("{e}")), &self.history, end);
     }
 
@@ -652,7 +652,7 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
                         store => store.unwrap(),
                     };
                     let partition = store.topic("c").unwrap().partition(0).unwrap();
-                    let end = partition.high_watermark() as usize;
+                    let end = partition.try_high_watermark().unwrap() as usize;
                     let found = read_from(&partition, 0)
                         .unwrap_or_else(|e| panic!("{e}\n{}", store.recovery_report()));
                     check(&found, &run.history, end);
@@ -679,7 +679,7 @@ fn a_compacted_topic_takes_records_with_a_key_only() {
         assert!(partition.append(mixed, None, Acks::All).is_err_and(|error| is_refused(&error)));
     };
     refuse();
-    assert_eq!(partition.log_end_offset(), 0);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 0);
     producer.send(Record::to(&topic).key("").value("v")).unwrap().wait().unwrap();
     // Records are checked against the current settings.
     store.alter_topic("c", topic.config().cleanup_policy(Cleanup::DELETE)).unwrap();

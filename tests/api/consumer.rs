@@ -310,7 +310,7 @@ fn with_threads_off_send_and_maintain_make_every_record_visible() {
         }
     }
     assert!(sent.iter().all(|delivery| delivery.try_receipt().is_some_and(|r| r.is_ok())));
-    assert_eq!([0, 1].map(|p| topic.partition(p).unwrap().high_watermark()), [10, 10]);
+    assert_eq!([0, 1].map(|p| topic.partition(p).unwrap().try_high_watermark().unwrap()), [10, 10]);
 }
 
 /// A topic with one committed record, on a disk that can be made to fail.
@@ -385,7 +385,7 @@ fn a_reader_beside_a_writer_sees_what_is_committed_from_the_first_record_on() {
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let seen = || {
         let reader = Store::open_read_only(dir.path().join("s")).unwrap();
-        reader.topic("t").unwrap().partition(0).unwrap().high_watermark()
+        reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap()
     };
     for i in 0..3 {
         topic.partition(0).unwrap().append([Record::to(&topic).value("v")], None, Acks::Leader).unwrap();
@@ -449,7 +449,7 @@ fn a_log_that_ends_at_the_last_offset_is_polled_without_an_overflow() {
     disk.write_file("/s/t-0/09223372036854775807.log", b"").unwrap();
     let store = Store::options().maintenance(Maintenance::Manual).disk(&disk).open("/s").unwrap();
     let topic = store.topic("t").unwrap();
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), i64::MAX);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), i64::MAX);
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());

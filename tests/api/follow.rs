@@ -129,7 +129,7 @@ fn a_reader_follows_appends_and_new_segments_with_any_durability() {
             expect(&mut consumer, seen, seen + count);
             seen += count;
             let partition = reader.topic("t").unwrap().partition(0).unwrap();
-            assert_eq!(partition.high_watermark(), seen as i64);
+            assert_eq!(partition.try_high_watermark().unwrap(), seen as i64);
             assert_eq!(partition.scan(0).map(|records| records.unwrap().len() as u64).sum::<u64>(), seen);
         }
         assert!(log_files(&writer.dir()).len() > 30);
@@ -168,11 +168,11 @@ fn uncommitted_records_are_shown_only_on_request() {
     let mut writer = Writer::new(small_segments());
     let reader = writer.reader();
     let written = Store::options().read_only(ReadOnly::Written).open_read_only(writer.dir()).unwrap();
-    let end = |store: &Store| store.topic("t").unwrap().partition(0).unwrap().high_watermark();
+    let end = |store: &Store| store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
     for round in 1..=20 {
         // These records start a new segment from time to time.
         writer.append(7, Acks::Leader);
-        let committed = writer.partition().high_watermark();
+        let committed = writer.partition().try_high_watermark().unwrap();
         assert_eq!(end(&reader), committed);
         assert_eq!(end(&writer.reader()), committed);
         assert_eq!(end(&written), 8 * round - 1);
@@ -229,7 +229,7 @@ fn deleted_offsets_are_out_of_range_and_records_stay_usable() {
         let gone = |error: logstead::Error| matches!(error.kind(), ErrorKind::OffsetOutOfRange { requested: 6, valid, .. } if *valid == (kept..40));
         assert!(gone(partition.read(6, 1 << 20).unwrap_err()));
         assert!(gone(strict.poll(Duration::ZERO).unwrap_err()));
-        assert_eq!(partition.log_start_offset(), kept);
+        assert_eq!(partition.try_log_start_offset().unwrap(), kept);
         assert_eq!(held.iter().next().unwrap().value(), Some(&value(0)[..]));
         let first = earliest.poll(LONG).unwrap();
         assert_eq!(first.iter().next().unwrap().offset(), kept);
@@ -246,7 +246,7 @@ fn a_reader_reports_the_records_of_a_lost_first_segment_as_the_writer_does() {
         let clock = ManualClock::new(1);
         let before = Store::options().clock(clock.clone()).open_read_only(writer.dir()).unwrap();
         let partition = before.topic("t").unwrap().partition(0).unwrap();
-        assert_eq!(partition.high_watermark(), 40);
+        assert_eq!(partition.try_high_watermark().unwrap(), 40);
         let logs = log_files(&writer.dir());
         remove_open_file(&logs[0], writer.home.path());
         clock.advance(Duration::from_secs(1));
@@ -257,7 +257,7 @@ fn a_reader_reports_the_records_of_a_lost_first_segment_as_the_writer_does() {
         let writer = Store::open(dir).unwrap();
         for (store, which) in [(&before, "before"), (&after, "after"), (&writer, "writer")] {
             let partition = store.topic("t").unwrap().partition(0).unwrap();
-            assert_eq!(partition.log_start_offset(), 0, "{which}");
+            assert_eq!(partition.try_log_start_offset().unwrap(), 0, "{which}");
             let lost = partition.read(0, 1 << 20).unwrap_err();
             let ErrorKind::Corrupt { resume_at, .. } = lost.kind() else { panic!("{which}: {lost}") };
             assert_eq!(*resume_at, base(&logs[1]), "{which}");
@@ -277,14 +277,14 @@ fn a_reader_sees_a_new_start_with_and_without_deleted_segments() {
         let reader = Store::options().clock(clock.clone()).open_read_only(writer.dir()).unwrap();
         let partition = reader.topic("t").unwrap().partition(0).unwrap();
         let held = partition.read(0, 1).unwrap();
-        assert_eq!(partition.log_start_offset(), 0);
+        assert_eq!(partition.try_log_start_offset().unwrap(), 0);
         let mut earliest = consumer(&reader);
         // Inside the first segment, at the start of the second one, several segments later, and at the end of
         // the log.
         for before in [1, 2, 5, 23, 40] {
             assert_eq!(writer.store.delete_records("t", 0, before).unwrap(), before);
             clock.advance(Duration::from_secs(1));
-            assert_eq!(partition.log_start_offset(), before);
+            assert_eq!(partition.try_log_start_offset().unwrap(), before);
             let gone = partition.read(before - 1, 1).unwrap_err();
             let valid = before..40;
             assert!(
@@ -300,8 +300,11 @@ fn a_reader_sees_a_new_start_with_and_without_deleted_segments() {
         let late = writer.reader();
         writer.append(3, Acks::All);
         writer.store.delete_records("t", 0, 41).unwrap();
-        assert_eq!(late.topic("t").unwrap().partition(0).unwrap().log_start_offset(), 41);
-        assert_eq!(writer.reader().topic("t").unwrap().partition(0).unwrap().log_start_offset(), 41);
+        assert_eq!(late.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(), 41);
+        assert_eq!(
+            writer.reader().topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(),
+            41
+        );
         clock.advance(Duration::from_secs(1));
         let first = earliest.poll(LONG).unwrap();
         assert_eq!(first.iter().next().unwrap().offset(), 41);
@@ -332,7 +335,7 @@ fn a_reader_sees_topics_that_are_created_extended_deleted_and_recreated() {
     writer.topic.partition(2).unwrap().append([Record::to("t").value("new")], None, Acks::All).unwrap();
     assert_eq!(reader.topic("t").unwrap().partitions(), 3);
     assert_eq!(old.config(), writer.topic.config());
-    assert_eq!(old.partition(2).unwrap().high_watermark(), 1);
+    assert_eq!(old.partition(2).unwrap().try_high_watermark().unwrap(), 1);
 
     // A consumer waits for this topic while it is deleted.
     std::thread::scope(|scope| {
@@ -346,7 +349,7 @@ fn a_reader_sees_topics_that_are_created_extended_deleted_and_recreated() {
     writer.store.delete_topic("t").unwrap();
     writer.topic = writer.store.create_topic("t", small_segments()).unwrap();
     writer.append(2, Acks::All);
-    assert_eq!(reader.topic("t").unwrap().partition(0).unwrap().high_watermark(), 2);
+    assert_eq!(reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(), 2);
     assert!(matches!(old.partition(0).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
     assert_eq!(held.len(), 5);
 
@@ -409,11 +412,11 @@ fn a_reader_follows_a_topic_whose_durability_changes() {
     for _ in 0..3 {
         for (durability, shown) in [(Durability::PageCache, 4), (Durability::Disk, 0)] {
             writer.store.alter_topic("t", writer.topic.config().durability(durability)).unwrap();
-            let before = partition.high_watermark();
+            let before = partition.try_high_watermark().unwrap();
             assert_eq!(before, writer.next as i64, "what was written before is committed");
             writer.append(4, Acks::Leader);
-            assert_eq!(partition.high_watermark(), before + shown, "{durability}");
-            assert_eq!(writer.partition().high_watermark(), before + shown);
+            assert_eq!(partition.try_high_watermark().unwrap(), before + shown, "{durability}");
+            assert_eq!(writer.partition().try_high_watermark().unwrap(), before + shown);
         }
         writer.append(1, Acks::All);
     }
@@ -437,7 +440,7 @@ fn a_reader_waits_for_an_incomplete_batch() {
     for len in batch..=whole.len() {
         fs::File::options().write(true).open(&log).unwrap().set_len(0).unwrap();
         fs::write(&log, &whole[..len]).unwrap();
-        let end = reader.topic("t").unwrap().partition(0).unwrap().high_watermark();
+        let end = reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
         assert_eq!(end as usize, len / batch, "{len} bytes");
     }
     expect(&mut consumer, 1, 3);
@@ -461,7 +464,7 @@ fn lost_records_are_not_mixed_with_those_that_replaced_them() {
     fs::File::options().write(true).open(&log).unwrap().set_len(len / 5 * 3).unwrap();
     let again = Store::open(&image).unwrap();
     let topic = again.topic("t").unwrap();
-    let end = |store: &Store| store.topic("t").unwrap().partition(0).unwrap().high_watermark();
+    let end = |store: &Store| store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
     assert_eq!((end(&reader), end(&careful)), (3, 3));
     let error = reader.topic("t").unwrap().partition(0).unwrap().read(5, 1).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::OffsetOutOfRange { valid, .. } if *valid == (0..3)), "{error}");
@@ -506,7 +509,7 @@ fn a_reader_keeps_its_segments_while_a_compaction_replaces_them() {
     let swap = PathBuf::from(format!("{}.swap", first.display()));
     fs::rename(first, &swap).unwrap();
     clock.advance(Duration::from_secs(1));
-    assert_eq!((partition.log_start_offset(), partition.high_watermark()), (0, 20));
+    assert_eq!((partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap()), (0, 20));
     let opened = writer.reader().topic("t").unwrap().partition(0).unwrap_err();
     assert!(opened.to_string().contains("compaction"), "{opened}");
     fs::rename(&swap, first).unwrap();
@@ -546,14 +549,14 @@ fn a_reader_always_ends_the_log_where_a_recovery_would() {
         };
         let expected: Vec<_> = (0..end as u64).map(value).collect();
         for _ in 0..3 {
-            assert_eq!(partition.high_watermark(), end);
+            assert_eq!(partition.try_high_watermark().unwrap(), end);
             assert_eq!(values(), expected);
             // After a second the reader lists the directory again.
             clock.advance(Duration::from_secs(1));
         }
         let recovered = Store::open(&image).unwrap();
-        assert_eq!(recovered.topic("t").unwrap().partition(0).unwrap().high_watermark(), end);
-        assert_eq!(partition.high_watermark(), end);
+        assert_eq!(recovered.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(), end);
+        assert_eq!(partition.try_high_watermark().unwrap(), end);
         assert_eq!(values(), expected);
     }
 }
@@ -569,9 +572,9 @@ fn an_invalid_committed_end_is_ignored() {
     let mut torn = fs::read(&slot).unwrap();
     torn[19] ^= 6;
     fs::write(&slot, torn).unwrap();
-    assert_eq!(partition.high_watermark(), 2);
+    assert_eq!(partition.try_high_watermark().unwrap(), 2);
     writer.append(1, Acks::All);
-    assert_eq!(partition.high_watermark(), 5);
+    assert_eq!(partition.try_high_watermark().unwrap(), 5);
 }
 
 #[test]
@@ -620,7 +623,7 @@ fn a_reader_follows_a_directory_without_files_of_logstead() {
         let bytes = fs::read(log).unwrap();
         for len in (0..=bytes.len()).step_by(100).chain([bytes.len()]) {
             fs::write(target(log), &bytes[..len]).unwrap();
-            let end = reader.topic("t").unwrap().partition(0).unwrap().high_watermark() as u64;
+            let end = reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap() as u64;
             assert!(end >= seen);
             expect(&mut consumer, seen, end);
             seen = end;

@@ -96,7 +96,14 @@ fn what_the_system_leaves_in_a_directory_does_not_count() {
     let store = with_orders(&data);
     store.checkpoint(&backup).unwrap();
     assert_eq!(
-        Store::open(&backup).unwrap().topic("orders").unwrap().partition(0).unwrap().high_watermark(),
+        Store::open(&backup)
+            .unwrap()
+            .topic("orders")
+            .unwrap()
+            .partition(0)
+            .unwrap()
+            .try_high_watermark()
+            .unwrap(),
         2
     );
     assert!(left.iter().all(|name| data.join(name).exists() && backup.join(name).exists()));
@@ -141,7 +148,10 @@ fn handles_of_another_store_are_refused() {
         }
         producer.send(Record::to(&ours)).unwrap().wait().unwrap();
     }
-    assert_eq!([&ours, &theirs].map(|topic| topic.partition(0).unwrap().log_end_offset()), [2, 0]);
+    assert_eq!(
+        [&ours, &theirs].map(|topic| topic.partition(0).unwrap().try_log_end_offset().unwrap()),
+        [2, 0]
+    );
 
     other.producer().unwrap().send(Record::to(&theirs)).unwrap().wait().unwrap();
     let mut consumer = other.group("g").from_beginning().consumer().unwrap();

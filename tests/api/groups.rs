@@ -596,8 +596,11 @@ fn put(bench: &Bench, key: &[u8], value: Option<&[u8]>) {
     let disk = &bench.disk;
     let before = disk.read_file(file(OFFSETS)).unwrap();
     let (before, batch) = (&before[..offsets.size_bytes() as usize], &batch[..source.size_bytes() as usize]);
-    disk.write_file(file(OFFSETS), [before, &offsets.log_end_offset().to_be_bytes(), &batch[8..]].concat())
-        .unwrap();
+    disk.write_file(
+        file(OFFSETS),
+        [before, &offsets.try_log_end_offset().unwrap().to_be_bytes(), &batch[8..]].concat(),
+    )
+    .unwrap();
     bench.store.recover(OFFSETS, 0).unwrap();
 }
 
@@ -1109,11 +1112,11 @@ fn a_committed_offset_is_never_past_the_end_of_a_log_that_lost_records() {
     bench.store.alter_topic("p", bench.store.topic("p").unwrap().config().segment_ms(77)).unwrap();
     let mut moved = 0;
     for seed in 0..20 {
-        let before = bench.store.topic("p").unwrap().partition(0).unwrap().high_watermark();
+        let before = bench.store.topic("p").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
         bench.fill("p", 0, 5);
         bench.group().commit_offsets([("p", 0, before + 5)]).unwrap();
         bench.reopen(bench.disk.crash(seed));
-        let end = bench.store.topic("p").unwrap().partition(0).unwrap().high_watermark();
+        let end = bench.store.topic("p").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
         let lost = end < before + 5;
         moved += u32::from(lost);
         let events = bench.store.recovery_report().partitions.iter().flat_map(|report| &report.events);
@@ -1323,7 +1326,8 @@ fn all_partitions_of_kafkas_topic_are_used_where_there_are_more() {
         bench.store.group(id).commit_offsets([("t", 0, 2)]).unwrap();
     }
     let offsets = bench.store.topic(OFFSETS).unwrap();
-    let held: Vec<i32> = (0..50).filter(|p| offsets.partition(*p).unwrap().high_watermark() > 0).collect();
+    let held: Vec<i32> =
+        (0..50).filter(|p| offsets.partition(*p).unwrap().try_high_watermark().unwrap() > 0).collect();
     assert_eq!(held, [12, 42, 48], "where Kafka looks for them");
     bench.reopen(bench.disk.kill());
     assert_eq!(bench.store.group_names().unwrap(), ["g1", "my-group", "test"]);

@@ -33,7 +33,7 @@ fn row(record: logstead::RecordRef<'_>) -> Row {
 }
 
 fn scan(partition: &Partition) -> Vec<Row> {
-    let records = partition.scan(partition.log_start_offset()).map(Result::unwrap);
+    let records = partition.scan(partition.try_log_start_offset().unwrap()).map(Result::unwrap);
     records.flat_map(|records| records.iter().map(row).collect::<Vec<_>>()).collect()
 }
 
@@ -151,7 +151,8 @@ impl World {
     fn search(&mut self) {
         let Ok(partition) = self.partition() else { return assert!(self.faulty) };
         let there = scan(&partition);
-        let (start, end) = (partition.log_start_offset(), partition.high_watermark());
+        let (start, end) =
+            (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
         let config = partition.topic().config();
         for _ in 0..6 {
             self.searches += 1;
@@ -224,7 +225,8 @@ impl World {
 
     fn delete(&mut self) {
         let Ok(partition) = self.partition() else { return assert!(self.faulty) };
-        let (start, end) = (partition.log_start_offset(), partition.high_watermark());
+        let (start, end) =
+            (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
         let before = start + self.random.below((end - start + 1) as u64) as i64 / 2;
         match self.store.delete_records("t", 0, before) {
             Ok(_) => {}
@@ -383,10 +385,10 @@ fn wait_committed_returns_when_records_are_durable_and_refuses_an_end_that_does_
     let store = manual(&clock).disk(&disk).open(DIR).unwrap();
     let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
     let receipt = partition.append([Record::to("t").value("v")], None, Acks::Leader).unwrap();
-    assert_eq!((receipt.offsets.end, partition.high_watermark()), (1, 0));
+    assert_eq!((receipt.offsets.end, partition.try_high_watermark().unwrap()), (1, 0));
     assert!(!partition.wait_committed(1, Some(Duration::ZERO)).unwrap());
     assert!(partition.wait_committed(1, Some(Duration::MAX)).unwrap());
-    assert_eq!(partition.high_watermark(), 1);
+    assert_eq!(partition.try_high_watermark().unwrap(), 1);
     assert!(partition.wait_committed(0, None).unwrap());
     let error = partition.wait_committed(2, None).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::OffsetOutOfRange { requested: 2, .. }), "{error}");
@@ -597,7 +599,7 @@ fn many_partitions_share_the_memory_for_their_indexes() {
     let partitions: Vec<Partition> = partitions.collect();
     for partition in &partitions {
         partition.append(keys.iter().map(|key| Record::to("t").key(key)), None, Acks::Leader).unwrap();
-        partition.wait_committed(partition.log_end_offset(), None).unwrap();
+        partition.wait_committed(partition.try_log_end_offset().unwrap(), None).unwrap();
         assert_eq!(partition.last_of("k7").unwrap().unwrap().record().offset(), 7);
         assert!(
             store.stats().total().index_memory_bytes <= 2 * MIB + MIB / 4,

@@ -307,6 +307,19 @@ fn a_time_stands_for_the_first_record_that_a_read_returns() {
     }
 }
 
+#[test]
+#[expect(deprecated, reason = "these calls have to keep working")]
+fn the_deprecated_calls_for_offsets_return_minus_one_for_an_error() {
+    let bench = Bench::new(1);
+    bench.fill(0, 2);
+    let partition = bench.store.topic("t").unwrap().partition(0).unwrap();
+    let offsets = || [partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset()];
+    assert_eq!(offsets(), [0, 2, 2]);
+    bench.store.delete_topic("t").unwrap();
+    assert_eq!(offsets(), [-1; 3]);
+    assert_eq!(refusal(partition.try_high_watermark().map(drop)), "TopicDeleted");
+}
+
 // ───────── starts
 
 #[test]

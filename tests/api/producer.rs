@@ -39,10 +39,10 @@ fn a_lingering_batch_is_ready_after_linger_ms_and_not_before() {
     assert_eq!(store.maintain().unwrap().next_due, Some(Duration::from_millis(10)));
     clock.advance(Duration::from_millis(9));
     store.maintain().unwrap();
-    assert_eq!(topic.partition(0).unwrap().log_end_offset(), 0);
+    assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), 0);
     clock.advance(Duration::from_millis(1));
     store.maintain().unwrap();
-    assert_eq!(topic.partition(0).unwrap().log_end_offset(), 1);
+    assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), 1);
 }
 
 #[test]
@@ -55,7 +55,7 @@ fn a_full_batch_is_ready_at_once_however_long_the_linger() {
         producer.send(Record::to(&topic).value(&[7; 150])).unwrap();
     }
     store.maintain().unwrap();
-    assert!(topic.partition(0).unwrap().log_end_offset() >= 5);
+    assert!(topic.partition(0).unwrap().try_log_end_offset().unwrap() >= 5);
 }
 
 #[test]
@@ -104,7 +104,7 @@ fn records_without_a_key_leave_no_fractional_batches() {
     }
     let mut batches = 0;
     store.maintain().unwrap();
-    let ends = [0, 1, 2].map(|p| topic.partition(p).unwrap().log_end_offset());
+    let ends = [0, 1, 2].map(|p| topic.partition(p).unwrap().try_log_end_offset().unwrap());
     producer.flush().unwrap();
     for (p, end) in (0..).zip(ends) {
         let partition = topic.partition(p).unwrap();
@@ -153,7 +153,7 @@ fn timestamps_too_far_from_now_are_refused_by_index_and_none_is_appended() {
         matches!(refused.kind(), ErrorKind::InvalidTimestamp { records, .. } if records == &[2, 4]),
         "{refused}"
     );
-    assert_eq!(partition.log_end_offset(), 0);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 0);
     let producer = store.producer().unwrap();
     let sent: Vec<bool> = records.iter().map(|record| producer.send(*record).is_ok()).collect();
     assert_eq!(sent, [true, true, false, true, false, true]);
@@ -194,10 +194,10 @@ fn acks_none_leader_and_all_complete_as_documented() {
     assert_eq!((none.offset, none.durability), (-1, None));
     let leader = send(Acks::Leader);
     assert_eq!((leader.offset, leader.durability), (1, Some(Durability::PageCache)));
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 0, "nothing was synced for it");
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 0, "nothing was synced for it");
     let all = send(Acks::All);
     assert_eq!((all.offset, all.durability), (2, Some(Durability::Disk)));
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 3);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 3);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn the_hook_gets_every_batch_once_in_order_and_may_send_but_not_wait() {
     for _ in 0..3 {
         producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
     }
-    while topic.partition(0).unwrap().high_watermark() < 6 {
+    while topic.partition(0).unwrap().try_high_watermark().unwrap() < 6 {
         producer.flush().unwrap();
     }
     let heard = heard.lock().unwrap();
@@ -320,7 +320,7 @@ fn buffer_memory_full_of_half_filled_batches_makes_progress() {
         }
     }
     producer.flush().unwrap();
-    let total: i64 = (0..1_000).map(|p| topic.partition(p).unwrap().high_watermark()).sum();
+    let total: i64 = (0..1_000).map(|p| topic.partition(p).unwrap().try_high_watermark().unwrap()).sum();
     assert_eq!(total, 3_000);
 }
 
@@ -332,7 +332,7 @@ fn close_refuses_new_records_and_commits_the_sent_ones() {
     let other = producer.clone();
     producer.send(Record::to(&topic).value("v")).unwrap();
     producer.close_timeout(Duration::from_secs(10)).unwrap();
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 1);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 1);
     assert!(matches!(other.send(Record::to(&topic)).unwrap_err().kind(), ErrorKind::Closed));
 }
 
@@ -351,7 +351,7 @@ fn the_writer_keeps_its_batches_while_the_disk_is_full() {
     assert!(matches!(writer.flush().unwrap_err().kind(), ErrorKind::Full { .. }));
     disk.clear_faults();
     assert_eq!(writer.flush().unwrap(), taken);
-    assert_eq!(partition.high_watermark(), taken);
+    assert_eq!(partition.try_high_watermark().unwrap(), taken);
     let values: Vec<u32> = partition
         .scan(0)
         .flat_map(|records| {
@@ -415,7 +415,7 @@ fn a_send_gets_buffer_space_while_due_batches_are_written() {
         maintained.join().unwrap().unwrap();
         sent.unwrap();
     });
-    assert_eq!(topic.partition(1).unwrap().log_end_offset(), 1, "made room");
+    assert_eq!(topic.partition(1).unwrap().try_log_end_offset().unwrap(), 1, "made room");
 }
 
 #[test]
@@ -439,10 +439,14 @@ fn a_send_from_the_hook_waits_for_no_sync() {
         })
         .unwrap();
     producer.send(Record::to(&topic).partition(0).value("v")).unwrap().wait().unwrap();
-    assert_eq!(topic.partition(1).unwrap().log_end_offset(), 11);
+    assert_eq!(topic.partition(1).unwrap().try_log_end_offset().unwrap(), 11);
     assert_eq!(*syncs.lock().unwrap(), 0);
     other.send(Record::to(&topic).partition(1).value(&large)).unwrap();
-    assert_eq!(topic.partition(1).unwrap().high_watermark(), 12, "the next one outside keeps the bound");
+    assert_eq!(
+        topic.partition(1).unwrap().try_high_watermark().unwrap(),
+        12,
+        "the next one outside keeps the bound"
+    );
 }
 
 #[test]
@@ -471,11 +475,11 @@ fn the_writer_reports_records_lost_by_a_recovery_before_it_continues() {
     for _ in 0..3 {
         writer.send(Record::to(&topic).value(&[7; 200_000])).unwrap();
     }
-    assert_eq!(partition.log_end_offset(), 1);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 1);
     disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
     partition.append([Record::to(&topic).value("v")], None, Acks::All).unwrap_err();
     store.recover("t", 0).unwrap();
-    assert_eq!(partition.log_end_offset(), 0);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 0);
     assert!(matches!(writer.flush().unwrap_err().kind(), ErrorKind::Poisoned { .. }));
     assert_eq!(writer.flush().unwrap(), 2, "the two that were not appended yet");
 }
@@ -509,7 +513,7 @@ fn a_hook_may_not_close_the_store_and_dropping_the_last_handle_in_it_is_no_deadl
             other => break other.unwrap(),
         }
     };
-    assert_eq!(reopened.topic("t").unwrap().partition(0).unwrap().high_watermark(), 1);
+    assert_eq!(reopened.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(), 1);
 }
 
 #[test]
@@ -530,7 +534,7 @@ fn a_failed_write_fails_all_batches_that_were_to_go_with_it() {
     let sent: Vec<_> = (0..5).map(|_| producer.send(Record::to(&topic).value(&[7; 400])).unwrap()).collect();
     disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, false);
     assert!(sent.into_iter().all(|delivery| delivery.wait().is_err()));
-    assert_eq!(topic.partition(0).unwrap().log_end_offset(), 0, "none overtakes those in front");
+    assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), 0, "none overtakes those in front");
 }
 
 #[test]
@@ -601,7 +605,7 @@ fn a_failed_flush_commits_what_could_be_written() {
     disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, false);
     producer.send(Record::to(&topic).value("lost")).unwrap();
     assert!(matches!(producer.flush().unwrap_err().kind(), ErrorKind::Full { .. }));
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 1);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 1);
 }
 
 #[test]
@@ -629,7 +633,7 @@ fn a_hook_gets_an_error_from_calls_that_would_wait() {
     for (error, call) in said.iter().zip(["Partition::append", "Writer::flush", "Producer::close"]) {
         assert!(error.starts_with(call), "{error}");
     }
-    assert_eq!((said.len(), other.partition(0).unwrap().log_end_offset()), (3, 0));
+    assert_eq!((said.len(), other.partition(0).unwrap().try_log_end_offset().unwrap()), (3, 0));
     producer.send(Record::to(&topic).value("it goes on")).unwrap();
 }
 

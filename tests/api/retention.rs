@@ -101,7 +101,7 @@ fn append(topic: &Topic, count: usize, timestamp: i64) {
 
 /// All offsets that can be read.
 fn offsets(partition: &Partition) -> Vec<Offset> {
-    let records = partition.scan(partition.log_start_offset());
+    let records = partition.scan(partition.try_log_start_offset().unwrap());
     records
         .flat_map(|records| records.unwrap().iter().map(|record| record.offset()).collect::<Vec<_>>())
         .collect()
@@ -134,7 +134,7 @@ fn the_oldest_segments_go_as_long_as_retention_bytes_are_left() {
         assert_eq!(run.bytes, (15 - 5 * kept.len() as u64) * BATCH);
         assert_eq!(bench.bases(), kept);
         assert_eq!(offsets(&bench.partition()), (kept[0]..15).collect::<Vec<_>>());
-        assert_eq!(bench.partition().log_start_offset(), kept[0]);
+        assert_eq!(bench.partition().try_log_start_offset().unwrap(), kept[0]);
     }
 }
 
@@ -150,11 +150,17 @@ fn old_segments_are_deleted_with_the_active_one_and_offsets_continue() {
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
         assert_eq!(bench.bases(), [15]);
         let partition = bench.partition();
-        assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (15, 15));
+        assert_eq!(
+            (partition.try_log_start_offset().unwrap(), partition.try_log_end_offset().unwrap()),
+            (15, 15)
+        );
         append(&topic, 1, bench.clock_ms());
         let bench = bench.reopened();
         let partition = bench.partition();
-        assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (15, 16));
+        assert_eq!(
+            (partition.try_log_start_offset().unwrap(), partition.try_log_end_offset().unwrap()),
+            (15, 16)
+        );
     }
 }
 
@@ -164,7 +170,7 @@ fn records_with_old_timestamps_are_deleted_soon() {
     let topic = bench.topic(TopicConfig::default().retention_ms(10_000));
     append(&topic, 7, 10);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 2);
-    assert_eq!((bench.bases(), bench.partition().log_start_offset()), (vec![7], 7));
+    assert_eq!((bench.bases(), bench.partition().try_log_start_offset().unwrap()), (vec![7], 7));
 }
 
 #[test]
@@ -179,7 +185,7 @@ fn in_a_compacted_topic_only_segments_below_the_start_are_deleted() {
     assert_eq!(fates(&bench.store), [Fate::NotDeleted, Fate::NotDeleted, Fate::NotDeleted]);
     let refused = bench.store.delete_records("t", 0, 6).unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::NotDeletable { .. }), "{refused}");
-    assert_eq!((bench.bases(), bench.partition().log_start_offset()), (vec![0, 5, 10], 4));
+    assert_eq!((bench.bases(), bench.partition().try_log_start_offset().unwrap()), (vec![0, 5, 10], 4));
 }
 
 #[test]
@@ -202,7 +208,10 @@ fn offsets_continue_after_all_records_were_deleted() {
         assert_eq!(bench.store.run_retention_now().unwrap(), Default::default(), "a second time");
         let end = count as Offset;
         let partition = bench.partition();
-        assert_eq!((partition.log_start_offset(), partition.log_end_offset()), (end, end));
+        assert_eq!(
+            (partition.try_log_start_offset().unwrap(), partition.try_log_end_offset().unwrap()),
+            (end, end)
+        );
         assert_eq!(bench.bases(), [end]);
         append(&topic, 1, 10);
         assert_eq!(offsets(&partition), [end]);
@@ -222,7 +231,7 @@ fn delete_records_moves_the_start_and_deletes_whole_segments_below_it() {
             assert_eq!(bench.store.delete_records("t", 0, before).unwrap(), before);
             assert_eq!(bench.bases(), kept);
             let partition = bench.partition();
-            assert_eq!(partition.log_start_offset(), before);
+            assert_eq!(partition.try_log_start_offset().unwrap(), before);
             assert_eq!(offsets(&partition), (before..15).collect::<Vec<_>>());
             let gone = partition.read(before - 1, 1).unwrap_err();
             let valid = |kind: &ErrorKind| match kind {
@@ -233,9 +242,12 @@ fn delete_records_moves_the_start_and_deletes_whole_segments_below_it() {
             // An offset below the start changes nothing. The start never moves back.
             assert_eq!(bench.store.delete_records("t", 0, 0).unwrap(), before);
             let crashed = options(&bench.disk.crash(9), &bench.clock).open(DIR).unwrap();
-            assert_eq!(crashed.topic("t").unwrap().partition(0).unwrap().log_start_offset(), before);
+            assert_eq!(
+                crashed.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(),
+                before
+            );
             bench = bench.reopened();
-            assert_eq!(bench.partition().log_start_offset(), before);
+            assert_eq!(bench.partition().try_log_start_offset().unwrap(), before);
         }
         append(&bench.store.topic("t").unwrap(), 1, NOW);
         assert_eq!(offsets(&bench.partition()), [15]);
@@ -249,7 +261,7 @@ fn nothing_above_the_high_watermark_can_be_deleted() {
     append(&topic, 5, NOW);
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to(&topic).value(&VALUE)], None, Acks::Leader).unwrap();
-    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (5, 6));
+    assert_eq!((partition.try_high_watermark().unwrap(), partition.try_log_end_offset().unwrap()), (5, 6));
     for before in [6, 100, -2] {
         let refused = bench.store.delete_records("t", 0, before).unwrap_err();
         assert!(
@@ -277,9 +289,10 @@ fn uncommitted_records_are_not_deleted() {
         let acks = if i % 7 == 6 { Acks::All } else { Acks::Leader };
         partition.append([Record::to(&topic).value(&VALUE).timestamp_ms(10)], None, acks).unwrap();
         bench.store.run_retention_now().unwrap();
-        let (start, committed) = (partition.log_start_offset(), partition.high_watermark());
+        let (start, committed) =
+            (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
         assert!(start <= committed, "{start} is behind {committed}");
-        assert_eq!(partition.log_end_offset(), i + 1);
+        assert_eq!(partition.try_log_end_offset().unwrap(), i + 1);
     }
     topic
         .partition(0)
@@ -287,7 +300,7 @@ fn uncommitted_records_are_not_deleted() {
         .append([Record::to(&topic).value(&VALUE).timestamp_ms(10)], None, Acks::All)
         .unwrap();
     bench.store.run_retention_now().unwrap();
-    assert_eq!((bench.bases(), partition.log_start_offset()), (vec![101], 101));
+    assert_eq!((bench.bases(), partition.try_log_start_offset().unwrap()), (vec![101], 101));
 }
 
 #[test]
@@ -303,8 +316,8 @@ fn producer_snapshots_are_deleted_with_their_segments() {
     assert_eq!(snapshots().len(), 2, "at each roll: {:?}", bench.names());
     bench.advance(10);
     bench.store.run_retention_now().unwrap();
-    let end = bench.partition().log_end_offset();
-    assert_eq!((bench.partition().log_start_offset(), end), (15, 15));
+    let end = bench.partition().try_log_end_offset().unwrap();
+    assert_eq!((bench.partition().try_log_start_offset().unwrap(), end), (15, 15));
     assert_eq!(snapshots(), ["00000000000000000015.snapshot"]);
 }
 
@@ -453,7 +466,8 @@ fn maintain_works_in_slices_of_sixty_four_partitions() {
         }
     }
     bench.advance(30_000);
-    let cleaned = || (0..150).filter(|p| topic.partition(*p).unwrap().log_start_offset() == 5).count();
+    let cleaned =
+        || (0..150).filter(|p| topic.partition(*p).unwrap().try_log_start_offset().unwrap() == 5).count();
     let writes = |disk: &SimDisk| disk.counts().renames;
     let before = writes(&bench.disk);
     for (slice, next) in [(64, Duration::ZERO), (128, Duration::ZERO), (150, Duration::from_secs(1))] {
@@ -496,7 +510,10 @@ fn the_background_thread_deletes_segments_and_ends_with_the_store() {
         consumer.poll(Duration::from_millis(5)).unwrap();
     }
     let deleted = store.stats().total().deleted;
-    assert_eq!((deleted.records, deleted.bytes, partition.log_start_offset()), (15, 15 * BATCH, 15));
+    assert_eq!(
+        (deleted.records, deleted.bytes, partition.try_log_start_offset().unwrap()),
+        (15, 15 * BATCH, 15)
+    );
     store.close().unwrap();
 }
 
@@ -607,7 +624,7 @@ fn readers_get_records_in_order_or_an_out_of_range_error() {
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
     });
     assert!(*seen.lock().unwrap() > 0);
-    assert!(topic.partition(0).unwrap().log_start_offset() > 0, "nobody cleaned");
+    assert!(topic.partition(0).unwrap().try_log_start_offset().unwrap() > 0, "nobody cleaned");
     store.close().unwrap();
 }
 
@@ -708,7 +725,7 @@ fn group_positions_may_panic_fail_or_call_the_store() {
             let refused = store.run_retention_now().unwrap_err();
             assert!(matches!(refused.kind(), ErrorKind::WouldWaitForItself { .. }), "{refused}");
             store.maintain()?;
-            Ok(Some(store.topic("t")?.partition(0)?.log_start_offset() + 5))
+            Ok(Some(store.topic("t")?.partition(0)?.try_log_start_offset().unwrap() + 5))
         }
     }
     impl GroupPositions for &'static Wild {
@@ -781,7 +798,7 @@ fn send_fails_in_a_full_store_before_the_record_is_accepted() {
     bench.advance(DAY + 1);
     let receipt = producer.send(Record::to(&topic).value(&VALUE)).unwrap().wait().unwrap();
     assert_eq!(receipt.offset, 20);
-    assert_eq!(bench.partition().log_start_offset(), 20);
+    assert_eq!(bench.partition().try_log_start_offset().unwrap(), 20);
 }
 
 #[test]
@@ -826,7 +843,10 @@ fn on_a_full_disk_an_append_first_deletes_what_retention_allows() {
     bench.disk.set_capacity(Some(size(&bench.disk)));
     append(&topic, 100, NOW);
     assert!(bench.bases().len() <= 5, "{:?}", bench.bases());
-    assert_eq!(offsets(&bench.partition()).len() as i64, 125 - bench.partition().log_start_offset());
+    assert_eq!(
+        offsets(&bench.partition()).len() as i64,
+        125 - bench.partition().try_log_start_offset().unwrap()
+    );
     // Retention may delete nothing, so the append fails. Everything else works, and the append succeeds once
     // there is space.
     bench.store.alter_topic("t", topic.config().retention_bytes(None)).ok();
@@ -870,7 +890,7 @@ fn a_file_that_cannot_be_deleted_blocks_nothing_and_is_retried() {
     bench.disk.fail_nth(FaultOp::Remove, 1, FaultKind::Io, true);
     let error = bench.store.run_retention_now().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Io { .. }), "{error}");
-    assert_eq!((bench.partition().log_start_offset(), bench.bases().len()), (10, 3));
+    assert_eq!((bench.partition().try_log_start_offset().unwrap(), bench.bases().len()), (10, 3));
     append(&topic, 1, NOW);
     bench.disk.clear_faults();
     bench.advance(30_000);
@@ -892,7 +912,7 @@ fn a_start_that_could_not_be_synced_is_not_used() {
         let error = bench.store.run_retention_now().unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::Io { .. }), "{op:?}: {error}");
         assert_eq!(
-            (bench.partition().log_start_offset(), bench.bases()),
+            (bench.partition().try_log_start_offset().unwrap(), bench.bases()),
             (0, vec![0, 5, 10]),
             "{op:?} {nth}"
         );
@@ -919,7 +939,7 @@ fn a_poisoned_partition_is_left_alone_and_the_others_are_cleaned() {
     let record = Record::to(&topic).value("v").timestamp_ms(10);
     topic.partition(0).unwrap().append([record], None, Acks::All).unwrap_err();
     assert_eq!(bench.store.run_retention_now().unwrap().partitions, 1);
-    let starts = [0, 1].map(|p| topic.partition(p).unwrap().log_start_offset());
+    let starts = [0, 1].map(|p| topic.partition(p).unwrap().try_log_start_offset().unwrap());
     assert_eq!(starts, [0, 6]);
     let refused = bench.store.delete_records("t", 0, 3).unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::Poisoned { .. }), "{refused}");

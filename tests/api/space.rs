@@ -54,7 +54,7 @@ impl Bench {
 
     fn keys_of(&self, topic: &str) -> usize {
         let partition = self.store.topic(topic).unwrap().partition(0).unwrap();
-        partition.scan(partition.log_start_offset()).map(|records| records.unwrap().len()).sum()
+        partition.scan(partition.try_log_start_offset().unwrap()).map(|records| records.unwrap().len()).sum()
     }
 }
 

@@ -26,7 +26,7 @@ fn config(name: &str, durability: Durability) -> TopicConfig {
 /// Appends records with verifiable values. Every [`KEYS`]th record has the same key.
 fn append(partition: &Partition, name: &str, life: u64, count: u64) {
     for _ in 0..count {
-        let seq = partition.high_watermark() as u64;
+        let seq = partition.try_high_watermark().unwrap() as u64;
         let (key, value) = ((seq % KEYS).to_string(), value(life, seq, 150));
         partition.append([Record::to(name).key(&key).value(&value)], None, Acks::All).unwrap();
     }
@@ -36,7 +36,7 @@ fn append(partition: &Partition, name: &str, life: u64, count: u64) {
 /// each record is the one that was sent for its offset, and that the newest record of each key exists.
 fn read(partition: &Partition, name: &str) -> Result<(Option<u64>, Vec<i64>)> {
     let (mut found, mut life) = (Vec::new(), None);
-    for records in partition.scan(partition.log_start_offset()) {
+    for records in partition.scan(partition.try_log_start_offset().unwrap()) {
         for record in &records? {
             let value = record.value().unwrap();
             let of = *life.get_or_insert(u64::from_le_bytes(value[8..16].try_into().unwrap()));
@@ -94,7 +94,8 @@ impl World {
         match self.random.below(20) {
             0..12 => append(&partition, name, self.lives[name], 1 + self.random.below(30)),
             12..14 if name != "keys" => {
-                let (start, end) = (partition.log_start_offset(), partition.high_watermark());
+                let (start, end) =
+                    (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
                 let before = start + self.random.below((end - start + 1) as u64) as i64;
                 self.source.delete_records(name, 0, before).unwrap();
             }
@@ -158,12 +159,12 @@ impl World {
                 let partition = store.topic(&name).unwrap().partition(0).unwrap();
                 let records = read(&partition, &name).unwrap();
                 assert!(records.0.is_none_or(|life| life == self.lives[name.as_str()]));
-                (partition.log_start_offset(), partition.high_watermark(), records)
+                (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap(), records)
             };
             assert_eq!(seen(&self.reader), seen(&new), "{name}");
         }
         for partition in held {
-            let end = partition.high_watermark();
+            let end = partition.try_high_watermark().unwrap();
             match partition.read(end, 1) {
                 Ok(records) => assert!(records.is_empty()),
                 Err(error) => assert!(
@@ -177,7 +178,7 @@ impl World {
         }
         self.poll();
         let stays = new.topic("stays").unwrap().partition(0).unwrap();
-        let (start, end) = (stays.log_start_offset(), stays.high_watermark());
+        let (start, end) = (stays.try_log_start_offset().unwrap(), stays.try_high_watermark().unwrap());
         assert_eq!(self.polled.max(start), end, "the consumer did not get everything");
     }
 }
@@ -256,8 +257,9 @@ fn while_a_checkpoint_is_updated_its_reader_sees_a_consistent_prefix() {
                 }
                 source.checkpoint(&copy).unwrap();
                 for name in ["disk", "cache"] {
-                    let ends = [&source, &reader]
-                        .map(|store| store.topic(name).unwrap().partition(0).unwrap().high_watermark());
+                    let ends = [&source, &reader].map(|store| {
+                        store.topic(name).unwrap().partition(0).unwrap().try_high_watermark().unwrap()
+                    });
                     assert_eq!(ends[0], ends[1], "{name} is behind after refresh {round}");
                 }
             }
@@ -299,7 +301,7 @@ fn a_task_that_waits_for_records_of_a_checkpoint_is_woken_by_its_refresh() {
             if name == "keys" && count > 1 {
                 source.compact_now(name).unwrap();
             }
-            let end = partition.high_watermark();
+            let end = partition.try_high_watermark().unwrap();
             let mut context = std::task::Context::from_waker(&waker);
             let mut refreshed = false;
             while next < end {

@@ -127,7 +127,7 @@ fn reads_of_any_size_leave_out_exactly_the_aborted_transactions() {
     }
     committed.sort_unstable();
     let partition = topic.partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted);
-    partition.wait_committed(partition.log_end_offset(), None).unwrap();
+    partition.wait_committed(partition.try_log_end_offset().unwrap(), None).unwrap();
     for max_bytes in [1, 1_000, 1 << 20] {
         let (mut from, mut found) = (Some(0), Vec::new());
         while let Some(offset) = from {

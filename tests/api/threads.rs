@@ -22,8 +22,8 @@ fn open(disk: &SimDisk, maintenance: Maintenance) -> Store {
 }
 
 fn read_all(partition: &Partition) -> Vec<String> {
-    let (mut values, mut at) = (Vec::new(), partition.log_start_offset());
-    while at < partition.high_watermark() {
+    let (mut values, mut at) = (Vec::new(), partition.try_log_start_offset().unwrap());
+    while at < partition.try_high_watermark().unwrap() {
         let records = partition.read(at, 1 << 20).unwrap();
         values.extend(records.iter().map(|r| String::from_utf8(r.value().unwrap().to_vec()).unwrap()));
         at = records.next_offset().unwrap();
@@ -62,7 +62,7 @@ fn records_per_sync(producer_of: impl Fn(&Store) -> Box<dyn Fn() -> Producer>) -
         .collect();
     threads.into_iter().for_each(|thread| thread.join().unwrap());
     let syncs = disk.counts().syncs - before;
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), (THREADS * EACH) as i64);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), (THREADS * EACH) as i64);
     // All acknowledged records survive a power cut.
     let after = open(&disk.crash(3), Maintenance::Manual);
     let mut values = read_all(&after.topic("t").unwrap().partition(0).unwrap());
@@ -218,12 +218,12 @@ fn a_poll_commits_records_above_the_high_watermark() {
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to(&topic).value("v")], None, Acks::Leader).unwrap();
-    assert_eq!((partition.high_watermark(), partition.log_end_offset()), (0, 1));
+    assert_eq!((partition.try_high_watermark().unwrap(), partition.try_log_end_offset().unwrap()), (0, 1));
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     consumer.seek_to_beginning().unwrap();
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
-    assert_eq!(partition.high_watermark(), 1);
+    assert_eq!(partition.try_high_watermark().unwrap(), 1);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn without_threads_maintain_applies_linger_and_flush_ms() {
     let partition = topic.partition(0).unwrap();
     let config = ProducerConfig::default().linger_ms(50).acks(Acks::Leader);
     let delivery = store.producer_with(config).unwrap().send(Record::to(&topic).value("v")).unwrap();
-    let ends = || (partition.high_watermark(), partition.log_end_offset());
+    let ends = || (partition.try_high_watermark().unwrap(), partition.try_log_end_offset().unwrap());
 
     // The producer was dropped at the end of its statement, and wrote its open batch then.
     assert_eq!(ends(), (0, 1));
@@ -357,7 +357,7 @@ fn a_thousand_half_filled_batches_in_a_small_buffer_make_progress() {
         }
     });
     producer.flush().unwrap();
-    let held: i64 = (0..1_000).map(|p| topic.partition(p).unwrap().high_watermark()).sum();
+    let held: i64 = (0..1_000).map(|p| topic.partition(p).unwrap().try_high_watermark().unwrap()).sum();
     assert_eq!(held, 4_000);
 }
 
@@ -432,7 +432,7 @@ fn appends_that_expect_an_end_win_one_at_a_time() {
                 start.wait();
                 let mut n = 0;
                 while n < EACH {
-                    let end = partition.log_end_offset();
+                    let end = partition.try_log_end_offset().unwrap();
                     let value = format!("{end} {i}");
                     match partition.append([Record::to(topic).value(&value)], Some(end), Acks::All) {
                         Ok(receipt) => {
@@ -493,7 +493,7 @@ fn readers_beside_a_writer_that_rolls_see_every_record_once_in_order() {
                 let partition = store.topic("t").unwrap().partition(0).unwrap();
                 let mut n = 0_i64;
                 while !done.load(Ordering::SeqCst) {
-                    let end = partition.high_watermark();
+                    let end = partition.try_high_watermark().unwrap();
                     if end > 0 {
                         let at = n * 7_919 % end;
                         assert_eq!(partition.get(at).unwrap().unwrap().record().offset(), at);
@@ -547,7 +547,7 @@ fn a_wait_that_gave_up_keeps_nothing_of_a_closed_store_alive() {
         partition.append([Record::to(partition.topic()).value("v")], None, Acks::All).unwrap();
     });
     let deadline = Instant::now() + HANG;
-    while watched.log_end_offset() == 0 && Instant::now() < deadline {
+    while watched.try_log_end_offset().unwrap() == 0 && Instant::now() < deadline {
         thread::yield_now();
     }
     let delivery = producer.send(Record::to(&topic).value("v")).unwrap();
@@ -606,7 +606,7 @@ fn a_record_sent_during_a_close_is_stored_or_refused() {
                     })
                 })
                 .collect();
-            while topic.partition(0).is_ok_and(|p| p.log_end_offset() == 0) {
+            while topic.partition(0).is_ok_and(|p| p.try_log_end_offset().unwrap() == 0) {
                 std::thread::yield_now();
             }
             store.clone().close().unwrap();
@@ -614,7 +614,10 @@ fn a_record_sent_during_a_close_is_stored_or_refused() {
         });
         drop((producer, topic, store));
         let reopened = logstead::Store::options().disk(&disk).open("/s").unwrap();
-        assert_eq!(reopened.topic("t").unwrap().partition(0).unwrap().high_watermark(), accepted);
+        assert_eq!(
+            reopened.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(),
+            accepted
+        );
     }
 }
 

@@ -23,7 +23,7 @@ fn committed(store: &Store, topic: &str) -> Vec<Vec<String>> {
     let values = |p: i32| {
         let partition = topic.partition(p).unwrap().isolation_level(IsolationLevel::ReadCommitted);
         let mut values = Vec::new();
-        for records in partition.scan(partition.log_start_offset()) {
+        for records in partition.scan(partition.try_log_start_offset().unwrap()) {
             let records = records.unwrap();
             values.extend(records.iter().map(|r| String::from_utf8(r.value().unwrap().to_vec()).unwrap()));
         }

@@ -69,7 +69,7 @@ fn check(partition: &Partition) -> i64 {
             next += 1;
         }
     }
-    assert_eq!(next, partition.high_watermark());
+    assert_eq!(next, partition.try_high_watermark().unwrap());
     next
 }
 
@@ -162,7 +162,7 @@ fn opens(dir: &Path, clean: bool) {
     holds(&store, false, 0);
     for (topic, p, _) in SENT {
         let partition = store.topic(topic).unwrap().partition(p).unwrap();
-        let end = partition.high_watermark();
+        let end = partition.try_high_watermark().unwrap();
         let (time, found) = partition.offset_for_time(expected(topic, p, 17).0).unwrap().unwrap();
         assert_eq!((time, found), (17, expected(topic, p, 17).0));
         let parts = expected(topic, p, end);

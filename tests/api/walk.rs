@@ -30,7 +30,7 @@ fn the_first_program_runs() -> Result<()> {
     assert_eq!(first.headers().into_iter().map(|h| h.key).collect::<Vec<_>>(), ["source"]);
 
     let partition = flights.partition(receipt.partition)?;
-    let end = partition.high_watermark();
+    let end = partition.try_high_watermark().unwrap();
     let two = [Record::to(&flights).value("a"), Record::to(&flights).value("b")];
     let appended = partition.append(two, Some(end), Acks::All)?;
     assert_eq!(appended.offsets, end..end + 2);
@@ -39,7 +39,7 @@ fn the_first_program_runs() -> Result<()> {
     let store = Store::open(dir.path().join("data"))?;
     assert!(store.recovery_report().clean, "{}", store.recovery_report());
     let partition = store.topic("flights")?.partition(receipt.partition)?;
-    assert_eq!(partition.high_watermark(), end + 2);
+    assert_eq!(partition.try_high_watermark().unwrap(), end + 2);
     assert_eq!(partition.read(end, 1 << 20)?.len(), 2);
     Ok(())
 }

@@ -140,7 +140,7 @@ pub(crate) fn producer_config(acks: Acks) -> ProducerConfig {
 /// Returns the number of records, which must equal the high watermark.
 pub(crate) fn check(partition: &Partition, sent: &[Vec<u8>]) -> Result<usize> {
     let mut next = 0;
-    assert_eq!(partition.log_start_offset(), 0, "the log's start moved");
+    assert_eq!(partition.try_log_start_offset().unwrap(), 0, "the log's start moved");
     loop {
         let records = partition.read(next as i64, 8 * 1024)?;
         let Some(after) = records.next_offset() else { break };
@@ -152,7 +152,7 @@ pub(crate) fn check(partition: &Partition, sent: &[Vec<u8>]) -> Result<usize> {
         }
         assert_eq!(after, next as i64, "a batch without its records");
     }
-    assert_eq!(partition.high_watermark(), next as i64);
+    assert_eq!(partition.try_high_watermark().unwrap(), next as i64);
     Ok(next)
 }
 

@@ -33,9 +33,11 @@ fn missing_codec(store: &Store, topic: &str) -> Option<&'static str> {
     let topic = store.topic(topic).unwrap();
     (0..topic.partitions() as i32).find_map(|p| {
         let partition = topic.partition(p).unwrap();
-        partition.scan(partition.log_start_offset()).find_map(|records| match records.err()?.kind() {
-            ErrorKind::CodecMissing { codec } => Some(*codec),
-            other => panic!("{topic:?}: {other}"),
+        partition.scan(partition.try_log_start_offset().unwrap()).find_map(|records| {
+            match records.err()?.kind() {
+                ErrorKind::CodecMissing { codec } => Some(*codec),
+                other => panic!("{topic:?}: {other}"),
+            }
         })
     })
 }

@@ -99,7 +99,7 @@ fn groups_of_a_real_broker_continue_at_their_committed_offsets() {
             let (_, (offset, ..)) = theirs.iter().find(|((g, t, _), _)| g == group && t == "codecs").unwrap();
             let mut consumer = member(&store, group, "codecs");
             let records = consumer.poll(Duration::ZERO).unwrap();
-            let end = store.topic("codecs").unwrap().partition(0).unwrap().high_watermark();
+            let end = store.topic("codecs").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
             assert_eq!(
                 records.iter().next().map(|r| r.offset()),
                 Some(*offset).filter(|o| *o < end),

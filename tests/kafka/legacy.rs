@@ -159,7 +159,7 @@ fn owned(record: logstead::RecordRef<'_>) -> Owned {
 /// The records from `at` on, without damaged ones.
 fn read_from(partition: &Partition, mut at: i64) -> Vec<Owned> {
     let mut found = Vec::new();
-    while at < partition.high_watermark() {
+    while at < partition.try_high_watermark().unwrap() {
         at = match partition.read(at, 2_000) {
             Ok(records) => {
                 found.extend(records.iter().map(owned));
@@ -183,8 +183,8 @@ fn assert_same(found: &[Owned], expected: &[Owned], which: &str) {
 
 /// Checks that all ways of reading return these records.
 fn check_all(partition: &Partition, all: &[Owned]) {
-    assert_same(&read_from(partition, partition.log_start_offset()), all, "scan");
-    let end = partition.high_watermark();
+    assert_same(&read_from(partition, partition.try_log_start_offset().unwrap()), all, "scan");
+    let end = partition.try_high_watermark().unwrap();
     assert_eq!(end, all.last().unwrap().offset + 1);
     for offset in all[0].offset..end {
         let expected = all.iter().find(|record| record.offset == offset);
@@ -361,7 +361,7 @@ fn an_incomplete_end_is_truncated_after_the_last_complete_message() {
                 "{len}: {report}"
             );
             let topic = store.topic("t").unwrap();
-            let end = partition.log_end_offset();
+            let end = partition.try_log_end_offset().unwrap();
             partition.append([Record::to(&topic).value("new")], Some(end), Acks::All).unwrap();
             store.close().unwrap();
             assert_eq!(read_from(&open(&disk).1, 0).len(), found.len() + 1);

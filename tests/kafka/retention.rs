@@ -61,7 +61,7 @@ fn retain_and_compare(seeds: std::ops::Range<u64>) {
         }
         for partition in 0..3 {
             if random.below(3) == 0 {
-                let start = topic.partition(partition).unwrap().log_end_offset() / 2;
+                let start = topic.partition(partition).unwrap().try_log_end_offset().unwrap() / 2;
                 topic.partition(partition).unwrap().read(0, 1).unwrap();
                 store.close().unwrap();
                 drop(topic);
@@ -90,7 +90,8 @@ fn retain_and_compare(seeds: std::ops::Range<u64>) {
         let store = open();
         went += store.run_retention_now().unwrap().segments;
         for partition in 0..3 {
-            let start = store.topic("t").unwrap().partition(partition).unwrap().log_start_offset();
+            let start =
+                store.topic("t").unwrap().partition(partition).unwrap().try_log_start_offset().unwrap();
             println!("  t-{partition} starts at {start}");
         }
         store.close().unwrap();

@@ -27,7 +27,7 @@ fn config(durability: Durability) -> TopicConfig {
 }
 
 fn append(partition: &Partition, seed: u64) -> i64 {
-    let seq = partition.log_end_offset();
+    let seq = partition.try_log_end_offset().unwrap();
     let (key, value) = ((seq % KEYS).to_string(), value(seed, seq as u64, 150));
     let record = Record::to(partition.topic()).key(&key).value(&value);
     partition.append([record], None, Acks::All).unwrap().offsets.end
@@ -36,7 +36,7 @@ fn append(partition: &Partition, seed: u64) -> i64 {
 /// Checks that every record is the one that was sent for its offset, that the newest record of each key exists,
 /// and that the partition ends at `least` or later. Returns the end.
 fn check(partition: &Partition, seed: u64, least: i64) -> i64 {
-    let (start, end) = (partition.log_start_offset(), partition.high_watermark());
+    let (start, end) = (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
     assert!(end >= least, "it ends at {end}, but {least} was committed before");
     let mut found = Vec::new();
     for records in partition.scan(start) {
@@ -80,7 +80,7 @@ fn copy_in_use(seed: u64, hard_links: bool, rounds: u64) {
                         writer.compact_now(name).unwrap();
                         continue;
                     }
-                    let before = (partition.high_watermark() - 200).max(0);
+                    let before = (partition.try_high_watermark().unwrap() - 200).max(0);
                     writer.delete_records(name, 0, before).unwrap();
                     writer.create_topic("comes", config(Durability::Disk)).unwrap();
                     append(&writer.topic("comes").unwrap().partition(0).unwrap(), seed);

@@ -43,7 +43,7 @@ fn value_at(offset: i64) -> String {
 
 fn append(store: &Store, topic: &str, records: usize) {
     let partition = store.topic(topic).unwrap().partition(0).unwrap();
-    for offset in (partition.log_end_offset()..).take(records) {
+    for offset in (partition.try_log_end_offset().unwrap()..).take(records) {
         partition.append([Record::to(topic).key("k").value(&value_at(offset))], None, Acks::All).unwrap();
     }
 }

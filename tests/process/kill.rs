@@ -53,8 +53,9 @@ fn writer() {
         .segment_bytes(64 * 1024)
         .index_interval_bytes(1_024);
     let topic = store.topic("flights").or_else(|_| store.create_topic("flights", config)).unwrap();
-    let ends: Vec<usize> =
-        (0..PARTITIONS as i32).map(|p| topic.partition(p).unwrap().log_end_offset() as usize).collect();
+    let ends: Vec<usize> = (0..PARTITIONS as i32)
+        .map(|p| topic.partition(p).unwrap().try_log_end_offset().unwrap() as usize)
+        .collect();
     let producer = store.producer_with(ProducerConfig::default().acks(Acks::All).batch_size(2_000)).unwrap();
     let mut out = std::io::stdout().lock();
     out.write_all(CHILD_BEGINS).unwrap();

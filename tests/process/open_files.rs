@@ -43,7 +43,7 @@ fn many_partitions_need_few_open_files() {
             assert!(open <= LIMIT as usize / 2 + 16, "{durability}, round {round}: {open} files");
         }
         for p in 0..PARTITIONS as i32 {
-            assert_eq!(topic.partition(p).unwrap().high_watermark(), 3);
+            assert_eq!(topic.partition(p).unwrap().try_high_watermark().unwrap(), 3);
             let read = topic.partition(p).unwrap().read(0, 1 << 20).unwrap();
             assert_eq!(read.len(), 3);
         }
@@ -52,7 +52,10 @@ fn many_partitions_need_few_open_files() {
         store.close().unwrap();
         let store = Store::open(home.path().join("data")).unwrap();
         assert!(store.recovery_report().clean, "{}", store.recovery_report());
-        assert_eq!(store.topic("t").unwrap().partition(PARTITIONS as i32 - 1).unwrap().high_watermark(), 3);
+        assert_eq!(
+            store.topic("t").unwrap().partition(PARTITIONS as i32 - 1).unwrap().try_high_watermark().unwrap(),
+            3
+        );
     }
 
     // The producer's buffer is so small that each new batch forces it to write the oldest one, in one
@@ -116,7 +119,7 @@ fn many_partitions_need_few_open_files() {
             partition.append([Record::to(&topic).value(&[7; 100][..])], None, acks).unwrap();
         }
         assert!(open_files() - before <= 100, "{durability}: {}", open_files() - before);
-        assert_eq!(partition.log_end_offset(), records);
+        assert_eq!(partition.try_log_end_offset().unwrap(), records);
         store.close().unwrap();
     }
 }

@@ -30,7 +30,10 @@ fn a_store_stays_where_it_was_opened_when_the_process_changes_its_directory() {
 
     let ends = |dir: &std::path::Path| {
         let store = Store::open(dir.join("data")).unwrap();
-        (store.topic_names().len(), store.topic("t").unwrap().partition(0).unwrap().high_watermark())
+        (
+            store.topic_names().len(),
+            store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(),
+        )
     };
     assert_eq!(ends(&here), (2, 20));
     assert_eq!(ends(&there), (1, 0));

@@ -117,7 +117,8 @@ impl Sample {
     /// were read and those that were reported as lost.
     fn read(&self, partition: &Partition) -> (BTreeSet<i64>, BTreeSet<i64>) {
         let (mut found, mut lost) = (BTreeSet::new(), BTreeSet::new());
-        let (mut at, end) = (partition.log_start_offset(), partition.high_watermark());
+        let (mut at, end) =
+            (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
         while at < end {
             match partition.read(at, 500) {
                 Ok(records) => {

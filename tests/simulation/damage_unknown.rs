@@ -391,7 +391,7 @@ fn a_writer_stores_what_it_has_accepted_or_its_flush_fails() {
         let mut writer = partition.writer(ProducerConfig::default().compression(codec)).unwrap();
         // Two records that fit into one batch only before it is compressed.
         for len in sample(LIMIT / 2 - 120..LIMIT / 2 - 40, 4) {
-            let before = partition.high_watermark();
+            let before = partition.try_high_watermark().unwrap();
             (0..2).for_each(|n| writer.send(Record::to("t").value(&value(n, len))).unwrap());
             assert_eq!(writer.flush().unwrap(), before + 2, "{codec:?} {len}");
         }

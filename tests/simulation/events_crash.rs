@@ -175,7 +175,7 @@ impl Run {
         let found = events.read(&Query::all(), ..).unwrap().map(Result::unwrap);
         let found: Vec<_> =
             found.map(|e| (e.position(), e.stream().to_owned(), e.version(), e.data().to_vec())).collect();
-        let end = store.topic("events").unwrap().partition(0).unwrap().high_watermark();
+        let end = store.topic("events").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
         let kept =
             self.acknowledged.iter().filter(|(at, _)| *at <= op).map(|(_, at)| at.end).max().unwrap_or(0);
         assert!(end >= kept, "{end} of {kept} events");

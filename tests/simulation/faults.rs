@@ -243,7 +243,7 @@ fn failed_sync(seed: u64, op: FaultOp, nth: u64, kind: FaultKind, sticky: bool) 
         .collect();
     assert!(sticky || poisoned.len() <= 1, "one failed sync, two partitions");
     // Committed records can still be read.
-    let before = topic.partition(0).unwrap().high_watermark();
+    let before = topic.partition(0).unwrap().try_high_watermark().unwrap();
     assert_eq!(run.holds_written(&store, true) as i64, before);
     // Cuts the power at this point.
     run.holds(&run.open(&run.disk.crash(nth)).unwrap(), true, false);
@@ -271,7 +271,7 @@ fn after_recover_old_deliveries_do_not_report_offsets_of_new_records() {
     run.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
     assert!(is_poisoned(&lost.wait().unwrap_err()));
     store.recover("t", 0).unwrap();
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 1);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 1);
     let partition = topic.partition(0).unwrap();
     for offset in 1..4 {
         partition.append([Record::to(&topic).value("another")], Some(offset), Acks::All).unwrap();
@@ -383,7 +383,7 @@ fn recovering_a_healthy_partition_loses_nothing() {
     let leader = topic.partition(0).unwrap();
     leader.append([Record::to(&topic).value("b")], None, Acks::Leader).unwrap();
     store.recover("t", 0).unwrap();
-    assert_eq!(topic.partition(0).unwrap().high_watermark(), 1);
+    assert_eq!(topic.partition(0).unwrap().try_high_watermark().unwrap(), 1);
     assert_eq!(waiting.wait().unwrap().offset, 1);
     producer.flush().unwrap();
     store.close().unwrap();
@@ -554,7 +554,7 @@ fn a_full_disk_fails_appends_and_nothing_else() {
         assert_eq!(bytes as u64, partition.size_bytes());
         // Reading, verifying and trying again work. After a crash the store opens although the disk is full.
         assert_eq!(check(&partition, &sent).unwrap(), sent.len());
-        assert_eq!(partition.log_end_offset(), sent.len() as i64);
+        assert_eq!(partition.try_log_end_offset().unwrap(), sent.len() as i64);
         let killed = run.disk.kill();
         let again = run.open(&killed).unwrap();
         assert_eq!(check(&again.topic("t").unwrap().partition(0).unwrap(), &sent).unwrap(), sent.len());
@@ -586,7 +586,10 @@ fn what_a_failed_write_has_left_does_not_come_back_in_a_closed_segment() {
         for crash in 0..100 {
             let disk = run.disk.crash(crash);
             let store = run.open(&disk).unwrap();
-            assert_eq!(store.topic("t").unwrap().partition(0).unwrap().high_watermark(), before + 1);
+            assert_eq!(
+                store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(),
+                before + 1
+            );
             store.close().unwrap();
             assert!(Store::options().disk(&disk).verify(DIR).unwrap().is_sound(), "crash {crash}");
         }

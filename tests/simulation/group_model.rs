@@ -286,7 +286,7 @@ impl World {
             }
             known.committed = found;
             let partition = self.store.topic("t").unwrap().partition(p as i32).unwrap();
-            assert_eq!(partition.high_watermark(), known.records);
+            assert_eq!(partition.try_high_watermark().unwrap(), known.records);
         }
         self.note_durable();
     }

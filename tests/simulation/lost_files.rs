@@ -121,7 +121,7 @@ fn disk_of(files: &Files) -> SimDisk {
 /// The records that can be read, and the offsets that are reported as unreadable.
 fn read(partition: &Partition) -> (Records, Vec<std::ops::Range<i64>>) {
     let (mut records, mut missing) = (Records::new(), Vec::new());
-    for found in partition.scan(partition.log_start_offset()) {
+    for found in partition.scan(partition.try_log_start_offset().unwrap()) {
         match found {
             Ok(found) => records.extend(found.iter().map(|record| {
                 (record.offset(), String::from_utf8_lossy(record.value().unwrap_or_default()).into_owned())

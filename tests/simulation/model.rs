@@ -188,7 +188,7 @@ impl World {
             Ok(partition) => partition,
             Err(error) => return self.failed(&error),
         };
-        let end = partition.log_end_offset();
+        let end = partition.try_log_end_offset().unwrap();
         let expected = match self.random.below(4) {
             0 => None,
             1 => Some(end + 1 - 2 * (self.random.below(2) as i64)),
@@ -298,8 +298,9 @@ impl World {
         for t in 0..2 {
             self.look(t, false);
         }
-        let ends: Vec<_> =
-            (0..2).map(|t| self.partition(t).map_or(0, |p| p.log_end_offset() as usize)).collect();
+        let ends: Vec<_> = (0..2)
+            .map(|t| self.partition(t).map_or(0, |p| p.try_log_end_offset().unwrap() as usize))
+            .collect();
         let closed = self.store.clone().close();
         let disk = if closed.is_ok() || self.random.one_in(2) { self.disk.clone() } else { self.disk.kill() };
         disk.clear_faults();
@@ -368,8 +369,8 @@ impl World {
             Err(error) => return self.failed(&error),
         };
         let model = &mut self.models[t];
-        let high_watermark = partition.high_watermark() as usize;
-        assert!(high_watermark <= partition.log_end_offset() as usize);
+        let high_watermark = partition.try_high_watermark().unwrap() as usize;
+        assert!(high_watermark <= partition.try_log_end_offset().unwrap() as usize);
         let kept = if whole && TOPICS[t].1 == Durability::PageCache && model.sync_failed {
             model.durable
         } else {

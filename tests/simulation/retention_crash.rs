@@ -75,10 +75,10 @@ impl Run {
 
     /// Runs `work`, which moves the start of the log to `wanted` at most.
     fn moving(&mut self, partition: &Partition, wanted: usize, work: impl FnOnce()) {
-        let before = partition.log_start_offset() as usize;
+        let before = partition.try_log_start_offset().unwrap() as usize;
         self.mark(before, wanted);
         work();
-        let after = partition.log_start_offset() as usize;
+        let after = partition.try_log_start_offset().unwrap() as usize;
         assert!((before..=wanted).contains(&after));
         self.mark(after, after);
     }
@@ -95,7 +95,7 @@ impl Run {
         self.moving(&partition, end, || assert!(store.run_retention_now().unwrap().segments >= 2));
         self.append(&partition, 4);
         // Deletes records up to the middle of a segment, and then several segments.
-        let start = partition.log_start_offset();
+        let start = partition.try_log_start_offset().unwrap();
         self.moving(&partition, start as usize + 2, || {
             assert_eq!(store.delete_records("t", 0, start + 2).unwrap(), start + 2)
         });
@@ -109,7 +109,7 @@ impl Run {
         self.clock.advance(Duration::from_millis(2 * HOUR));
         let end = self.sent.len();
         self.moving(&partition, end, || assert!(store.run_retention_now().unwrap().segments > 0));
-        assert_eq!(partition.log_start_offset() as usize, end);
+        assert_eq!(partition.try_log_start_offset().unwrap() as usize, end);
         self.append(&partition, 7);
         let last = *self.marks.last().unwrap();
         drop((topic, partition));
@@ -124,7 +124,10 @@ impl Run {
     /// Checks the records of a partition: they must begin at an acknowledged or requested start, include
     /// everything that was committed after it, and nothing else.
     fn holds(&self, partition: &Partition, mark: Mark) -> (usize, usize) {
-        let (start, end) = (partition.log_start_offset() as usize, partition.high_watermark() as usize);
+        let (start, end) = (
+            partition.try_log_start_offset().unwrap() as usize,
+            partition.try_high_watermark().unwrap() as usize,
+        );
         assert!(start >= mark.start, "the start moved back from {} to {start}", mark.start);
         assert!(start <= mark.wanted, "the start is {start}, and nobody wanted more than {}", mark.wanted);
         if self.durability == Durability::Disk {
@@ -205,13 +208,13 @@ impl Run {
         assert_eq!(receipt.unwrap().offsets.start, end as i64);
         store.run_retention_now().unwrap();
         let partition = topic.partition(0).unwrap();
-        let start = partition.log_start_offset();
+        let start = partition.try_log_start_offset().unwrap();
         assert!(start >= now.start as i64);
         drop((topic, partition));
         store.close().unwrap();
         let store = self.options(&again).open(DIR).unwrap();
         assert!(store.recovery_report().clean);
-        assert_eq!(store.topic("t").unwrap().partition(0).unwrap().log_start_offset(), start);
+        assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(), start);
     }
 
     /// Cuts the power during the recovery.

@@ -107,7 +107,7 @@ impl World {
     }
 
     fn committed(&self, t: usize) -> usize {
-        self.partition(t).high_watermark() as usize
+        self.partition(t).try_high_watermark().unwrap() as usize
     }
 
     fn failed(&self, error: &logstead::Error) {
@@ -176,7 +176,7 @@ impl World {
                     self.failed(&error);
                     // It is not known whether the record is stored. The test checks that when the fault is
                     // over.
-                    if partition.log_end_offset() as usize > end {
+                    if partition.try_log_end_offset().unwrap() as usize > end {
                         self.models[t].records.push((number, time));
                     }
                 }
@@ -252,7 +252,7 @@ impl World {
         match self.store.run_retention_now() {
             Ok(run) if !self.faulty => {
                 for (t, expected) in expected.iter().enumerate() {
-                    let start = self.partition(t).log_start_offset() as usize;
+                    let start = self.partition(t).try_log_start_offset().unwrap() as usize;
                     assert!(start >= expected.start, "{}: {start} of {}", TOPICS[t].0, expected.start);
                     if expected.is_sure {
                         assert_eq!(start, expected.start, "{}", TOPICS[t].0);
@@ -267,19 +267,19 @@ impl World {
             Err(error) => self.failed(&error),
         }
         for (t, before) in before.into_iter().enumerate() {
-            assert!(self.partition(t).log_start_offset() as usize >= before);
+            assert!(self.partition(t).try_log_start_offset().unwrap() as usize >= before);
         }
     }
 
     fn delete(&mut self, t: usize) {
         let partition = self.partition(t);
-        let committed = partition.high_watermark() as usize;
+        let committed = partition.try_high_watermark().unwrap() as usize;
         let before = self.random.below(committed as u64 + 2) as usize;
         let wanted = self.models[t].start.max(before);
         match self.store.delete_records(TOPICS[t].0, 0, before as i64) {
             Ok(start) => {
                 assert!(before <= committed);
-                assert_eq!(start as usize, partition.log_start_offset() as usize);
+                assert_eq!(start as usize, partition.try_log_start_offset().unwrap() as usize);
                 assert!(start as usize == wanted || self.faulty && start as usize >= wanted);
                 let model = &mut self.models[t];
                 (model.start, model.wanted) = (start as usize, model.wanted.max(start as usize));
@@ -322,7 +322,7 @@ impl World {
         if !self.faulty {
             // Retention may have run or not, because it is not always due.
             for t in 0..2 {
-                let start = self.partition(t).log_start_offset() as usize;
+                let start = self.partition(t).try_log_start_offset().unwrap() as usize;
                 assert!((self.models[t].start..=self.models[t].wanted).contains(&start));
                 self.models[t].start = start;
             }
@@ -380,7 +380,7 @@ impl World {
             let reader = manual(&self.clock).disk(&disk).open_read_only(DIR).unwrap();
             for (name, _) in TOPICS {
                 let partition = reader.topic(name).unwrap().partition(0).unwrap();
-                for records in partition.scan(partition.log_start_offset()) {
+                for records in partition.scan(partition.try_log_start_offset().unwrap()) {
                     records.unwrap();
                 }
             }
@@ -394,7 +394,10 @@ impl World {
         self.faulty = false;
         for (t, (name, _)) in TOPICS.into_iter().enumerate() {
             let partition = self.partition(t);
-            let (start, end) = (partition.log_start_offset() as usize, partition.high_watermark() as usize);
+            let (start, end) = (
+                partition.try_log_start_offset().unwrap() as usize,
+                partition.try_high_watermark().unwrap() as usize,
+            );
             let model = &mut self.models[t];
             assert!(end >= model.durable, "{}: {end} of {} durable ones", name, model.durable);
             assert!(end <= model.records.len());
@@ -435,7 +438,10 @@ impl World {
     /// Checks that a partition has the records that were sent, from its start on.
     fn compare(&self, t: usize, partition: &Partition) {
         let model = &self.models[t];
-        let (start, end) = (partition.log_start_offset() as usize, partition.high_watermark() as usize);
+        let (start, end) = (
+            partition.try_log_start_offset().unwrap() as usize,
+            partition.try_high_watermark().unwrap() as usize,
+        );
         let wanted = model.wanted.max(model.start);
         let in_reach =
             if self.faulty { start >= model.start && start <= wanted } else { start == model.start };

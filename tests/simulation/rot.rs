@@ -89,7 +89,7 @@ impl Sample {
             assert!(after >= before, "{} was cut from {before} to {after}\n{}", file.display(), found.report);
         }
         // New records get offsets after all committed ones, and exist after a crash.
-        let end = partition.log_end_offset();
+        let end = partition.try_log_end_offset().unwrap();
         assert!(end >= self.sent.len() as i64, "appends go to {end}\n{}", found.report);
         let receipt = partition.append([Record::to(&topic).value("next")], Some(end), Acks::All).unwrap();
         assert_eq!(receipt.offsets.start, end);

@@ -67,7 +67,8 @@ fn left(store: &Store) -> String {
     for topic in store.topics() {
         for number in 0..topic.partitions() as i32 {
             let partition = topic.partition(number).unwrap();
-            let (start, end) = (partition.log_start_offset(), partition.log_end_offset());
+            let (start, end) =
+                (partition.try_log_start_offset().unwrap(), partition.try_log_end_offset().unwrap());
             let stable = partition.last_stable_offset().unwrap();
             if end > 0 && !topic.name().starts_with("__") {
                 left += &format!("\n{}-{number}: {start}..{end}, stable up to {stable}", topic.name());

@@ -151,7 +151,11 @@ impl Run {
         assert_eq!(store.transactions().unwrap(), []);
         let [a, b] = TOPICS.map(|topic| {
             let partition = store.topic(topic).unwrap().partition(0).unwrap();
-            assert_eq!(partition.last_stable_offset().unwrap(), partition.high_watermark(), "{topic}");
+            assert_eq!(
+                partition.last_stable_offset().unwrap(),
+                partition.try_high_watermark().unwrap(),
+                "{topic}"
+            );
             let mut numbers = BTreeSet::<usize>::new();
             for records in partition.isolation_level(IsolationLevel::ReadCommitted).scan(0) {
                 for record in &records.unwrap() {

@@ -66,7 +66,7 @@ fn writers(store: &Store, topic: &Topic) -> Vec<Box<dyn FnOnce() + Send>> {
                 // Appends with an expected offset, unless other writers were faster three times. Then it
                 // appends without one.
                 let appended = (0..3).any(|_| {
-                    let end = compared.log_end_offset();
+                    let end = compared.try_log_end_offset().unwrap();
                     match compared.append([record], Some(end), Acks::Leader) {
                         Ok(_) => true,
                         Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => false,
@@ -118,7 +118,7 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
         while running.load(Ordering::SeqCst) > 0 {
             let unsynced = unsynced(&disk, &partition);
             if unsynced > most && cuts.len() < 6 && unsynced > WINDOW * (cuts.len() as u64 + 1) / 8 {
-                let committed = partition.high_watermark();
+                let committed = partition.try_high_watermark().unwrap();
                 cuts.push((committed, disk.crash(seed + cuts.len() as u64)));
             }
             most = most.max(unsynced);
@@ -134,7 +134,7 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
         let mut events = report.partitions.iter().flat_map(|partition| &partition.events);
         assert!(!events.any(|event| matches!(event, RecoveryEvent::Rot { .. })), "{report}");
         let partition = store.topic("t").unwrap().partition(0).unwrap();
-        assert!(partition.high_watermark() >= committed, "{committed} records were committed");
+        assert!(partition.try_high_watermark().unwrap() >= committed, "{committed} records were committed");
         check_prefixes(&partition);
     }
 }
@@ -151,8 +151,8 @@ fn an_append_that_waits_for_no_commit_leaves_the_sync_to_whoever_waits() {
     for _ in 0..12 {
         end = partition.append([Record::to(&topic).value(&value)], None, Acks::Leader).unwrap().offsets.end;
     }
-    assert_eq!((partition.high_watermark(), syncs()), (0, 0), "12 MB are unsynced");
+    assert_eq!((partition.try_high_watermark().unwrap(), syncs()), (0, 0), "12 MB are unsynced");
     assert!(!partition.wait_committed(end, Some(Duration::ZERO)).unwrap());
     assert!(partition.wait_committed(end, None).unwrap());
-    assert_eq!((partition.high_watermark(), syncs()), (end, 1));
+    assert_eq!((partition.try_high_watermark().unwrap(), syncs()), (end, 1));
 }

@@ -17,7 +17,7 @@ fn value_at(offset: i64) -> Vec<u8> {
 
 fn fill(store: &Store, topic: &str, config: TopicConfig) {
     let partition = store.open_topic(topic, config).unwrap().partition(0).unwrap();
-    for offset in (partition.log_end_offset()..).take(RECORDS as usize) {
+    for offset in (partition.try_log_end_offset().unwrap()..).take(RECORDS as usize) {
         partition.append([Record::to(topic).key("k").value(&value_at(offset))], None, Acks::All).unwrap();
     }
 }
@@ -25,7 +25,7 @@ fn fill(store: &Store, topic: &str, config: TopicConfig) {
 /// Reads all of a topic, and checks the values. The result keeps the maps of the closed segments.
 fn read(store: &Store, topic: &str) -> Vec<Records> {
     let partition = store.topic(topic).unwrap().partition(0).unwrap();
-    let all: Vec<_> = partition.scan(partition.log_start_offset()).map(Result::unwrap).collect();
+    let all: Vec<_> = partition.scan(partition.try_log_start_offset().unwrap()).map(Result::unwrap).collect();
     offsets(&all);
     all
 }

@@ -91,13 +91,13 @@ fn a_group_skips_no_record_after_a_partition_was_restored_from_an_older_copy() {
 
             // A read-only store limits the offsets, but cannot change them.
             let reader = Store::open_read_only(&dir).unwrap();
-            let end = reader.topic("t").unwrap().partition(0).unwrap().high_watermark();
+            let end = reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
             assert_eq!(committed(&reader).unwrap(), [end.min(5)], "{what}");
             drop(reader);
 
             // Others append, and the group is not used before the next start.
             let store = Store::open(&dir).unwrap();
-            let end = store.topic("t").unwrap().partition(0).unwrap().high_watermark();
+            let end = store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
             append(&store, 6);
             copy(&dir, &home.path().join("next"));
             drop(store);
@@ -121,7 +121,7 @@ fn a_partition_restored_later_is_compared_with_the_committed_offsets() {
     assert_eq!(lag.partitions[0].committed, Some(5));
     copy(&older, &data.join("t-0"));
     store.recover("t", 0).unwrap();
-    let end = store.topic("t").unwrap().partition(0).unwrap().high_watermark();
+    let end = store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
     append(&store, 2);
     assert_eq!(committed(&store).unwrap(), [end]);
     assert_eq!(member(&store).poll(Duration::ZERO).unwrap().len(), 2);
@@ -135,7 +135,7 @@ fn offsets_restored_later_are_compared_with_the_ends_found_before() {
     copy(&home.path().join("older"), &data.join("t-0"));
     fs::rename(data.join("__consumer_offsets-0"), &offsets).unwrap();
     let store = Store::open(&data).unwrap();
-    let end = store.topic("t").unwrap().partition(0).unwrap().high_watermark();
+    let end = store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
     append(&store, 9);
     fs::rename(&offsets, data.join("__consumer_offsets-0")).unwrap();
     store.recover("__consumer_offsets", 0).unwrap();
@@ -283,7 +283,11 @@ fn a_group_skips_no_record_of_a_partition_restored_after_a_clean_shutdown() {
             copy(&older.join("t-0"), &data.join("t-0"));
 
             let reader = Store::open_read_only(&data).unwrap();
-            assert_eq!(reader.topic("t").unwrap().partition(0).unwrap().high_watermark(), before, "{what}");
+            assert_eq!(
+                reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(),
+                before,
+                "{what}"
+            );
             drop(reader);
             // The second restore uses what the first one left.
             for end in [before, before + 2] {

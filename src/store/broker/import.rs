@@ -56,7 +56,7 @@ impl Store {
     /// # broker.close()?;
     /// let store = Store::open(dir.join("data"))?;
     /// store.take_from_broker(dir.join("kafka-data"), "orders", TopicConfig::default().retention_ms(None))?;
-    /// assert_eq!(store.topic("orders")?.partition(0)?.high_watermark(), 1);
+    /// assert_eq!(store.topic("orders")?.partition(0)?.try_high_watermark()?, 1);
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///

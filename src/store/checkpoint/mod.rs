@@ -107,7 +107,7 @@ impl Store {
     /// store.checkpoint(dir.join("backup"))?;
     ///
     /// let copy = Store::open_read_only(dir.join("backup"))?;
-    /// assert_eq!(copy.topic("orders")?.partition(0)?.high_watermark(), 1);
+    /// assert_eq!(copy.topic("orders")?.partition(0)?.try_high_watermark()?, 1);
     /// assert!(Store::verify(dir.join("backup"))?.is_sound());
     /// # Ok::<(), logstead::Error>(())
     /// ```

@@ -472,7 +472,7 @@ impl Store {
     ///     partition.append([Record::to(&topic).value(value)], None, Acks::All)?;
     /// }
     /// assert_eq!(store.delete_records("t", 0, 2)?, 2);
-    /// assert_eq!((partition.log_start_offset(), partition.high_watermark()), (2, 3));
+    /// assert_eq!((partition.try_log_start_offset()?, partition.try_high_watermark()?), (2, 3));
     /// assert!(matches!(partition.read(1, 100).unwrap_err().kind(), ErrorKind::OffsetOutOfRange { .. }));
     /// # Ok::<(), logstead::Error>(())
     /// ```

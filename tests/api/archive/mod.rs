@@ -14,7 +14,7 @@ fn values(store: &Store, topic: &str) -> Vec<String> {
     let partition =
         store.topic(topic).unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted);
     let mut all = Vec::new();
-    for records in partition.scan(partition.log_start_offset()) {
+    for records in partition.scan(partition.try_log_start_offset().unwrap()) {
         all.extend(
             records.unwrap().iter().map(|it| String::from_utf8_lossy(it.value().unwrap()).into_owned()),
         );

@@ -129,7 +129,7 @@ fn records_that_share_a_transaction_have_their_results_once_whichever_of_them_fa
     assert!(results.into_iter().eq((0..200).filter(|n| *n != 77)));
     assert_eq!((next.numbers("dead"), &*attempts.lock().unwrap()), (vec![77], &vec![1, 2, 3]));
     assert_eq!(next.store.group("g").lag().unwrap().total, 0);
-    let markers = next.store.topic("out").unwrap().partition(0).unwrap().high_watermark() - 199;
+    let markers = next.store.topic("out").unwrap().partition(0).unwrap().try_high_watermark().unwrap() - 199;
     assert!(markers < 20, "{markers} transactions");
 }
 

@@ -179,6 +179,7 @@ fn without_a_crash_a_pool_writes_one_note_for_many_records() {
     let world = with_records(1);
     world.send("t", 30..1_000);
     live(&world, (Kind::Records, dead_letters()), |_| false);
-    let written = world.store.topic("__consumer_offsets").unwrap().partition(0).unwrap().log_end_offset();
+    let written =
+        world.store.topic("__consumer_offsets").unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
     assert!(written < 10, "{written}");
 }

@@ -146,7 +146,7 @@ fn without_the_right_key_nothing_is_written_or_read() {
     assert!(matches!(error.kind(), ErrorKind::NoKeyring { .. }), "{error}");
     let error = partition.read(0, 1).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::NoKeyring { .. }), "{error}");
-    assert_eq!(partition.log_end_offset(), 1);
+    assert_eq!(partition.try_log_end_offset().unwrap(), 1);
     drop((partition, topic));
     store.close().unwrap();
     assert_absent(dir.path(), &[SECRET.as_bytes()]);

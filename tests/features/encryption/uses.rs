@@ -263,7 +263,7 @@ fn dead_letters_of_an_encrypted_topic_are_encrypted() {
     send("plain.secret");
     let error = pool.join().unwrap_err();
     assert!(error.to_string().contains("TopicConfig::encrypted"), "{error}");
-    assert_eq!(store.topic("plain.dead").unwrap().partition(0).unwrap().log_end_offset(), 0);
+    assert_eq!(store.topic("plain.dead").unwrap().partition(0).unwrap().try_log_end_offset().unwrap(), 0);
     drop(letter);
     home.close();
     assert_absent(dir.path(), &[SECRET.as_bytes()]);

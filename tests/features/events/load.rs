@@ -214,7 +214,7 @@ fn race(store: &Store, durability: Durability, handles: usize, commands: usize) 
             })
             .collect();
         callers.into_iter().for_each(|caller| caller.join().unwrap());
-        let end = store.topic("race").unwrap().partition(0).unwrap().log_end_offset();
+        let end = store.topic("race").unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
         assert!(seen.wait_for(end - 1, Duration::from_secs(60)).unwrap());
         stop.wake();
         follower.join().unwrap()

@@ -94,7 +94,7 @@ fn count_by_has_the_rows_of_a_count_through_restarts_and_changes_between_the_two
         running.stop().unwrap();
         // The table has to continue, because it cannot be computed from the input again.
         for partition in 0..3 {
-            let end = store.topic("in").unwrap().partition(partition).unwrap().log_end_offset();
+            let end = store.topic("in").unwrap().partition(partition).unwrap().try_log_end_offset().unwrap();
             store.delete_records("in", partition, end).unwrap();
         }
     }

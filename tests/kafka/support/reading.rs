@@ -64,7 +64,7 @@ fn ends(store: &Store, expected: &Seen) -> Result<(), String> {
         let number: i32 = number.parse().unwrap();
         let ours = store.topic(topic).and_then(|topic| topic.partition(number)).map_err(|e| e.to_string())?;
         let (count, stable) = read_committed(store, topic, number);
-        let found = [ours.log_start_offset(), ours.high_watermark(), stable];
+        let found = [ours.try_log_start_offset().unwrap(), ours.try_high_watermark().unwrap(), stable];
         let field = |name: &str| partition[name].as_i64().unwrap();
         let wanted = ["log_start_offset", "log_end_offset", "last_stable_offset"].map(field);
         if found != wanted {

@@ -500,7 +500,7 @@ impl Story {
                 .collect();
             for (name, partitions) in topics {
                 let p = self.random.below(partitions.into()) as i32;
-                let end = store.topic(&name).unwrap().partition(p).unwrap().high_watermark();
+                let end = store.topic(&name).unwrap().partition(p).unwrap().try_high_watermark().unwrap();
                 let before = self.random.below(end as u64 + 1) as i64;
                 let start = store.delete_records(&name, p, before).unwrap();
                 let of_it = format!("{name}-{p}");

@@ -26,7 +26,7 @@ fn writer() {
     let (partition, mut out) =
         (store.open_topic("t", config).unwrap().partition(0).unwrap(), std::io::stdout());
     out.write_all(CHILD_BEGINS).and_then(|()| out.flush()).unwrap();
-    for offset in partition.log_end_offset().. {
+    for offset in partition.try_log_end_offset().unwrap().. {
         let value = value(1, offset as u64, 200);
         partition.append([Record::to("t").value(&value)], Some(offset), Acks::All).unwrap();
         if offset % 3 == 0 {

@@ -126,7 +126,7 @@ fn change(store: &Store, random: &mut Random) {
     match random.below(12) {
         0 => drop(store.compact_now("c").unwrap()),
         1 => {
-            let end = store.topic("t").unwrap().partition(0).unwrap().log_end_offset();
+            let end = store.topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
             store.delete_records("t", 0, random.below(end as u64) as i64).unwrap();
         }
         2 => store.delete_topic("c").unwrap(),

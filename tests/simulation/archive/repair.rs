@@ -58,7 +58,7 @@ fn what_no_source_has_is_listed_and_given_up_only_on_request() {
         assert_eq!(site.files(DATA, "-0").len(), 1, "the damaged file is kept");
         let (store, archiver) = site.archived(on_request());
         append(&store, "t", "later");
-        assert_eq!(store.topic("t").unwrap().partition(0).unwrap().log_end_offset(), 41);
+        assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap(), 41);
         archiver.wait().unwrap();
         assert_same(&site.restore(Restore::latest()).unwrap().contents(), &site.contents());
     }
@@ -70,7 +70,7 @@ fn a_lost_directory_comes_back_as_far_as_the_backup_reaches_and_no_offset_is_use
     let site = sound.without(|path| path.starts_with("/data/t-0"));
     assert_eq!(lost(&site.repair().accept_loss(true).execute(DATA).unwrap()), [(25, 40)]);
     assert_eq!(site.values(), numbered(0..25));
-    assert_eq!(site.open().topic("t").unwrap().partition(0).unwrap().log_end_offset(), 40);
+    assert_eq!(site.open().topic("t").unwrap().partition(0).unwrap().try_log_end_offset().unwrap(), 40);
 
     // After a crash, the partition may have been longer than any other file says.
     let site = sound.without(|path| path.starts_with("/data/t-0") || path.ends_with(".kafka_cleanshutdown"));

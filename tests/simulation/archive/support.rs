@@ -141,7 +141,7 @@ pub(crate) fn values(store: &Store, topic: &str) -> Vec<String> {
     let partition =
         store.topic(topic).unwrap().partition(0).unwrap().isolation_level(IsolationLevel::ReadCommitted);
     let mut all = Vec::new();
-    for records in partition.scan(partition.log_start_offset()) {
+    for records in partition.scan(partition.try_log_start_offset().unwrap()) {
         all.extend(
             records.unwrap().iter().map(|it| String::from_utf8_lossy(it.value().unwrap()).into_owned()),
         );
@@ -157,9 +157,9 @@ pub(crate) fn contents(options: StoreOptions, disk: &SimDisk, dir: &str) -> Cont
     for topic in store.topics() {
         for partition in (0..topic.partitions() as i32).map(|number| topic.partition(number).unwrap()) {
             let ends = (
-                partition.log_start_offset(),
+                partition.try_log_start_offset().unwrap(),
                 partition.last_stable_offset().unwrap(),
-                partition.log_end_offset(),
+                partition.try_log_end_offset().unwrap(),
             );
             contents.insert(format!("{} {}", topic.name(), partition.number()), format!("{ends:?}").into());
         }

@@ -71,7 +71,7 @@ fn committed(store: &Store, topic: &str) -> Result<Partition> {
 
 fn scan<T>(partition: &Partition, show: impl Fn(RecordRef<'_>) -> T) -> Result<Vec<T>> {
     let mut all = Vec::new();
-    for records in partition.scan(partition.log_start_offset()) {
+    for records in partition.scan(partition.try_log_start_offset().unwrap()) {
         all.extend(records?.iter().map(&show));
     }
     Ok(all)

@@ -122,7 +122,8 @@ impl Objects for Bucket {
                 // No repetition helps if the bucket does not exist, or if the storage lacks conditional writes. Only
                 // the text of the error has the status.
                 Err(error)
-                    if matches!(error, Error::NotFound { .. }) || error.to_string().contains("status code: 501") =>
+                    if matches!(error, Error::NotFound { .. })
+                        || error.to_string().contains("status code: 501") =>
                 {
                     Err(Error::NotSupported { source: error.into() })
                 }

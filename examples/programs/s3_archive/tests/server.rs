@@ -56,7 +56,8 @@ fn storage_that_lacks_conditional_writes_or_the_bucket_is_refused() {
                 let _ = std::io::copy(&mut client, &mut std::io::sink());
             }
         });
-        let builder = AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(true).with_bucket_name("archive");
+        let builder =
+            AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(true).with_bucket_name("archive");
         let client = builder.with_access_key_id("test").with_secret_access_key("test").build().unwrap();
         let bucket = Bucket::new(Arc::new(client), "prefix".into(), "s3://archive/prefix").unwrap();
         let error = Store::in_memory().unwrap().archive_to(bucket, ArchiveConfig::default()).unwrap_err();
@@ -72,7 +73,7 @@ fn writer() {
     let config = ArchiveConfig::default().take_over(true).keep(Duration::ZERO);
     let archiver = store.archive_to(bucket("kills"), config).unwrap();
     let partition = store.open_topic("t", TopicConfig::keep_all()).unwrap().partition(0).unwrap();
-    for offset in partition.log_end_offset().. {
+    for offset in partition.try_log_end_offset().unwrap().. {
         partition.append([Record::to("t").value(&offset.to_string())], Some(offset), Acks::All).unwrap();
         archiver.wait().unwrap();
         println!("\narchived {offset}");
