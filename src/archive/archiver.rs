@@ -411,6 +411,9 @@ impl Shared {
             }
             if is_last || is_due(due) || !waiting.ordinary.is_empty() {
                 due = due.and(interval).filter(|_| !is_last).and_then(|it| Instant::now().checked_add(it));
+                if !is_last && waiting.ordinary.is_empty() {
+                    writer.expect_no_caller();
+                }
                 let outcome = self.round(store, writer, Wanted::Any, &|| Pace::Steady);
                 let outcome = outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into()));
                 if is_last {

@@ -2,11 +2,11 @@
 //!
 //! Invariants:
 //! - After any doubt about the last round, the archive is read again, and only then is the next cut taken.
-//! - Each round, also one that puts nothing, begins by checking that the last round still exists.
+//! - A round that puts something, or for which somebody waits, first checks that the last round still exists.
 //! - If the last round lacks objects, the next one is full, and sends again what the store has of them.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::capture::Capture;
 use super::config::ArchiveConfig;
@@ -28,6 +28,9 @@ use crate::sync::{Arc, Mutex};
 
 /// How often old history is deleted, and the objects of the last round are looked for.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// How often the archiver of an idle store checks that the last round still exists.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A full round is due after this time, so that what the store has deleted can expire.
 const FULL_AFTER_MS: u64 = 86_400_000;
@@ -94,6 +97,10 @@ pub(super) struct Writer {
     /// When the objects of the last round were found, on the store's monotonic clock. `None` if they are to be looked
     /// for.
     audited: Option<Duration>,
+    /// When the last round was last found.
+    confirmed_at: Instant,
+    /// Whether the current round has put off that check until it has something to put.
+    is_unconfirmed: bool,
     has_read_index: bool,
     /// Whether the archive has had the state of this store.
     has_succeeded: bool,
@@ -118,6 +125,8 @@ impl Writer {
             returned: None,
             doubtful: None,
             audited: None,
+            confirmed_at: Instant::now(),
+            is_unconfirmed: false,
             has_read_index: false,
             has_succeeded: false,
             basis: None,
@@ -141,6 +150,11 @@ impl Writer {
         self.audited = None;
     }
 
+    /// Notes that nobody waits for the next round. So it makes no request if the store has not changed.
+    pub(super) fn expect_no_caller(&mut self) {
+        self.is_unconfirmed = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
+    }
+
     /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
     /// interrupted a full round. The next call continues it.
     pub(super) fn round(&mut self, wanted: Wanted, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
@@ -150,6 +164,7 @@ impl Writer {
             self.doubt();
         }
         let outcome = self.repeat(|writer, end| writer.try_round(end, wanted, pace));
+        self.is_unconfirmed = false;
         match &outcome {
             Ok(None) => {}
             Ok(Some(header)) => {
@@ -229,10 +244,11 @@ impl Writer {
     /// Returns the end that is known if its round still exists, or reads it. Returns `None` if it has to be read again.
     fn confirmed_end(&mut self) -> Result<Option<End>> {
         if let Some(end) = self.end.take().filter(|_| self.audited.is_some())
-            && end.last().map_or(Ok(true), |last| self.archive.has_round(&last.header))?
+            && (self.is_unconfirmed || self.confirm(&end)?)
         {
             return Ok(Some(end));
         }
+        self.is_unconfirmed = false;
         self.register()?;
         self.read_index()?;
         let numbers = self.archive.numbers()?;
@@ -251,6 +267,11 @@ impl Writer {
             (self.loss, self.returned) = (Some(loss), None);
         }
         Ok(Some(end))
+    }
+
+    fn confirm(&mut self, end: &End) -> Result<bool> {
+        (self.confirmed_at, self.is_unconfirmed) = (Instant::now(), false);
+        end.last().map_or(Ok(true), |last| self.archive.has_round(&last.header))
     }
 
     fn register(&mut self) -> Result<()> {
@@ -416,6 +437,9 @@ impl Writer {
             Some(None) => return Ok(Attempt::Done(last)),
             level => level.flatten().unwrap_or(FULL),
         };
+        if self.is_unconfirmed && !self.confirm(end)? {
+            return Ok(Attempt::Again);
+        }
         self.unregistered.clone().map_or(Ok(()), Err)?;
         let (Compared { capture, mut known, .. }, resends) = (compared, wanted == Wanted::Resent);
         let full = end.links.last().map_or((end.number, 0), |full| (full.header.number, full.header.sum()));
