@@ -43,6 +43,8 @@ pub struct Append {
     pub(super) later_kinds: Vec<Vec<String>>,
     /// The number of types that were asked for these.
     pub(super) types: usize,
+    /// For the events of a command: what `Events::removals` returned before its state was loaded.
+    pub(super) removals: Option<u64>,
 }
 
 /// The events for one stream.

@@ -265,7 +265,11 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let mut turns = self.take_turns(&others, wait).await?;
         loop {
             self.wait_for_written(&others, wait).await?;
-            let step = self.step(&mut decide, &others)?;
+            let removals = store.removals();
+            let mut step = self.step(&mut decide, &others)?;
+            if let Step::Append(append, _) = &mut step {
+                append.removals = Some(removals);
+            }
             let loaded = match step {
                 Step::Done(outcome) => return Ok(outcome),
                 Step::Repeated(first) => {
@@ -275,7 +279,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 Step::Outdated(loaded) => loaded,
                 Step::Append(append, decided) => match store.commit_with(append, wait).await {
                     Ok(positions) => return Ok(self.outcome(decided, positions)?),
-                    Err(error) if self.is_outdated(&error, decided.known.next)? => {
+                    Err(error)
+                        if error.is_conflict() && removals != store.removals()
+                            || self.is_outdated(&error, decided.known.next)? =>
+                    {
                         own_conflicts += u32::from(self.has_outdated_itself(&decided)?);
                         if own_conflicts == OWN_CONFLICTS_MAX {
                             return Err(deciding::nested().into());

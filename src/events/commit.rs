@@ -275,6 +275,10 @@ impl Events {
         if heads.end != Some(end) {
             return Ok(Attempt::Behind { generation: heads.generation, end });
         }
+        // An erasure ends with a record of its own, so this append is refused or comes before that.
+        if append.removals.is_some_and(|before| before != self.removals()) {
+            return Err(self.condition_failed(end.offset - 1));
+        }
         if found.generation != Some(heads.generation) {
             let checked = append.conditions.iter().map(|condition| condition.from).collect();
             *found = Lookups { generation: Some(heads.generation), checked, heads: HashMap::new() };

@@ -10,7 +10,11 @@ use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
 #[derive(Debug, Default)]
-pub(super) struct Erasures(AtomicU64);
+pub(super) struct Erasures {
+    calls: AtomicU64,
+    /// The calls that have found events.
+    removals: AtomicU64,
+}
 
 impl Attachment for Erasures {}
 
@@ -27,8 +31,13 @@ pub(super) struct Epoch {
 }
 
 impl Events {
+    /// Returns a number that changes when events are erased. A decision from before that must not be stored.
+    pub(super) fn removals(&self) -> u64 {
+        self.inner.erasures.removals.load(Ordering::SeqCst)
+    }
+
     pub(super) fn epoch(&self) -> Result<Epoch> {
-        let (log, erasures) = (self.inner.partition.log()?, self.inner.erasures.0.load(Ordering::SeqCst));
+        let (log, erasures) = (self.inner.partition.log()?, self.inner.erasures.calls.load(Ordering::SeqCst));
         Ok(Epoch {
             instance: log.instance(),
             exchanges: log.compaction.exchanges(),
@@ -122,7 +131,8 @@ impl Events {
         // After a crash, the next call could no longer tell from the events which snapshots have their data.
         snapshot::erase(self, streams)?;
         let erased = self.inner.partition.log()?.compactor().erase("Events::erase", &positions);
-        self.inner.erasures.0.fetch_add(1, Ordering::SeqCst);
+        self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
+        self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
         // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.

@@ -339,6 +339,8 @@ impl Subscription {
 
     /// Keeps the events of a poll that the query means.
     fn take_in(&mut self, records: &Records) -> Result<()> {
+        // A group would go on with a new topic of the same name, whose positions begin again.
+        self.events.inner.topic.inner.check_not_deleted()?;
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         if let Some(first) = records.iter().next().map(|first| first.offset())
             && let Err(error) = self.selector.begin(&self.events, &(first..read_to.unwrap_or(first)))

@@ -5,6 +5,8 @@ use std::fmt;
 use super::{Group, GroupCell};
 use crate::config::IsolationLevel;
 use crate::error::Result;
+use crate::sync::Arc;
+use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
 
 /// The new position of a group in each partition. See [`Group::plan_reset`].
@@ -43,6 +45,7 @@ pub struct OffsetMove {
 #[must_use = "a plan changes nothing before it is applied"]
 pub struct ResetPlan {
     group: Group,
+    topic: Arc<TopicInner>,
     /// The changes, by partition.
     pub moves: Vec<OffsetMove>,
 }
@@ -52,8 +55,10 @@ impl ResetPlan {
     ///
     /// # Errors
     /// Returns [`ErrorKind::GroupNotEmpty`](crate::ErrorKind::GroupNotEmpty) if the group has members, which
-    /// would continue from their own positions. Close them first. Nothing is changed.
+    /// would continue from their own positions. Close them first. Nothing is changed. Returns
+    /// [`ErrorKind::TopicDeleted`](crate::ErrorKind::TopicDeleted) if the topic of the plan was deleted.
     pub fn apply(self) -> Result<()> {
+        self.topic.check_not_deleted()?;
         let moves = self.moves.iter();
         self.group.commit_offsets(moves.map(|m| (&*m.partition.topic, m.partition.partition, m.to)))
     }
@@ -94,7 +99,7 @@ fn plan(group: &Group, cell: &GroupCell, topic: &str, to: ResetTo) -> Result<Res
         let at = TopicPartition { topic: inner.name.shared(), partition };
         moves.push(OffsetMove { partition: at, from, to: to.clamp(start, end) });
     }
-    Ok(ResetPlan { group: group.clone(), moves })
+    Ok(ResetPlan { group: group.clone(), topic: inner, moves })
 }
 
 impl Group {

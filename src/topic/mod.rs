@@ -545,6 +545,10 @@ impl TopicInner {
         self.slots().next().is_some_and(|slot| matches!(*slot.state.read(), PartitionState::Deleted))
     }
 
+    pub(crate) fn check_not_deleted(&self) -> Result<()> {
+        if self.is_deleted() { Err(self.deleted()) } else { Ok(()) }
+    }
+
     fn deleted(&self) -> Error {
         ErrorKind::TopicDeleted { topic: self.name.to_string() }.into()
     }

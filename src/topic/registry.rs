@@ -132,8 +132,11 @@ impl Topics {
 
     /// Closes all partitions. Returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
-        self.closed.store(true, Ordering::Release);
-        each(self.sorted().iter().map(|topic| topic.close()))
+        self.closed.store(true, Ordering::SeqCst);
+        let closed = each(self.sorted().iter().map(|topic| topic.close()));
+        // A consumer without partitions waits only here.
+        self.changes.notify();
+        closed
     }
 }
 

@@ -784,3 +784,37 @@ fn a_task_that_is_woken_by_a_deletion_can_create_the_topic_again() {
     });
     assert_eq!(waited.recv_timeout(Duration::from_secs(10)), Ok(true));
 }
+
+#[test]
+fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_its_records() {
+    let setters: [fn(TopicConfig, u64) -> TopicConfig; 13] = [
+        TopicConfig::retention_ms,
+        TopicConfig::retention_bytes,
+        TopicConfig::hold_max_ms,
+        TopicConfig::hold_max_bytes,
+        TopicConfig::file_delete_delay_ms,
+        TopicConfig::segment_ms,
+        TopicConfig::segment_jitter_ms,
+        TopicConfig::segment_bytes,
+        TopicConfig::flush_ms,
+        TopicConfig::timestamp_before_max_ms,
+        TopicConfig::timestamp_after_max_ms,
+        TopicConfig::delete_retention_ms,
+        |config, _| config.retention(Duration::MAX),
+    ];
+    for (number, set) in setters.into_iter().enumerate() {
+        let (disk, config) = (SimDisk::new(1), set(TopicConfig::default(), u64::MAX));
+        let store = options(&disk).open(DIR).unwrap();
+        if let Err(error) = store.create_topic("t", config.clone()) {
+            assert!(matches!(error.kind(), ErrorKind::InvalidConfig { .. }), "{number}: {error}");
+            continue;
+        }
+        store.producer().unwrap().send_all([Record::to("t").value("v")]).unwrap();
+        store.maintain().unwrap();
+        store.close().unwrap();
+        let store = options(&disk).open(DIR).unwrap();
+        store.run_retention_now().unwrap();
+        let topic = store.open_topic("t", config).unwrap();
+        assert!(topic.partition(0).unwrap().get(0).unwrap().is_some(), "{number}");
+    }
+}

@@ -541,3 +541,14 @@ fn an_error_about_damage_says_in_which_partition_and_where_to_continue() {
     assert_eq!((read, skipped), (11, vec![("t-2".to_owned(), 2)]));
     assert_eq!(store.topic("none").unwrap_err().resume_at(), None);
 }
+
+#[test]
+fn a_plan_for_a_deleted_topic_is_not_applied_to_its_successor() {
+    let bench = Bench::new(1);
+    bench.fill(0, 3);
+    let group = bench.store.group("g");
+    let plan = group.plan_reset("t", logstead::ResetTo::Latest).unwrap();
+    bench.store.delete_topic("t").unwrap();
+    bench.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    assert!(matches!(plan.apply().unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
+}

@@ -109,3 +109,19 @@ fn a_manual_clock_wakes_the_maintenance() {
         std::thread::park_timeout(Duration::from_millis(1));
     }
 }
+
+#[test]
+fn a_pool_without_partitions_ends_when_its_store_is_closed() {
+    let store = Store::in_memory().unwrap();
+    let group = store.group("g");
+    let pool = group.run(["missing"], 1, |_| Ok(())).unwrap();
+    let start = std::time::Instant::now();
+    while group.describe().map_or(true, |group| group.members.is_empty()) {
+        assert!(start.elapsed() < PATIENCE);
+        std::thread::park_timeout(Duration::from_millis(1));
+    }
+    store.close().unwrap();
+    let (sender, ended) = mpsc::channel();
+    std::thread::spawn(move || sender.send(pool.join()));
+    assert!(matches!(ended.recv_timeout(PATIENCE).unwrap().unwrap_err().kind(), logstead::ErrorKind::Closed));
+}

@@ -56,7 +56,7 @@ impl TopicConfig {
     #[doc(alias = "retention.ms")]
     #[must_use]
     pub fn retention_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
-        self.retention.ms = ms.into();
+        self.retention.ms = ms.into().map(within_range);
         self.name(MS)
     }
 
@@ -71,7 +71,7 @@ impl TopicConfig {
     #[doc(alias = "retention.bytes")]
     #[must_use]
     pub fn retention_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
-        self.retention.bytes = bytes.into();
+        self.retention.bytes = bytes.into().map(within_range);
         self.name(BYTES)
     }
 
@@ -104,7 +104,7 @@ impl TopicConfig {
     #[doc(alias = "logstead.hold.max.bytes")]
     #[must_use]
     pub fn hold_max_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
-        self.retention.hold.max_bytes = bytes.into();
+        self.retention.hold.max_bytes = bytes.into().map(within_range);
         self.name(HOLD_MAX_BYTES)
     }
 
@@ -113,7 +113,7 @@ impl TopicConfig {
     #[doc(alias = "logstead.hold.max.ms")]
     #[must_use]
     pub fn hold_max_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
-        self.retention.hold.max_ms = ms.into();
+        self.retention.hold.max_ms = ms.into().map(within_range);
         self.name(HOLD_MAX_MS)
     }
 
@@ -178,18 +178,28 @@ impl Retention {
 
 /// -1 is Kafka's notation for "no limit".
 fn parse_limit(name: &'static str, value: &str) -> Result<Option<u64>> {
-    match parse::<i64>(name, value)? {
+    match parse::<i128>(name, value)? {
         -1 => Ok(None),
         limit => match u64::try_from(limit) {
-            Ok(limit) => Ok(Some(limit)),
+            Ok(limit) => Ok(Some(within_range(limit))),
             Err(_) => Err(invalid(name, value, "it must be at least 0, or -1 for no limit")),
         },
     }
 }
 
+/// Lowers a limit to the largest that Kafka can read. No topic reaches either.
+fn within_range(limit: u64) -> u64 {
+    limit.min(i64::MAX.unsigned_abs())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_limit_that_an_earlier_version_has_saved_beyond_kafkas_range_is_read() {
+        assert_eq!(parse_limit(MS, &u64::MAX.to_string()).unwrap(), Some(i64::MAX.unsigned_abs()));
+    }
 
     #[test]
     fn minus_one_means_no_limit_as_in_kafka() {

@@ -178,3 +178,33 @@ fn after_the_steps_of_the_guide_no_file_has_the_address_of_the_customer() {
     assert!(all.iter().all(|place| other.contains(place)), "{other}");
     assert!(Store::verify(dir.path().join("data")).unwrap().damaged.is_empty());
 }
+
+#[test]
+fn a_command_decides_again_if_events_are_erased_meanwhile_although_the_version_is_the_same() {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let customers = events.aggregates::<Addresses>();
+    customers.execute("customer-7", moved("secret")).unwrap();
+    let mut seen = Vec::new();
+    let copied = customers.execute("customer-7", |state| {
+        if seen.is_empty() {
+            events.erase(["customer-7"])?;
+            events.append("customer-7", 0, [Event::encode(&Moved("new".to_owned()))])?;
+        }
+        seen.push(state.0[0].clone());
+        Ok::<_, Error>([Moved(state.0[0].clone())])
+    });
+    assert_eq!(
+        (seen, &copied.unwrap().0),
+        (vec!["secret".to_owned(), "new".to_owned()], &vec!["new".to_owned(); 2])
+    );
+}
+
+#[test]
+fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
+    let (store, events) = open_manual(&SimDisk::new(1));
+    let mut all = events.subscribe("all", Query::all()).unwrap();
+    assert!(all.next_within(Duration::ZERO).unwrap().is_none());
+    store.delete_topic(events.name()).unwrap();
+    Events::open(&store, events.name()).unwrap().append("s", 0, [Event::new("k", "")]).unwrap();
+    assert!(matches!(all.next_within(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
+}
