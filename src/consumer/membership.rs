@@ -382,12 +382,11 @@ impl Consumer {
         self.assigned.iter().filter(has_more).map(name_of).collect()
     }
 
-    /// Returns the partitions whose positions are known without reading anything, with these.
-    pub(crate) fn known_positions(&self) -> Vec<(TopicPartition, Offset)> {
-        self.assigned
-            .iter()
-            .filter_map(|assigned| Some((name_of(assigned), assigned.valid_position()?)))
-            .collect()
+    /// Returns the positions that have changed since the last call.
+    pub(crate) fn take_moved_positions(&mut self) -> Vec<(TopicPartition, Offset)> {
+        let moved =
+            |assigned: &mut Assigned| assigned.take_moved().map(|position| (name_of(assigned), position));
+        self.assigned.iter_mut().filter_map(moved).collect()
     }
 
     /// Returns the member id, if the consumer is a member of a group now.

@@ -30,6 +30,8 @@ pub(super) struct Assigned {
     pub(super) was_added: bool,
     /// The offset of the next record. `None` if `auto.offset.reset` decides.
     position: Option<Offset>,
+    /// The position at the last call of [`Assigned::take_moved`].
+    reported: Option<Offset>,
     /// Records that were fetched and not returned yet. They begin at `position`.
     fetched: Records,
     /// Where in the segment's file the last fetch ended.
@@ -54,6 +56,7 @@ impl Assigned {
             start: if in_group { Start::AtCommitted } else { Start::ToChoose },
             was_added: false,
             position: None,
+            reported: None,
             fetched: Records::default(),
             place: None,
             shown: None,
@@ -180,6 +183,12 @@ impl Assigned {
     /// Returns `true` if a poll would return records, or move the position.
     pub(super) fn has_more(&self, config: &ConsumerConfig) -> bool {
         !self.paused && self.is_behind(config)
+    }
+
+    /// Returns the position if it has changed since the last call.
+    pub(super) fn take_moved(&mut self) -> Option<Offset> {
+        (std::mem::replace(&mut self.reported, self.position) != self.position)
+            .then(|| self.valid_position())?
     }
 
     /// Has the records that were fetched and not returned read again.

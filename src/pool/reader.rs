@@ -107,7 +107,7 @@ impl Reader {
         self.commit_starts(records)?;
         let waits = !self.context.config.batch_wait.is_zero();
         let now = if waits { self.context.clock.monotonic() } else { Duration::ZERO };
-        let (config, positions) = (&self.context.config, self.consumer.known_positions());
+        let (config, positions) = (&self.context.config, self.consumer.take_moved_positions());
         let behind = match config.preferred_topics.len() {
             0 => Vec::new(),
             last => self.consumer.partitions_with_more(|topic| config.rank_of(topic) < last),
