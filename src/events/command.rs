@@ -100,6 +100,10 @@ pub struct Command<'a, A> {
 }
 
 /// What follows from one decision.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "it is returned once and taken apart; a box would be an allocation"
+)]
 enum Step<A: Aggregate> {
     Done(Outcome<A>),
     /// The request has appended these events before.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use logstead::{Acks, Cleanup, ErrorKind, Record, Records, Store, TopicConfig};
+use logstead::{Acks, Cleanup, ErrorKind, Maintenance, Record, Records, Store, TopicConfig};
 
 /// A directory that is removed after the test.
 struct Home(PathBuf);
@@ -65,7 +65,8 @@ fn offsets(all: &[Records]) -> Vec<i64> {
 fn segments_topics_and_copies_are_changed_while_readers_keep_their_records() {
     let home = Home::new("changes");
     let (dir, copy) = (home.0.join("data"), home.0.join("copy"));
-    let store = Store::open(&dir).unwrap();
+    // Nothing may be compacted before the readers have their records.
+    let store = Store::options().maintenance(Maintenance::Manual).open(&dir).unwrap();
     let topics =
         [("compacted", Cleanup::COMPACT), ("deleted", Cleanup::DELETE), ("shortened", Cleanup::DELETE)];
     for (topic, cleanup) in topics {
