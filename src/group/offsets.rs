@@ -85,8 +85,8 @@ pub(super) struct Written {
     offsets: HashMap<TopicPartition, Option<LastOffset>>,
     /// How many transactions with offsets of the group are being committed.
     pub(super) undecided: usize,
-    /// The error if it is not known whether such a transaction is committed.
-    pub(super) doubt: Option<Error>,
+    /// The error of each such transaction that could not be ended, by its producer id.
+    pub(super) doubts: Vec<(i64, Error)>,
 }
 
 impl Written {

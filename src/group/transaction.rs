@@ -70,13 +70,13 @@ impl TxnOffsets {
 impl GroupCell {
     /// Called when a transaction with offsets of the group has ended, with its markers, or when its outcome
     /// is not known.
-    pub(crate) fn end_transaction(&self, outcome: Result<&[(Arc<Log>, Offset)]>) {
+    pub(crate) fn end_transaction(&self, producer_id: i64, outcome: Result<&[(Arc<Log>, Offset)]>) {
         {
             let mut written = self.commits.lock();
+            written.doubts.retain(|(other, _)| *other != producer_id);
             match outcome {
                 Ok(markers) => {
                     written.undecided = written.undecided.saturating_sub(1);
-                    written.doubt = None;
                     // The offsets count from the marker on, so whoever reads them must see it.
                     let marker = markers
                         .iter()
@@ -85,7 +85,7 @@ impl GroupCell {
                         written.note(log, *end);
                     }
                 }
-                Err(error) => written.doubt = Some(error),
+                Err(error) => written.doubts.push((producer_id, error)),
             }
         }
         self.decided.notify_all();
@@ -95,7 +95,7 @@ impl GroupCell {
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
         while written.undecided > 0 {
-            if let Some(doubt) = &written.doubt {
+            if let Some((_, doubt)) = written.doubts.first() {
                 return Err(doubt.clone());
             }
             callback::check_outside("reading offsets that a transaction commits")?;

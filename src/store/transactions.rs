@@ -282,7 +282,8 @@ impl Transaction {
         for done in all {
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
             if done.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
-                slot.when_ended(Arc::new(move |outcome| done.cell().end_transaction(outcome)));
+                let id = slot.identity.id;
+                slot.when_ended(Arc::new(move |outcome| done.cell().end_transaction(id, outcome)));
             }
         }
         Ok(())

@@ -190,3 +190,32 @@ fn no_sequence_of_faults_and_restarts_changes_the_outcome_of_a_transaction() {
         telling(|| format!("seed {seed}"), go);
     });
 }
+
+#[test]
+fn reading_offsets_does_not_wait_for_a_transaction_without_markers_after_another_one_has_ended() {
+    let mut errors = 0;
+    for nth in 1..20 {
+        let Run { clock, disk, .. } = Run::new(1);
+        let store = manual(&clock).disk(&disk).open("/s").unwrap();
+        let (producer, group) = (store.producer().unwrap(), store.group("g"));
+        let consumer = group.consumer().unwrap();
+        let commit = |txn: logstead::Transaction, offset: i64| {
+            txn.send(Record::to("a").value("v"))?;
+            txn.commit_offsets_of(&consumer.group_metadata()?, [("in", 0, offset)])?;
+            txn.commit()
+        };
+        commit(producer.begin().unwrap(), 0).unwrap();
+        let [first, second] = [(); 2].map(|()| producer.begin().unwrap());
+        disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let _ = commit(first, 1);
+        disk.clear_faults();
+        commit(second, 2).unwrap();
+        let ((sender, answer), asked) = (std::sync::mpsc::channel(), group.clone());
+        std::thread::spawn(move || sender.send(asked.committed().is_err()));
+        errors += usize::from(answer.recv_timeout(Duration::from_secs(120)).unwrap());
+        clock.advance(Duration::from_secs(2));
+        store.maintain().unwrap();
+        assert_eq!(group.committed().unwrap()[0].1.offset, 2, "{nth}");
+    }
+    assert!(errors > 0, "no marker was missing");
+}
