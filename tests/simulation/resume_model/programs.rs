@@ -118,7 +118,8 @@ impl Programs {
             Box::new(move || subscription.next_within(Duration::ZERO))
         } else {
             let mut awaited = subscription.into_async();
-            Box::new(move || poll_and_drop(awaited.next()).flatten().transpose())
+            // In a backlog it sometimes lets other tasks run, so only a second pending poll means the end.
+            Box::new(move || (0..2).find_map(|_| poll_and_drop(awaited.next())).flatten().transpose())
         };
         let (act_on_event, stop) = (act(|effects| &mut effects.events), Arc::new(AtomicBool::new(false)));
         let (stopped, updated) = (Arc::clone(&stop), view.clone());
