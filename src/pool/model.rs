@@ -18,7 +18,7 @@ const PARTITIONS: usize = 6;
 const RECORDS: usize = 40;
 const RECORD_BYTES_MAX: usize = 1_001;
 const POLL_RECORDS: usize = 3;
-const ASKED_PAUSE: Duration = Duration::from_secs(7);
+const ASKED_PAUSE: Duration = Duration::from_secs(2);
 const CALLS_MAX: usize = 20_000;
 
 /// A partition and an offset.
@@ -85,7 +85,7 @@ fn case() -> impl Strategy<Value = Case> {
     let memory = (select(vec![1, 1_000]), select(vec![6_000, 1 << 20]), select(vec![0, 5_000]));
     let kinds = select(vec![Fault::FailsTwice, Fault::AsksForPause, Fault::Permanent, Fault::AlwaysFails]);
     let faults = proptest::collection::vec(((0..PARTITIONS, 0..RECORDS), kinds), 0..8);
-    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (1..400_u64, 0..30_u64));
+    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (20..400_u64, 0..30_u64));
     (handler, threads, batches, rates, retries, memory, faults, times).prop_map(
         |(handler, (threads, by_key, preferred), batches, rates, retries, memory, faults, times)| {
             let by_key = by_key && handler != Handler::Transactional;

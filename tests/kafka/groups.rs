@@ -148,8 +148,12 @@ fn kafkas_schemas_decode_what_our_groups_wrote() {
     store.group("deleted").commit_offsets([("t", 0, 1)]).unwrap();
     store.group("deleted").delete().unwrap();
     let epoch = billing.describe().unwrap().epoch;
-    let expected = ours(&store);
+    let mut expected = ours(&store);
     assert!(expected.len() >= 2);
+    // Kafka also shows where the group has begun in a partition without a commit.
+    for (_, partition) in static_member.assignment().filter(|(_, partition)| *partition != own) {
+        expected.insert(("billing".into(), "t".into(), partition.into()), (10, -1, "logstead:start".into()));
+    }
     // The files are read while the members are active, so they are in the same state as after a crash.
     assert_eq!(committed(&offsets(&oracle, &dir, "committed")), expected);
     let groups = offsets(&oracle, &dir, "group_record");
