@@ -183,7 +183,7 @@ struct Control {
     oldest_ms: Option<i64>,
     round_failure: Option<Error>,
     prune_failure: Option<Error>,
-    /// What the archive has lost, and when that was found.
+    /// The error for missing objects, and the time on the monotonic clock at which it was detected.
     loss: Option<(Error, Duration)>,
 }
 

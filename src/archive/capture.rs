@@ -31,7 +31,7 @@ pub(super) struct Capture {
     pub(super) partitions: BTreeMap<PartitionId, CapturedPartition>,
     /// The partitions that are left out, with the reasons.
     pub(super) failed: Vec<(PartitionId, Error)>,
-    /// Whoever has these keeps the segments readable.
+    /// Strong references, which keep the segments readable after the store has deleted them.
     pub(super) held: Vec<Arc<Segment>>,
 }
 

@@ -48,7 +48,7 @@ impl Keep {
         let next = numbers.last().map_or(1, |last| last.saturating_add(1));
         let text = with_sum(format!("{FIRST_WORDS}{}\n", own.as_millis()));
         match archive.put(name(next), text.as_bytes()) {
-            // Pruning makes the room for it.
+            // The archive is full. A later call stores the setting, after pruning has freed space.
             Err(error) if is_full(&error) => return Ok(own),
             put => self.is_stored.store(put?, Ordering::Release),
         }

@@ -1,5 +1,5 @@
-//! What an archiver knows of the rounds: their headers, and the lists of those on which the last one builds. An
-//! archiver that ends leaves this in an index, so that the next one does not need a request for each round.
+//! An archiver's cache of rounds: all headers, and the lists of the rounds that the last round builds on. The archiver
+//! saves the cache as an index object when it stops, so that the next archiver does not read each round again.
 //!
 //! ```text
 //! "lsindex1", number of headers (4), the headers, and for each list its round (8), its length (4) and the list

@@ -10,8 +10,8 @@ use std::sync::Arc;
 /// are called from several threads. An archiver calls them on threads of its own, and stops waiting after
 /// [`ArchiveConfig::timeout`](super::ArchiveConfig::timeout).
 ///
-/// A request that fails is repeated five times within about a second, unless the kind of its error says that this is of
-/// no use. Return [`io::ErrorKind::StorageFull`] if there is no room, so that the archiver deletes old history.
+/// A request that fails is repeated five times within about a second, unless its kind of error is permanent.
+/// Return [`io::ErrorKind::StorageFull`] if the storage is full. The archiver then deletes old history.
 pub trait Objects: Send + Sync + 'static {
     /// Returns where the objects are, for errors and metrics. It must not contain secrets.
     fn location(&self) -> String;

@@ -135,7 +135,7 @@ async fn feed(State(service): State<Service>, headers: HeaderMap) -> Result<impl
         Ok(sse::Event::default().id(event.bookmark().to_string()).json_data(event.decode::<Change>()?)?)
     });
     let mut running = service.running;
-    // Without messages, nobody would notice that a client has gone.
+    // Keep-alive messages let the server detect a client that has disconnected.
     Ok(Sse::new(messages.take_until(async move { running.changed().await })).keep_alive(KeepAlive::default()))
 }
 
