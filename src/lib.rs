@@ -59,9 +59,9 @@
 //!
 //! # Guides
 //!
+//! - [`guide::tutorial`]: a first program, in ten minutes
+//! - [`guide::writing_and_reading`]: one way for each everyday task, and when to take another
 //! - [`guide::stores`]: topics, files, and readers in other processes
-//! - [`guide::backup`]: checkpoints, archives, restoring to a time, and repair
-//! - [`guide::running`]: limits, stopping and restarting, and what to do when something is wrong
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
 //! - [`guide::transactions`]: records in several partitions that count together or not at all
@@ -77,9 +77,12 @@
 //! - [`guide::compaction`]: how to keep only the last record of each key
 //! - [`guide::keys`]: how to find records by their keys and headers
 //! - [`guide::encryption`]: encrypted topics, and how to forget a customer (with the feature `encryption`)
+//! - [`guide::backup`]: checkpoints, archives, restoring to a time, and repair
+//! - [`guide::running`]: limits, stopping and restarting, and what to do when something is wrong
 //! - [`guide::kafka`]: how to exchange data with Kafka's tools and brokers
 //! - [`guide::platforms`]: Windows, macOS, phones and 32-bit systems
 //! - [`guide::metrics`]: metrics and `tracing` spans
+//! - [`guide::glossary`]: the terms of these guides
 //!
 //! # Features
 //!
@@ -278,6 +281,9 @@ pub mod guide {
     #[doc = include_str!("../docs/exactly-once.md")]
     pub mod exactly_once {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/glossary.md")]
+    pub mod glossary {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/groups.md")]
     pub mod groups {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -317,11 +323,17 @@ pub mod guide {
     #[doc = include_str!("../docs/transactions.md")]
     pub mod transactions {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), feature = "serde"), doc = include_str!("../docs/tutorial.md"))]
+    pub mod tutorial {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), all(feature = "database", feature = "events", feature = "stream")), doc = include_str!("../docs/views.md"))]
     pub mod views {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/worker-pool.md")]
     pub mod worker_pool {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/writing-and-reading.md")]
+    pub mod writing_and_reading {}
 }
 
 #[cfg(doctest)]
