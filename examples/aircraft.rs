@@ -14,7 +14,7 @@
 use std::error::Error;
 use std::time::Instant;
 
-use logstead::events::{Aggregate, Event, Events, Query, Recorded};
+use logstead::events::{Aggregate, Event, Events, Query, RecordedEvent};
 use logstead::{Durability, Store, TopicConfig};
 
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights-sample.csv");
@@ -101,7 +101,7 @@ impl Aggregate for Aircraft {
         }
     }
 
-    fn decode(event: &Recorded) -> Result<Log, Failure> {
+    fn decode(event: &RecordedEvent) -> Result<Log, Failure> {
         let route = event.tags().next().unwrap_or_default().to_owned();
         match event.kind() {
             "flown" => Ok(Log::Flown { route, miles: std::str::from_utf8(event.data())?.parse()? }),
@@ -139,7 +139,7 @@ fn main() -> Result<(), Failure> {
     let route = Query::matching(["flown"], ["JFK-LAX"]);
     println!("{} of them from JFK to LAX", events.read(&route, ..)?.count());
     let tail = events.read(&route, ..)?.next_back().transpose()?;
-    if let Some(tail) = tail.as_ref().map(Recorded::stream) {
+    if let Some(tail) = tail.as_ref().map(RecordedEvent::stream) {
         let start = Instant::now();
         let aircraft = events.aggregates::<Aircraft>().load(tail)?;
         println!("the last one was {tail}, loaded in {:.1?}: {aircraft:?}", start.elapsed());

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 
 use logstead::Store;
-use logstead::events::{Aggregate, Aggregates, Append, Event, Events, Expected, Query, Recorded, View};
+use logstead::events::{Aggregate, Aggregates, Append, Event, Events, Expected, Query, RecordedEvent, View};
 
 const ACCOUNTS: u64 = 5;
 const DEPOSIT: u64 = 1_000;
@@ -66,7 +66,7 @@ impl Aggregate for Account {
         }
     }
 
-    fn decode(event: &Recorded) -> Result<Change, Failure> {
+    fn decode(event: &RecordedEvent) -> Result<Change, Failure> {
         let amount = || number(event.data());
         match event.kind() {
             "opened" => Ok(Change::Opened),

@@ -17,7 +17,9 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use logstead::{ControlType, ErrorKind, Offset, Partition, RecordRef, Store, TimestampType};
+use logstead::reading::ControlType;
+use logstead::writing::TimestampType;
+use logstead::{ErrorKind, Offset, Partition, RecordRef, Store};
 
 const READ_BYTES: usize = 1 << 20;
 /// The metadata log of a Kafka cluster. It is not a topic, and its records are not data.
@@ -141,7 +143,7 @@ fn print(partition: &Partition, name: &str, out: &mut impl Write) -> Result<(), 
 
 fn each_batch(
     partition: &Partition,
-    mut see: impl FnMut(logstead::BatchRef<'_>) -> Result<(), Failure>,
+    mut see: impl FnMut(logstead::reading::BatchRef<'_>) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let end = partition.try_high_watermark()?;
     let mut from = partition.try_log_start_offset()?;

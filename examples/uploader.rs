@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use logstead::{Acks, HandlerError, PoolConfig, Record, RecordRef, Store, TopicConfig, WorkerPool};
+use logstead::pool::{HandlerError, PoolConfig, WorkerPool};
+use logstead::{Acks, Record, RecordRef, Store, TopicConfig};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 

@@ -18,7 +18,8 @@ use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use logstead::{HandlerError, OnError, OrderBy, PoolConfig, Record, Store, TopicConfig};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig};
+use logstead::{Record, Store, TopicConfig};
 
 const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights-sample.csv");
 const POISON: &str = "2013,2,30,whenever,,,,,,??,,N00000,EWR,nowhere";

@@ -1,6 +1,6 @@
 //! The values of declared topologies, and the functions that their steps can name.
 
-use logstead::HandlerError;
+use logstead::pool::HandlerError;
 use logstead::stream::{Serde, Windowed};
 use serde_json::Value as Json;
 

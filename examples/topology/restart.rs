@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logstead::stream::{AppConfig, Running, Serde, Stored, View};
-use logstead::{IsolationLevel, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::stream::{AppConfig, RunningApp, Serde, Stored, View};
+use logstead::testing::SimDisk;
+use logstead::{IsolationLevel, Record, Store, TopicConfig};
 use serde_json::{Value as Json, json};
 
 use crate::functions::Value;
@@ -12,7 +14,7 @@ use crate::{Input, Outcome, Tables, build, inputs, result, stores};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-impl Tables for Running {
+impl Tables for RunningApp {
     fn view<K: Stored>(&self, name: &str) -> logstead::Result<View<K, Vec<u8>>> {
         self.table(name)
     }
@@ -28,7 +30,7 @@ pub(crate) fn answer(run: &Json) -> Outcome<Json> {
         store.open_topic(topic, TopicConfig::keep_all())?;
         written.extend((step["op"] == "to").then_some((topic, 0)));
     }
-    let caught_up = |running: Running| -> Outcome<Running> {
+    let caught_up = |running: RunningApp| -> Outcome<RunningApp> {
         if running.wait_caught_up(PATIENCE)? {
             Ok(running)
         } else {

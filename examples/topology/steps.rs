@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 
 use logstead::stream::{
-    Builder, Data, Every, Grouped, GroupedTable, Hopping, JoinWithin, Output, Processor, Serde, Session,
-    Sliding, Stored, Stream, Table, TimeWindows, Tumbling, Windowed,
+    Builder, Data, Every, GroupedStream, GroupedTable, Hopping, JoinWithin, Output, Processor, Serde,
+    Session, Sliding, Stored, Stream, Table, TimeWindows, Tumbling, Windowed,
 };
 use serde_json::{Value as Json, json};
 
@@ -23,7 +23,7 @@ enum Node<'b> {
     WindowChanges(Stream<'b, Windowed<String>, Values>),
     Table(Table<'b, String, Value>),
     Windows(Table<'b, Windowed<String>, Value>),
-    Grouped(Grouped<'b, Keys, Values>),
+    Grouped(GroupedStream<'b, Keys, Values>),
     GroupedTable(GroupedTable<'b, String, Value>),
 }
 
@@ -268,7 +268,12 @@ impl<'b> Steps<'b> {
         Ok(node(self.keep(step, result, rows)))
     }
 
-    fn aggregate(&mut self, op: &str, step: &Json, grouped: &Grouped<'b, Keys, Values>) -> Result<Node<'b>> {
+    fn aggregate(
+        &mut self,
+        op: &str,
+        step: &Json,
+        grouped: &GroupedStream<'b, Keys, Values>,
+    ) -> Result<Node<'b>> {
         let Some(window) = step.get("window") else {
             return Ok(Node::Table(match op {
                 "count" => {

@@ -7,11 +7,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use logstead::events::{Aggregates, Events, Query, RecordedEvent, Subscription};
+use logstead::pool::{HandlerError, PoolConfig, WorkerPool};
 use logstead::reading::Waker;
 use logstead::timers::Timers;
-use logstead::{
-    ErrorKind, HandlerError, PoolConfig, Record, RecordRef, Store, TopicConfig, Transaction, WorkerPool,
-};
+use logstead::{ErrorKind, Record, RecordRef, Store, TopicConfig, Transaction};
 
 use crate::room::{Canceller, Change, Room};
 

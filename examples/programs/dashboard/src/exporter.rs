@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use logstead::{Delivery, ErrorKind, Fate, Producer, Record, Stats, Store};
+use logstead::retention::RetentionDecision;
+use logstead::stats::Stats;
+use logstead::{Delivery, ErrorKind, Producer, Record, Store};
 use metrics::Histogram;
 use metrics_exporter_prometheus::formatting::sanitize_label_value;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
@@ -132,12 +134,12 @@ fn on_request(store: &Store) -> logstead::Result<String> {
 }
 
 /// Why a segment is kept, and the group that needs it, if that is the reason.
-fn reason(fate: &Fate) -> (&'static str, String) {
+fn reason(fate: &RetentionDecision) -> (&'static str, String) {
     let why = match fate {
-        Fate::Held { group, .. } => return ("a group has not read it", group.clone()),
-        Fate::Young => "newer than retention.ms",
-        Fate::WithinBytes => "within retention.bytes",
-        Fate::Unlimited | Fate::NotDeleted => "kept for ever",
+        RetentionDecision::Held { group, .. } => return ("a group has not read it", group.clone()),
+        RetentionDecision::Young => "newer than retention.ms",
+        RetentionDecision::WithinBytes => "within retention.bytes",
+        RetentionDecision::Unlimited | RetentionDecision::NotDeleted => "kept for ever",
         fate if fate.goes() => "deleted at the next check",
         _ => "in use",
     };

@@ -16,7 +16,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
-use logstead::{Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use logstead::admin::Maintenance;
+use logstead::{ProducerConfig, Record, Store, TopicConfig};
 use serde_json::Value;
 
 /// A process that is killed at the end of the test.

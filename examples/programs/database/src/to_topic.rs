@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
 use logstead::{
-    Cleanup, Header, IsolationLevel, Producer, ProducerConfig, Record, Store, Topic, TopicConfig,
+    CleanupPolicy, Header, IsolationLevel, Producer, ProducerConfig, Record, Store, Topic, TopicConfig,
 };
 use rusqlite::types::Value;
 use rusqlite::{Connection, params_from_iter};
@@ -62,7 +62,7 @@ pub fn to_topic(
         .map(|column| Times::new(&table.name, &column.name));
     let time = times.as_ref().map_or("0", |times| &times.column);
     let rows = store.open_topic(&table.name, TopicConfig::keep_all())?;
-    let compacted = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+    let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     let positions = store.open_topic("positions", compacted)?;
     // Because of the name, an earlier program that still copies this table cannot commit anything from now on.
     let producer =

@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use logstead::{
-    Cleanup, Delivery, ErrorKind, Header, ProducerConfig, Record, Store, Topic, TopicConfig, Transaction,
+    CleanupPolicy, Delivery, ErrorKind, Header, ProducerConfig, Record, Store, Topic, TopicConfig,
+    Transaction,
 };
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer;
@@ -101,7 +102,7 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
 
 fn open_routes<'c>(cluster: &'c Cluster<'c>) -> Result<Vec<Route<'c>>> {
     let bridge = cluster.bridge;
-    let config = TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     open_topic(&bridge.store, &bridge.positions_topic(), 1, config)?;
     let open = |name: &'c String| {
         let partitions = cluster.count_partitions(name)?;

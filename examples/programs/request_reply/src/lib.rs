@@ -11,8 +11,9 @@
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::{Duration, Instant, SystemTime};
 
+use logstead::reading::Waker;
 use logstead::{
-    Consumer, Durability, ErrorKind, Producer, Record, RecordRef, Result, Store, TopicConfig, Waker, header,
+    Consumer, Durability, ErrorKind, Producer, Record, RecordRef, Result, Store, TopicConfig, header,
 };
 
 const REQUESTS: &str = "requests";

@@ -12,7 +12,7 @@ use std::error::Error;
 use apache_avro::Schema;
 use apache_avro::reader::datum::GenericDatumReader;
 use apache_avro::writer::datum::GenericDatumWriter;
-use logstead::{Acks, Cleanup, ErrorKind, Offset, Partition, Record, RecordRef, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, ErrorKind, Offset, Partition, Record, RecordRef, Store, TopicConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value as Json, json};
@@ -59,7 +59,7 @@ impl Registry {
     /// # Errors
     /// Returns an error if the topic cannot be created or read.
     pub fn open(store: &Store) -> Result<Registry> {
-        let compacted = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+        let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
         let log = store.topic(TOPIC).or_else(|_| store.open_topic(TOPIC, compacted))?.partition(0)?;
         let (store, next) = (store.clone(), log.try_log_start_offset()?);
         let mut registry =

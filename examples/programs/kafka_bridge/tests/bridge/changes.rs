@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use kafka_bridge::Mismatch;
-use logstead::{Cleanup, Store, TopicConfig};
+use logstead::{CleanupPolicy, Store, TopicConfig};
 use rdkafka::Offset;
 
 use crate::broker::Broker;
@@ -149,7 +149,7 @@ fn new_partitions_and_compaction_do_not_disturb_a_bridge_that_runs() {
     let Some(broker) = Broker::shared() else { return };
     let store = Store::in_memory().unwrap();
     let topic =
-        store.create_topic("grows", TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT)).unwrap();
+        store.create_topic("grows", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     broker.create("grows-in", 1, &[]);
     write(&store, "grows", 0, "k=a");
     broker.write("grows-in", 0, "1");
@@ -188,7 +188,7 @@ fn positions_of_earlier_versions_are_found_in_every_partition() {
     assert!(broker.values("older-positions").ends_with("4 | 1 | 2"));
 
     let store = store_with("older", "a b");
-    let config = TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     store.create_topic("older-positions", config.partitions(3)).unwrap();
     write(&store, "older-positions", 2, "older-0=2");
     let from_kafka = broker.bridge(&store, "older").from_kafka("older");

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::{Cleanup, ConsumerConfig, IsolationLevel, Store, TopicConfig};
+use logstead::{CleanupPolicy, ConsumerConfig, IsolationLevel, Store, TopicConfig};
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 use rdkafka::{Offset, TopicPartitionList};
@@ -183,7 +183,7 @@ fn a_move_is_refused_if_no_bridge_copies_what_the_group_has_read() {
 fn a_group_moves_although_either_side_was_compacted() {
     let Some(broker) = Broker::shared() else { return };
     let store = Store::in_memory().unwrap();
-    store.create_topic("compacted", TopicConfig::keep_all().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    store.create_topic("compacted", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     let eager = [("cleanup.policy", "compact"), ("segment.ms", "1"), ("min.cleanable.dirty.ratio", "0")];
     broker.create("compacted", 1, &eager);
     let bridge = broker.bridge(&store, "compacted").to_kafka("compacted");
