@@ -125,6 +125,7 @@ pub mod pool;
 mod producer;
 mod record;
 mod segment;
+mod sorted;
 #[cfg(any(feature = "events", feature = "stream"))]
 pub mod state;
 mod storage;

@@ -9,7 +9,7 @@
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::config::ArchiveConfig;
@@ -297,7 +297,7 @@ impl Archiver {
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
         let mut spawn = |name: &str, run: Box<ThreadBody>| {
             let (shared, store) = (Arc::clone(&self.shared), store.clone());
-            let thread = Builder::new().name(name.to_owned()).spawn(move || {
+            let thread = crate::sync::spawn(name, move || {
                 callback::belong_to_store();
                 run(&shared, &store);
             });

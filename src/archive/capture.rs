@@ -4,7 +4,6 @@
 //! be newer. Of the snapshots of producers, those at the first and the last segment are taken. A restore computes the
 //! others.
 
-use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 use std::path::Path;
 
@@ -18,6 +17,7 @@ use crate::log::recovery::start;
 use crate::log::{LogSnapshot, origin};
 use crate::producer::PARTITION_COUNTS;
 use crate::segment::{Segment, name};
+use crate::sorted::SortedMap;
 use crate::storage::{Open, check_sum, read_small, with_sum};
 use crate::store::{ArchivedStore, ChangingPartitions, Cut, METADATA};
 use crate::sync::{Arc, Weak};
@@ -28,7 +28,7 @@ pub(super) struct Capture {
     /// The time of the wall clock after the cut.
     pub(super) time_ms: i64,
     pub(super) files: Files,
-    pub(super) partitions: BTreeMap<PartitionId, CapturedPartition>,
+    pub(super) partitions: SortedMap<PartitionId, CapturedPartition>,
     /// The partitions that are left out, with the reasons.
     pub(super) failed: Vec<(PartitionId, Error)>,
     /// Strong references, which keep the segments readable after the store has deleted them.
@@ -39,7 +39,7 @@ pub(super) struct CapturedPartition {
     /// Whether the catalog has its topic.
     pub(super) has_settings: bool,
     pub(super) summary: Summary,
-    pub(super) segments: BTreeMap<Offset, CapturedSegment>,
+    pub(super) segments: SortedMap<Offset, CapturedSegment>,
 }
 
 pub(super) struct CapturedSegment {
@@ -165,7 +165,7 @@ fn partition(
     known: Option<&Files>,
     held: &mut Vec<Arc<Segment>>,
 ) -> Result<CapturedPartition> {
-    let mut segments = BTreeMap::new();
+    let mut segments = SortedMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
     for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
         let version = match segment.is_contiguous() {

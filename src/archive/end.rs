@@ -1,12 +1,11 @@
 //! Where an archive ends, and whether it has the objects that its last round needs.
 
-use std::collections::BTreeSet;
-
 use super::format::{FULL, Header};
 use super::known::Known;
 use super::reader::{Archive, unless_damaged};
 use super::state::{ObjectKind, ObjectName, State};
 use crate::error::{Error, Result};
+use crate::sorted::SortedSet;
 use crate::sync::{Arc, Mutex};
 
 /// A round with all that a restore reads for it.
@@ -20,7 +19,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Returns the objects that it needs, and that a listing lacks.
-    pub(super) fn unlisted(&self, listed: &BTreeSet<ObjectName>) -> BTreeSet<ObjectName> {
+    pub(super) fn unlisted(&self, listed: &SortedSet<ObjectName>) -> SortedSet<ObjectName> {
         let rounds = self.chain.iter().map(|number| ObjectName::round(*number));
         rounds.chain(self.state.objects()).filter(|name| !listed.contains(name)).collect()
     }
@@ -35,7 +34,7 @@ pub(super) struct End {
     /// For each level, the last round with that level or a higher one. Empty if the last round cannot be read.
     pub(super) links: Vec<Link>,
     /// The objects that the last round needs, and that are missing.
-    pub(super) lost: BTreeSet<ObjectName>,
+    pub(super) lost: SortedSet<ObjectName>,
     /// Whether all partitions were compared with the store.
     pub(super) is_compared: bool,
 }
@@ -105,14 +104,18 @@ impl End {
 
 impl Archive {
     /// Returns these rounds, the extra objects and the pieces.
-    pub(super) fn listing(&self, rounds: &[u64]) -> Result<BTreeSet<ObjectName>> {
+    pub(super) fn listing(&self, rounds: &[u64]) -> Result<SortedSet<ObjectName>> {
         let rounds = rounds.iter().map(|number| ObjectName::round(*number));
         Ok(rounds.chain(self.names(ObjectKind::Extra)?).chain(self.names(ObjectKind::Piece)?).collect())
     }
 
     /// Returns the objects that a round needs and that do not exist. A listing alone does not prove that.
-    pub(super) fn missing(&self, link: &Link, listed: &BTreeSet<ObjectName>) -> Result<BTreeSet<ObjectName>> {
-        let mut missing = BTreeSet::new();
+    pub(super) fn missing(
+        &self,
+        link: &Link,
+        listed: &SortedSet<ObjectName>,
+    ) -> Result<SortedSet<ObjectName>> {
+        let mut missing = SortedSet::new();
         for name in link.unlisted(listed) {
             missing.extend((!self.has(name)?).then_some(name));
         }

@@ -9,11 +9,10 @@
 //! - An index only saves requests. Nothing needs it, and one that is damaged or of another history is ignored.
 //! - A header is used only while its round is listed, and a list only if it has the checksum in its header.
 
-use std::collections::BTreeMap;
-
 use super::format::Header;
 use super::state::ObjectName;
 use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
 const MAGIC: [u8; 8] = *b"lsindex1";
@@ -32,8 +31,8 @@ const UNINDEXED_ROUNDS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct Known {
-    headers: BTreeMap<u64, Header>,
-    lists: BTreeMap<u64, Arc<[u8]>>,
+    headers: SortedMap<u64, Header>,
+    lists: SortedMap<u64, Arc<[u8]>>,
     /// How many headers were added since the index was read.
     added: usize,
     /// The indexes in the archive.

@@ -12,7 +12,6 @@
 //! - The objects of other writers go before any round: see [`super::registration`].
 //! - Ages follow the clock of retention, so a jump of the wall clock deletes nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::format::{FULL, Header};
@@ -21,6 +20,7 @@ use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
 use super::writer::{Basis, Common};
 use crate::error::{ErrorKind, Result};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Arc;
 use crate::time::CheckedTime;
 
@@ -39,7 +39,7 @@ const SHARED: (usize, Duration) = (8, Duration::from_secs(6 * 3_600));
 const FULL_ROUNDS_READ: usize = 3;
 
 /// The rounds of an archive. A damaged one has no header.
-type Rounds = BTreeMap<u64, Option<Header>>;
+type Rounds = SortedMap<u64, Option<Header>>;
 
 pub(super) struct Pruner {
     archive: Archive,
@@ -138,7 +138,7 @@ impl Pruner {
         if !is_last || !drops_history && !headers.values().flatten().all(has_expired) {
             return Ok(false);
         }
-        let mut unused = BTreeSet::new();
+        let mut unused = SortedSet::new();
         archive.replay(&own, &self.common.known, |_, _, state| unused.extend(state.objects()))?;
         basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
         unused.retain(|name| name.kind != ObjectKind::Round);
@@ -156,7 +156,7 @@ impl Pruner {
             Some(age.map(|_| Duration::from_millis(u64::try_from(*youngest).unwrap_or(0))))
         });
         let ages: Vec<Option<Duration>> = ages.collect();
-        let (mut expired, mut needed, mut next_age) = (Vec::new(), BTreeSet::new(), None);
+        let (mut expired, mut needed, mut next_age) = (Vec::new(), SortedSet::new(), None);
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
             let is_merged = |age: Duration| {
@@ -199,7 +199,7 @@ impl Pruner {
         &mut self,
         rounds: &Rounds,
         basis: &Basis,
-        listed: &BTreeSet<ObjectName>,
+        listed: &SortedSet<ObjectName>,
     ) -> Result<()> {
         // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
         let has_parent = |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.0));
@@ -209,7 +209,7 @@ impl Pruner {
             return Ok(());
         };
         let is_old = |name: &&ObjectName| name.kind == ObjectKind::Piece && name.round <= oldest.number;
-        let mut unused: BTreeSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
+        let mut unused: SortedSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
         basis.last.state.objects().for_each(|name| _ = unused.remove(&name));
         for full in headers.iter().filter(|header| header.level == FULL).take(FULL_ROUNDS_READ) {
             if unused.is_empty() {

@@ -1,6 +1,5 @@
 //! Reads an archive: its rounds, their states, and the bytes that they name. Every byte is compared with a checksum.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, io};
@@ -12,6 +11,7 @@ use super::state::{Change, Extent, ObjectKind, ObjectName, State};
 use super::timeout::GivenUp;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::ARCHIVE_CHAIN_MAX;
+use crate::sorted::{SortedMap, SortedSet, sort};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::types::Offset;
 
@@ -111,7 +111,7 @@ impl Archive {
     /// # Errors
     /// Returns the errors of [`Archive::latest`], except for damage, which is part of the result.
     pub fn history(&self) -> Result<History> {
-        let (mut history, mut usable) = (History::default(), BTreeSet::new());
+        let (mut history, mut usable) = (History::default(), SortedSet::new());
         let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
@@ -158,12 +158,12 @@ impl Archive {
     /// Returns the errors of [`Archive::history`].
     pub fn verify(&self, progress: impl Fn(u64, u64)) -> Result<Vec<Error>> {
         let History { rounds, mut damaged } = self.history()?;
-        let mut checked = BTreeSet::new();
+        let mut checked = SortedSet::new();
         for (done, round) in (0..).zip(&rounds) {
             progress(done, rounds.len() as u64);
             let mut found = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
-            let mut objects: BTreeMap<ObjectName, Vec<Extent>> = BTreeMap::new();
+            let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
             for change in unless_damaged(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
                 let Change::Segment(_, Some((_, added))) = change else { continue };
                 added
@@ -186,7 +186,7 @@ impl Archive {
     pub(super) fn names(&self, kind: ObjectKind) -> Result<Vec<ObjectName>> {
         let files = self.list(kind.folder())?;
         let mut names: Vec<_> = files.iter().filter_map(|file| ObjectName::parse(kind, file)).collect();
-        names.sort_unstable();
+        sort(&mut names);
         Ok(names)
     }
 
@@ -250,9 +250,9 @@ impl Archive {
         &self,
         numbers: &[u64],
         known: &Mutex<Known>,
-    ) -> Result<BTreeMap<u64, Result<Header>>> {
-        let (found, failure) = (Mutex::new(BTreeMap::new()), Mutex::new(None));
-        let (mut wanted, mut asked) = (numbers.to_vec(), BTreeSet::new());
+    ) -> Result<SortedMap<u64, Result<Header>>> {
+        let (found, failure) = (Mutex::new(SortedMap::new()), Mutex::new(None));
+        let (mut wanted, mut asked) = (numbers.to_vec(), SortedSet::new());
         while !wanted.is_empty() {
             asked.extend(wanted.iter().copied());
             wanted.retain(|number| {
@@ -271,7 +271,7 @@ impl Archive {
                 found.lock().insert(*number, header);
                 Ok(())
             })?;
-            let parents: BTreeSet<u64> =
+            let parents: SortedSet<u64> =
                 found.lock().values().flatten().filter_map(|it| Some(it.parent?.0)).collect();
             wanted = parents.difference(&asked).copied().collect();
         }

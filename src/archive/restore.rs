@@ -9,7 +9,6 @@
 //! - Bytes that an interrupted restore has left are used only if they have the checksum of their extent.
 //! - Damaged bytes are written only on request. A [`Repair`] then gives up the batches that they are in.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::capture::parse_catalog;
@@ -25,6 +24,7 @@ use crate::log::flush::committed_file::{self, Committed};
 use crate::log::offset_files::{HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets};
 use crate::log::producers::names::ProducerNames;
 use crate::segment::{Scan, Step, name};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{File, Open, is_device_name, write_new};
 use crate::store::{ClosedStore, PartitionRetention, StoreOptions};
 use crate::sync::{Mutex, in_parallel};
@@ -214,7 +214,8 @@ impl Archive {
             Err(damage) => return Err(damage),
         };
         let (known, mut skipped) = (Mutex::default(), Vec::new());
-        for (number, header) in self.headers(&self.some_numbers()?, &known)?.into_iter().rev() {
+        let mut headers = self.headers(&self.some_numbers()?, &known)?;
+        while let Some((number, header)) = headers.pop_last() {
             match header {
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
                 Ok(header) => match unless_damaged(self.replay(&header, &known, |_, _, _| ()))? {
@@ -280,10 +281,10 @@ struct Restorer<'r> {
     target: &'r ClosedStore,
     state: &'r State,
     /// The segments of which an interrupted restore has left a file.
-    left: BTreeSet<PathBuf>,
+    left: SortedSet<PathBuf>,
     accept_loss: bool,
     /// The segments that have got damaged bytes.
-    damaged: Mutex<BTreeSet<PathBuf>>,
+    damaged: Mutex<SortedSet<PathBuf>>,
 }
 
 fn log_path(target: &ClosedStore, id: &PartitionId, base: i64) -> PathBuf {
@@ -337,7 +338,7 @@ impl Restorer<'_> {
                 logs.push((log, base, segment));
             }
         }
-        let mut objects: BTreeMap<ObjectName, Vec<Destination<'_>>> = BTreeMap::new();
+        let mut objects: SortedMap<ObjectName, Vec<Destination<'_>>> = SortedMap::new();
         for (log, base, segment) in &logs {
             for (position, extent) in segment.placed() {
                 let destination =

@@ -6,9 +6,8 @@
 //! - No round uses an object with a higher number than its own, because such an object counts as a leftover.
 //! - An extra object is used only by the round that its name says.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use super::state::{ArchivedSegment, ObjectName, PartitionId};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -26,11 +25,11 @@ pub(super) struct SentPieces {
 
 #[derive(Default)]
 pub(super) struct Sent {
-    pub(super) pieces: BTreeMap<SegmentId, SentPieces>,
+    pub(super) pieces: SortedMap<SegmentId, SentPieces>,
     /// The segments that end in an extra object.
-    pub(super) packed: BTreeMap<SegmentId, Arc<ArchivedSegment>>,
+    pub(super) packed: SortedMap<SegmentId, Arc<ArchivedSegment>>,
     /// The objects for the next round that this archiver has put or found, whether they are of use or not.
-    pub(super) arrived: BTreeSet<ObjectName>,
+    pub(super) arrived: SortedSet<ObjectName>,
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
     /// The number and the checksum of the last full round.
@@ -78,8 +77,9 @@ impl Sent {
     }
 
     /// Returns the objects that have arrived for a round after `last`, and of which no segment is made.
-    pub(super) fn unused(&self, last: u64) -> BTreeSet<ObjectName> {
-        let mut unused: BTreeSet<_> = self.arrived.iter().filter(|name| name.round > last).copied().collect();
+    pub(super) fn unused(&self, last: u64) -> SortedSet<ObjectName> {
+        let mut unused: SortedSet<_> =
+            self.arrived.iter().filter(|name| name.round > last).copied().collect();
         if unused.is_empty() {
             return unused;
         }

@@ -3,15 +3,15 @@
 //! Small files are part of the state. A segment is a list of extents, which are ranges of objects: first pieces, then
 //! bytes that belong to rounds. Indexes and digests are not archived, because they follow from the batches.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::limits::SEGMENT_BYTES_MAX;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::Arc;
 use crate::types::{Offset, TopicName};
 
 /// Small files by their names.
-pub(super) type Files = BTreeMap<String, Arc<[u8]>>;
+pub(super) type Files = SortedMap<String, Arc<[u8]>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartitionId {
@@ -181,7 +181,7 @@ pub(super) struct Summary {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Partition {
     pub(super) summary: Summary,
-    pub(super) segments: BTreeMap<Offset, Arc<ArchivedSegment>>,
+    pub(super) segments: SortedMap<Offset, Arc<ArchivedSegment>>,
 }
 
 impl Partition {
@@ -194,7 +194,7 @@ impl Partition {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct State {
     pub(super) files: Files,
-    pub(super) partitions: BTreeMap<PartitionId, Arc<Partition>>,
+    pub(super) partitions: SortedMap<PartitionId, Arc<Partition>>,
 }
 
 /// An entry in the list of a round. Files and segments belong to the partition that was named last. Files before the
@@ -220,7 +220,7 @@ impl State {
     }
 
     /// Ends each segment before its first extent in one of these objects.
-    pub(super) fn cut_before(&mut self, objects: &BTreeSet<ObjectName>) {
+    pub(super) fn cut_before(&mut self, objects: &SortedSet<ObjectName>) {
         for partition in self.partitions.values_mut() {
             for segment in Arc::make_mut(partition).segments.values_mut() {
                 if let Some(first) = segment.extents.iter().position(|it| objects.contains(&it.object)) {
@@ -312,8 +312,8 @@ impl State {
 
 /// Returns the keys whose values differ, each with the old and the new value.
 fn differences<'m, K: Ord, V: Eq + ?Sized>(
-    before: &'m BTreeMap<K, Arc<V>>,
-    now: &'m BTreeMap<K, Arc<V>>,
+    before: &'m SortedMap<K, Arc<V>>,
+    now: &'m SortedMap<K, Arc<V>>,
 ) -> impl Iterator<Item = (&'m K, Option<&'m Arc<V>>, Option<&'m Arc<V>>)> {
     let removed =
         before.iter().filter(|(key, _)| !now.contains_key(key)).map(|(key, old)| (key, Some(old), None));

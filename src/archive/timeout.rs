@@ -3,15 +3,17 @@
 //! Each request runs on a thread of its own. If its time is up, that thread is left alone. It has a copy of the bytes
 //! and nothing of the store, so it can end at any time.
 
+use std::fmt;
 use std::io;
 use std::ops::Range;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use crossbeam_channel::{RecvTimeoutError, bounded};
 
 use super::objects::Objects;
 use crate::limits::ARCHIVE_OBJECT_BYTES;
-use crate::sync::{Arc, Mutex, OnceLock};
+use crate::sync::{Arc, Mutex, OnceLock, spawn};
 
 /// How often a waiting thread looks whether the archiver is being stopped.
 const TICK: Duration = Duration::from_millis(20);
@@ -23,9 +25,16 @@ const UNANSWERED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
 const THREAD_BYTES: usize = 256 * 1024;
 
 /// The error of a request for which there is no more time. It is not repeated.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
+#[derive(Debug)]
 pub(super) struct GivenUp(String);
+
+impl std::error::Error for GivenUp {}
+
+impl fmt::Display for GivenUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
 
 impl From<GivenUp> for io::Error {
     fn from(error: GivenUp) -> Self {
@@ -78,25 +87,33 @@ impl WithTimeout {
         bytes: usize,
         request: impl FnOnce(&dyn Objects, &str) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
+        let (answer, objects, name) =
+            (Arc::new(Mutex::new(None)), Arc::clone(&self.objects), name.to_owned());
+        let answered = Arc::clone(&answer);
+        let run = move || {
+            let result = request(objects.as_ref(), &name);
+            *answered.lock() = Some(result);
+        };
+        self.run(bytes, Box::new(run))?;
+        answer.lock().take().unwrap_or_else(|| Err(io::Error::other("the request has panicked")))
+    }
+
+    /// Waits until a request has returned or panicked, or until its time is up.
+    fn run(&self, bytes: usize, request: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         let began = Instant::now();
         self.check_unanswered().and_then(|()| self.check(began))?;
-        let ((sender, answer), objects, name) =
-            (mpsc::sync_channel(1), Arc::clone(&self.objects), name.to_owned());
-        let run = move || drop(sender.send(request(objects.as_ref(), &name)));
-        let thread = Builder::new().name("logstead-object".to_owned()).spawn(run)?;
-        loop {
-            match answer.recv_timeout(TICK) {
-                Ok(answer) => return answer,
-                Err(RecvTimeoutError::Disconnected) => {
-                    return Err(io::Error::other("the request has panicked"));
-                }
-                Err(RecvTimeoutError::Timeout) => {}
-            }
+        let (running, ended) = bounded::<()>(0);
+        let thread = spawn("logstead-object", move || {
+            let _running = running;
+            request();
+        })?;
+        while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
             if let Err(error) = self.check(began) {
                 self.unanswered.lock().push((thread, bytes.max(THREAD_BYTES)));
                 return Err(error);
             }
         }
+        Ok(())
     }
 }
 

@@ -5,7 +5,6 @@
 //! - A round that puts something, or for which somebody waits, first checks that the last round still exists.
 //! - If the last round lacks objects, the next one is full, and sends again what the store has of them.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::capture::Capture;
@@ -23,6 +22,7 @@ use super::sent::Sent;
 use super::state::{Change, ObjectKind, ObjectName, State};
 use super::upload::{Job, Pace, Upload};
 use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedSet;
 use crate::store::{ArchivedStore, ChangingPartitions};
 use crate::sync::{Arc, Mutex};
 
@@ -533,7 +533,7 @@ impl Writer {
         let is_unused = |name: &ObjectName| {
             name.round == header.number && (name.kind == ObjectKind::Extra || header.level == FULL)
         };
-        let mut unused: BTreeSet<_> =
+        let mut unused: SortedSet<_> =
             std::mem::take(&mut self.sent.arrived).into_iter().filter(is_unused).collect();
         unused.remove(&ObjectName::round(header.number));
         if !unused.is_empty() {
@@ -546,7 +546,7 @@ impl Writer {
     /// Deletes the extra objects that have arrived for a number, and that the round with this number does not name.
     fn remove_extra_of_loser(&mut self, number: u64) -> Result<()> {
         let is_extra = |name: &ObjectName| (name.kind, name.round) == (ObjectKind::Extra, number);
-        let mut unused: BTreeSet<_> = self.sent.arrived.iter().copied().filter(is_extra).collect();
+        let mut unused: SortedSet<_> = self.sent.arrived.iter().copied().filter(is_extra).collect();
         self.sent.arrived.retain(|name| !is_extra(name));
         if unused.is_empty() {
             return Ok(());

@@ -17,6 +17,7 @@ use crate::group::{
     AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
     MemberHandle, NamedAssignor, Signal,
 };
+use crate::sorted::sort;
 use crate::sync::{Arc, Notify, Ordering};
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicName, TopicPartition};
@@ -246,7 +247,7 @@ impl Consumer {
     pub fn subscribe<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
         let names = topics.into_iter().map(|name| TopicName::new(name).map(|name| name.shared()));
         let mut list: Vec<Arc<str>> = names.collect::<Result<_>>()?;
-        list.sort();
+        sort(&mut list);
         list.dedup();
         self.want(Subscription::Topics, list.into())
     }

@@ -1,8 +1,7 @@
 //! Giving up the records of keys that are lost.
 
-use std::collections::BTreeSet;
-
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
+use crate::sorted::SortedSet;
 
 /// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue
 /// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
@@ -22,7 +21,7 @@ use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 #[derive(Clone, Debug)]
 pub struct LostKeys<K> {
     keyring: K,
-    lost: BTreeSet<KeyId>,
+    lost: SortedSet<KeyId>,
 }
 
 impl<K: Keyring> LostKeys<K> {

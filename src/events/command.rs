@@ -8,7 +8,6 @@
 //!   a refusal, which appends nothing and has no condition, does not miss a request whose future was dropped.
 //! - A command that needs several turns takes them in the order of the streams' names, while it has none.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::{Deref, Range};
 
@@ -18,6 +17,7 @@ use super::others::Touched;
 use super::turns::Turn;
 use super::wait::{Wait, on_this_thread};
 use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
+use crate::sorted::SortedSet;
 use crate::sync::{Arc, callback};
 use crate::{Error, ErrorKind, Offset, Result};
 
@@ -109,7 +109,7 @@ enum Step<A: Aggregate> {
     /// The request has appended these events before.
     Repeated(Vec<RecordedEvent>),
     /// Nothing is to be appended, but these other streams have changed or are going to.
-    Outdated(BTreeSet<String>),
+    Outdated(SortedSet<String>),
     Append(Append, Decided<A>),
 }
 
@@ -120,7 +120,7 @@ struct Decided<A: Aggregate> {
     /// Those that the state includes, as they are going to be read.
     meant: Meant<A::Event>,
     /// The other streams that the decision has loaded.
-    others: BTreeSet<String>,
+    others: SortedSet<String>,
     /// What the decision has appended by calls of its own.
     appended: Vec<Range<Offset>>,
 }
@@ -265,7 +265,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
             })
             .into());
         }
-        let (mut others, mut own_conflicts) = (BTreeSet::new(), 0);
+        let (mut others, mut own_conflicts) = (SortedSet::new(), 0);
         let mut turns = self.take_turns(&others, wait).await?;
         loop {
             self.wait_for_written(&others, wait).await?;
@@ -297,7 +297,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
                     Err(error) => return Err(error.into()),
                 },
             };
-            if !loaded.is_subset(&others) {
+            if loaded.difference(&others).next().is_some() {
                 others.extend(loaded);
                 turns.clear();
                 turns = self.take_turns(&others, wait).await?;
@@ -305,7 +305,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    async fn take_turns(&self, others: &BTreeSet<String>, wait: Wait) -> Result<Vec<Turn<'a>>> {
+    async fn take_turns(&self, others: &SortedSet<String>, wait: Wait) -> Result<Vec<Turn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
         let before = |own| others.iter().filter(|other| other.as_str() < own).count();
@@ -319,7 +319,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     }
 
     /// Waits for the commit of the events that were written for the state, the id and these other streams.
-    async fn wait_for_written(&self, others: &BTreeSet<String>, wait: Wait) -> Result<()> {
+    async fn wait_for_written(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
         let store = &self.aggregates.events;
         // The events of a request on one stream are in that stream.
         let own = self.own_tag().filter(|_| self.scope.stream_name().is_none());
@@ -338,7 +338,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     fn step<D, E>(
         &self,
         decide: &mut impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
-        awaited: &BTreeSet<String>,
+        awaited: &SortedSet<String>,
     ) -> Result<Step<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
@@ -387,7 +387,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         &self,
         known: &CachedAggregate<A>,
         touched: &Touched,
-        awaited: &BTreeSet<String>,
+        awaited: &SortedSet<String>,
     ) -> Result<bool> {
         let store = &self.aggregates.events;
         for (stream, version) in touched.loaded() {
@@ -427,7 +427,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     fn query_forms(&self) -> Result<Vec<Query>> {
         let (query, types) = (&*self.scope.query, self.aggregates.events.inner.types.now());
         let mut forms = vec![query.clone()];
-        for kind in BTreeSet::from_iter(query.items.iter().flat_map(|item| &item.kinds)) {
+        for kind in SortedSet::from_iter(query.items.iter().flat_map(|item| &item.kinds)) {
             let names = types.names_in_queries(kind);
             if forms.len() * names.len() > QUERY_FORMS_MAX {
                 let why =

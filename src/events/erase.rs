@@ -1,9 +1,8 @@
 //! Erasing events, and the copies that a program has made of them, for good.
 
-use std::collections::BTreeSet;
-
 use super::event::TAG;
 use super::{Events, RecordedEvent, snapshot};
+use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{AtomicU64, Ordering};
 use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
@@ -112,7 +111,7 @@ impl Events {
     /// event whose key is lost is an error here, and one whose key was deleted is not found.
     pub fn erase_tagged<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Result<()> {
         self.inner.partition.log()?.prepare_keys([])?;
-        let (mut positions, mut streams) = (Vec::new(), BTreeSet::new());
+        let (mut positions, mut streams) = (Vec::new(), SortedSet::new());
         for tag in tags {
             for record in self.inner.partition.of_header(TAG, tag, ..)? {
                 if let Some(event) = RecordedEvent::new(record?) {

@@ -7,13 +7,13 @@
 //! - The list of known types only grows, so its length identifies it.
 //! - A reader that has left out an event which it would take with the types that are known now gets an error.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::sync::OnceLock;
 
 use super::query::{EventFields, Query, WithKind};
 use super::{Events, EventsInner};
+use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{Arc, Mutex, Weak};
 use crate::{ErrorKind, Offset, Result};
@@ -43,7 +43,7 @@ struct KnownType {
     changes: Changes,
     convert: OnceLock<Option<Convert>>,
     /// The stored kinds that `convert` was seen to change, each with the result.
-    seen: Mutex<BTreeSet<(String, String)>>,
+    seen: Mutex<SortedSet<(String, String)>>,
 }
 
 impl KnownType {
@@ -114,8 +114,8 @@ impl Types {
     }
 
     /// Returns the names that a query for this kind can have had in earlier versions of the program, and this one.
-    pub(super) fn names_in_queries(&self, kind: &str) -> BTreeSet<String> {
-        let mut names = BTreeSet::from_iter(self.names(kind));
+    pub(super) fn names_in_queries(&self, kind: &str) -> SortedSet<String> {
+        let mut names = SortedSet::from_iter(self.names(kind));
         for known in self.0.iter() {
             names.extend(known.seen.lock().iter().filter(|seen| seen.1 == kind).map(|seen| seen.0.clone()));
         }

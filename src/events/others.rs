@@ -1,10 +1,10 @@
 //! The streams that a command reads and writes besides its own.
 
-use std::collections::BTreeSet;
 use std::fmt;
 
 use super::aggregate::{Limit, Scope};
 use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded};
+use crate::sorted::SortedSet;
 use crate::sync::Arc;
 use crate::{ErrorKind, Result};
 
@@ -112,7 +112,7 @@ impl Touched {
         self.0.iter().filter_map(|other| Some((other.name.as_str(), other.version?)))
     }
 
-    pub(super) fn loaded_names(&self) -> BTreeSet<String> {
+    pub(super) fn loaded_names(&self) -> SortedSet<String> {
         self.loaded().map(|(name, _)| name.to_owned()).collect()
     }
 

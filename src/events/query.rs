@@ -1,8 +1,8 @@
 //! Which events are meant: for reading, for subscriptions, and for the conditions of appends.
 
-use std::collections::BTreeSet;
-
 use siphasher::sip::SipHasher13;
+
+use crate::sorted::SortedSet;
 
 /// A choice of events, used to read them, to follow them, and to make an append depend on them.
 ///
@@ -155,7 +155,7 @@ impl Query {
 
     /// Returns a text that does not depend on the order of items, kinds and tags. It is stored, so it must not change.
     pub(super) fn stable_text(&self) -> String {
-        let describe = |item: &Item| -> BTreeSet<String> {
+        let describe = |item: &Item| -> SortedSet<String> {
             let parts = [
                 ('s', item.stream.as_slice()),
                 ('p', std::slice::from_ref(&item.prefix)),
@@ -165,7 +165,7 @@ impl Query {
             let part = |name: char, text: &String| format!("{name}{}:{text}", text.len());
             parts.iter().flat_map(|(name, texts)| texts.iter().map(|text| part(*name, text))).collect()
         };
-        let items: BTreeSet<String> =
+        let items: SortedSet<String> =
             self.items.iter().map(|item| String::from_iter(describe(item)) + ";").collect();
         String::from_iter(items)
     }

@@ -18,11 +18,12 @@
 //! The design follows KIP-848 with two differences. A member learns what to do from its own next poll, not
 //! from the response to a heartbeat. And a member is alive as long as it polls (`max.poll.interval.ms`).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::time::Duration;
 
 use super::assignor::Assignor;
 use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
 
 /// Wakes a sleeping member, and tells it that the group needs it to poll.
@@ -138,10 +139,10 @@ pub(super) struct Member {
     pub(super) joining: JoinSettings,
     /// The newest epoch whose target it has taken completely.
     pub(super) epoch: i32,
-    pub(super) owned: BTreeSet<PartitionRef>,
+    pub(super) owned: SortedSet<PartitionRef>,
     /// Partitions kept for the next consumer of a static member.
-    reserved: BTreeSet<PartitionRef>,
-    pub(super) target: BTreeSet<PartitionRef>,
+    reserved: SortedSet<PartitionRef>,
+    pub(super) target: SortedSet<PartitionRef>,
     /// The epoch of its target, or -1 before the first.
     pub(super) targeted: i32,
     life: MemberActivity,
@@ -176,7 +177,7 @@ pub(crate) struct Coordinator {
     pub(super) target_epoch: i32,
     /// The name of the assignor that computed the target.
     pub(super) assignor: Option<Arc<str>>,
-    pub(super) members: BTreeMap<MemberNo, Member>,
+    pub(super) members: SortedMap<MemberNo, Member>,
     instances: HashMap<Arc<str>, MemberNo>,
     pub(super) slots: Slots,
     /// The version of the topic registry that `slots` reflects.
@@ -198,7 +199,7 @@ impl Coordinator {
             epoch,
             target_epoch: epoch,
             assignor: None,
-            members: BTreeMap::new(),
+            members: SortedMap::new(),
             instances: HashMap::new(),
             slots: Slots::default(),
             topics_seen: None,
@@ -243,9 +244,9 @@ impl Coordinator {
                     id,
                     joining,
                     epoch: -1,
-                    owned: BTreeSet::new(),
-                    reserved: BTreeSet::new(),
-                    target: BTreeSet::new(),
+                    owned: SortedSet::new(),
+                    reserved: SortedSet::new(),
+                    target: SortedSet::new(),
                     targeted: -1,
                     life: MemberActivity::InPoll,
                 }
@@ -270,7 +271,7 @@ impl Coordinator {
     ) -> Member {
         // If the old consumer sleeps in a poll, it has to learn that it is fenced.
         wake(&old.joining.signal, wakeups);
-        old.reserved.append(&mut old.owned);
+        old.reserved.extend(std::mem::take(&mut old.owned));
         for place in &old.reserved {
             *self.slots.owner(*place) = Some(no);
         }
@@ -381,7 +382,7 @@ impl Coordinator {
         }
         member.life = MemberActivity::Absent(now);
         self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.session_timeout));
-        member.reserved.append(&mut member.owned);
+        member.reserved.extend(std::mem::take(&mut member.owned));
         member.epoch = -1;
         self.free_unwanted(no, now, wakeups);
     }
@@ -503,8 +504,8 @@ impl Coordinator {
     }
 
     /// The topics that at least one member subscribes to.
-    pub(super) fn wanted(&self) -> BTreeSet<&Arc<str>> {
-        let mut all = BTreeSet::new();
+    pub(super) fn wanted(&self) -> SortedSet<&Arc<str>> {
+        let mut all = SortedSet::new();
         let mut last: &[Arc<str>] = &[];
         // Most members of a group have the same subscription.
         for list in self.members.values().map(|member| &*member.joining.wanted) {
@@ -522,7 +523,7 @@ impl Coordinator {
 
     /// Frees partitions and wakes the members whose targets name them.
     fn free(&mut self, places: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
-        let mut heirs = BTreeSet::new();
+        let mut heirs = SortedSet::new();
         for place in places {
             *self.slots.owner(*place) = None;
             heirs.extend(*self.slots.heir(*place));
@@ -563,7 +564,7 @@ impl Coordinator {
     /// Sets a target that was computed for the current epoch.
     pub(super) fn follow(
         &mut self,
-        targets: Vec<(MemberNo, BTreeSet<PartitionRef>)>,
+        targets: Vec<(MemberNo, SortedSet<PartitionRef>)>,
         now: Duration,
         wakeups: &mut Wakeups,
     ) {

@@ -1,6 +1,5 @@
 //! Descriptions of groups: their members, the assignment, and the lag.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::codec::{GroupValue, MemberValue, assignment, subscription};
@@ -9,6 +8,7 @@ use super::slots::PartitionRef;
 use super::{GroupCell, Groups};
 use crate::config::IsolationLevel;
 use crate::error::Result;
+use crate::sorted::{SortedMap, SortedSet, sort};
 use crate::sync::{Arc, Ordering};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -122,7 +122,7 @@ impl Coordinator {
         let named = places.into_iter().filter_map(|place| self.slots.name_of(*place));
         let mut named: Vec<TopicPartition> =
             named.map(|(topic, _, partition)| TopicPartition { topic, partition }).collect();
-        named.sort();
+        sort(&mut named);
         named
     }
 
@@ -151,7 +151,7 @@ impl Coordinator {
     pub(super) fn value(&self, now_ms: i64) -> GroupValue {
         let ms = |time: std::time::Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
         let member = |member: &Member| {
-            let mut by_topic: BTreeMap<Arc<str>, Vec<i32>> = BTreeMap::new();
+            let mut by_topic: SortedMap<Arc<str>, Vec<i32>> = SortedMap::new();
             for (topic, _, partition) in member.target.iter().filter_map(|place| self.slots.name_of(*place)) {
                 by_topic.entry(topic).or_default().push(partition);
             }
@@ -191,7 +191,7 @@ struct Owner {
 impl Groups {
     /// Returns the names of all groups that have members or records in the log.
     pub(crate) fn names(&self) -> Result<Vec<String>> {
-        let mut names: BTreeSet<Arc<str>> = self.written_groups()?.into_keys().collect();
+        let mut names: SortedSet<Arc<str>> = self.written_groups()?.into_keys().collect();
         let cells: Vec<Arc<GroupCell>> = self.cells.lock().values().map(Arc::clone).collect();
         for cell in cells {
             if self.with_state(&cell, |state, _, _| !state.is_empty()) {
@@ -221,7 +221,7 @@ impl Groups {
         topics: Option<&[Arc<TopicInner>]>,
         from_beginning: bool,
     ) -> Result<GroupLag> {
-        let owners: BTreeMap<(Arc<str>, i32), Owner> = self.with_state(cell, |state, _, _| {
+        let owners: SortedMap<(Arc<str>, i32), Owner> = self.with_state(cell, |state, _, _| {
             let held =
                 state.members.values().flat_map(|member| member.held().map(move |place| (member, *place)));
             held.filter_map(|(member, place)| {

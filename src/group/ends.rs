@@ -14,13 +14,12 @@
 //!   a full disk, reading the group's offsets fails.
 //! - If committed offsets cannot be read at that time, they are compared later with the same ends.
 
-use std::collections::BTreeMap;
-
 use super::offsets::{Change, Written};
 use super::replay::GroupOffsets;
 use super::{Groups, OFFSETS_TOPIC};
 use crate::error::{ErrorKind, Result, each};
 use crate::log::{OpenedLog, PartitionReport, RecoveryEvent};
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, callback};
 use crate::types::Offset;
 
@@ -48,7 +47,7 @@ pub(super) struct UncomparedLogs {
     /// How many logs were ever added.
     added: usize,
     /// For each partition of the offsets topic, the logs with their numbers in the order of opening.
-    logs: BTreeMap<i32, Vec<(usize, OpenedLog)>>,
+    logs: SortedMap<i32, Vec<(usize, OpenedLog)>>,
 }
 
 impl UncomparedLogs {

@@ -3,7 +3,6 @@
 //! Invariants:
 //! - A new topic never finds committed offsets of an older topic with the same name.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::codec::OffsetValue;
@@ -14,6 +13,7 @@ use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, MemberNo, OFFSETS_TOPIC};
 use crate::error::{Result, each};
 use crate::log::PartitionReport;
+use crate::sorted::SortedSet;
 use crate::sync::Arc;
 
 /// How often expired offsets are looked for, as Kafka's `offsets.retention.check.interval.ms`.
@@ -217,11 +217,11 @@ impl Groups {
         // The log does not show commits that are not synced yet, or whose transaction has not ended.
         let mut cells = self.known_cells();
         cells.retain(|cell| cell.commits.lock().partitions(topic).next().is_some());
-        let ids: BTreeSet<_> =
+        let ids: SortedSet<_> =
             with.map(|(id, _)| id).chain(cells.iter().map(|cell| Arc::clone(&cell.id))).collect();
         let name: Arc<str> = topic.into();
         let all = |group: &GroupOffsets, written: &Written| {
-            let partitions: BTreeSet<i32> =
+            let partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
             Ok(tombstones(partitions.into_iter().map(|partition| (Arc::clone(&name), partition)).collect()))
         };

@@ -32,7 +32,6 @@ mod target;
 mod tests;
 mod transaction;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -40,6 +39,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::log::LogEnv;
 use crate::record::fields::TEXT_BYTES_MAX;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, Condvar, Mutex, Ordering, Rank};
 use crate::topic::Topics;
 use coordinator::{Coordinator, RemovalReason, Step, Wakeups};
@@ -67,9 +67,9 @@ pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
 pub(crate) struct Groups {
     env: Arc<LogEnv>,
     topics: Arc<Topics>,
-    cells: Mutex<BTreeMap<Arc<str>, Arc<GroupCell>>>,
+    cells: Mutex<SortedMap<Arc<str>, Arc<GroupCell>>>,
     /// By partition of the offsets topic.
-    replays: Mutex<BTreeMap<i32, Arc<Mutex<replay::Replay>>>>,
+    replays: Mutex<SortedMap<i32, Arc<Mutex<replay::Replay>>>>,
 
     retention: OffsetsRetention,
     maintenance: Mutex<maintenance::MaintenanceState>,
@@ -121,7 +121,7 @@ impl Groups {
         Groups {
             env: Arc::clone(env),
             topics: Arc::clone(topics),
-            cells: Mutex::ranked(Rank::Groups, BTreeMap::new()),
+            cells: Mutex::ranked(Rank::Groups, SortedMap::new()),
             replays: Mutex::default(),
 
             retention,

@@ -6,7 +6,7 @@
 //! - No thread waits for a sync or calls user code while it holds `commits`. The log is notified of an append
 //!   after the lock is released.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::HashMap;
 
 use super::codec::{GroupValue, Key, OffsetValue};
 use super::replay::{GroupOffsets, Replay};
@@ -16,6 +16,7 @@ use crate::limits::OFFSETS_BATCH_BYTES;
 use crate::log::{GroupPositions, Identity, Log};
 use crate::record::fields::partition_of;
 use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Rank, Weak, callback};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -377,7 +378,7 @@ impl Groups {
         cell: &GroupCell,
         others: impl IntoIterator<Item = (Arc<str>, i32)>,
     ) -> Result<Vec<(TopicPartition, Option<OffsetAndMetadata>)>> {
-        let known: Option<Result<BTreeSet<_>>> = self.with_replay(cell, |replay| {
+        let known: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
             let topics = replay.groups.get(&cell.id).into_iter().flat_map(|group| &group.topics);
             let known = topics.flat_map(|(topic, partitions)| {
@@ -395,8 +396,8 @@ impl Groups {
     }
 
     /// Returns every group that has records in the offsets topic.
-    pub(super) fn written_groups(&self) -> Result<BTreeMap<Arc<str>, GroupOffsets>> {
-        let mut groups = BTreeMap::new();
+    pub(super) fn written_groups(&self) -> Result<SortedMap<Arc<str>, GroupOffsets>> {
+        let mut groups = SortedMap::new();
         let Some(topic) = self.offsets_topic()? else { return Ok(groups) };
         for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
             let log = match topic.log_as_it_is(partition) {

@@ -12,7 +12,7 @@
 //!   offsets fail.
 //! - An intact record whose key names no group is not damage. It is ignored.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
@@ -21,6 +21,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, ReadOptions, Records, RecoveryEvent};
 use crate::record::ControlType;
 use crate::record::fields::Malformed;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, Weak};
 use crate::types::Offset;
 
@@ -46,7 +47,7 @@ pub(super) struct Listed {
 /// Everything that the log contains about one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupOffsets {
-    pub(super) topics: BTreeMap<Arc<str>, BTreeMap<i32, Entry>>,
+    pub(super) topics: SortedMap<Arc<str>, SortedMap<i32, Entry>>,
     pub(super) listed: Option<Listed>,
 }
 
@@ -97,9 +98,9 @@ pub(super) struct Replay {
     log: Weak<Log>,
     partition: i32,
     next: Offset,
-    pub(super) groups: BTreeMap<Arc<str>, GroupOffsets>,
+    pub(super) groups: SortedMap<Arc<str>, GroupOffsets>,
     /// The highest offset that any group committed, by topic and partition.
-    highest: HashMap<Arc<str>, BTreeMap<i32, Offset>>,
+    highest: HashMap<Arc<str>, SortedMap<i32, Offset>>,
     damage: Vec<Damage>,
     /// Offsets that were deleted after a damaged range, with the offset of the deletion. Damage before it
     /// does not matter for them.
@@ -380,7 +381,7 @@ impl Damage {
     }
 }
 
-fn entry<'m, T: Default>(map: &'m mut BTreeMap<Arc<str>, T>, name: &str) -> &'m mut T {
+fn entry<'m, T: Default>(map: &'m mut SortedMap<Arc<str>, T>, name: &str) -> &'m mut T {
     map.entry(name.into()).or_default()
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 use super::coordinator::{Coordinator, Member, NamedAssignor, Wakeups, common};
 use super::slots::{MemberNo, PartitionRef};
+use crate::sorted::sort_by;
 use crate::sync::Arc;
 
 /// The input of an assignor, and the data to interpret its result.
@@ -55,7 +56,7 @@ impl Coordinator {
             return None;
         }
         let mut members: Vec<(&MemberNo, &Member)> = self.members.iter().collect();
-        members.sort_by(|(_, a), (_, b)| a.id.cmp(&b.id));
+        sort_by(&mut members, |(_, a), (_, b)| a.id.cmp(&b.id));
         let (nos, members): (Vec<MemberNo>, Vec<&Member>) =
             members.into_iter().map(|(no, m)| (*no, m)).unzip();
         // `join` checked that all members have an assignor in common.

@@ -12,6 +12,7 @@ use crate::error::Result;
 use crate::limits::FUTURE_MS;
 use crate::segment::name::SegmentFile;
 use crate::segment::{Fault, Segment};
+use crate::sorted::sort;
 use crate::time::CheckedTime;
 use crate::types::Offset;
 
@@ -174,7 +175,7 @@ impl<'a> Ages<'a> {
                 _ => {}
             }
         }
-        files.sort_unstable();
+        sort(&mut files);
         Ok(self.files.get_or_init(|| files))
     }
 }

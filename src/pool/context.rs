@@ -16,6 +16,7 @@ use super::progress::{InFlight, PartitionProgress, PoolProgress};
 use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
+use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex};
 use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable, Turn};
@@ -259,7 +260,7 @@ impl PoolContext {
     /// saw them.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         let deadline = Instant::now().checked_add(timeout);
-        let mut ends: std::collections::BTreeMap<TopicPartition, Offset> = Default::default();
+        let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
         loop {
             let (views, moves) = {
                 let state = self.state.lock();

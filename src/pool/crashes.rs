@@ -14,6 +14,7 @@
 use std::fmt::Write;
 
 use crate::Offset;
+use crate::sorted::sort_by_key;
 
 const PREFIX: &str = "logstead-attempts ";
 
@@ -119,7 +120,7 @@ impl CrashNotes {
             Vec::from_iter(self.suspects.iter().chain(running).filter(|range| range.last >= done).copied());
         if ranges.len() > RANGES_MAX {
             // One range for all records with the fewest crashes only makes more of them run alone.
-            ranges.sort_by_key(|range| std::cmp::Reverse(range.crashes));
+            sort_by_key(&mut ranges, |range| std::cmp::Reverse(range.crashes));
             let join = |a: Suspects, b: Suspects| Suspects {
                 first: a.first.min(b.first),
                 last: a.last.max(b.last),

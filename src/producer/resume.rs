@@ -15,7 +15,6 @@
 //! Invariant: the topic gets more partitions only after the file durably contains every named producer that
 //! has stored something in it, and every open one that sends to it.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +22,7 @@ use super::{Producer, ProducerShared};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::producers::names;
+use crate::sorted::SortedMap;
 use crate::storage::{Storage, check_sum, read_small, replace_summed};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
 use crate::topic::TopicInner;
@@ -221,18 +221,18 @@ fn dir(topic: &TopicInner) -> PathBuf {
     topic.env.root.join(format!("{}-0", topic.name))
 }
 
-fn read(topic: &TopicInner) -> Result<BTreeMap<i64, u32>> {
+fn read(topic: &TopicInner) -> Result<SortedMap<i64, u32>> {
     read_partition_counts(topic.env.storage.as_ref(), &dir(topic))
 }
 
 /// Reads the numbers of partitions by producer id from the directory of a topic's first partition.
-pub(crate) fn read_partition_counts(storage: &dyn Storage, dir: &Path) -> Result<BTreeMap<i64, u32>> {
+pub(crate) fn read_partition_counts(storage: &dyn Storage, dir: &Path) -> Result<SortedMap<i64, u32>> {
     let path = dir.join(FILE_NAME);
-    let Some(bytes) = read_small(storage, &path)? else { return Ok(BTreeMap::new()) };
+    let Some(bytes) = read_small(storage, &path)? else { return Ok(SortedMap::new()) };
     parse(&bytes).map_err(|why| Error::from(ErrorKind::BadFile { file: path, why }))
 }
 
-fn parse(bytes: &[u8]) -> Result<BTreeMap<i64, u32>, String> {
+fn parse(bytes: &[u8]) -> Result<SortedMap<i64, u32>, String> {
     let mut lines = check_sum(bytes)?.lines();
     if lines.next() != Some(VERSION_LINE) {
         return Err("it was written by a newer version of logstead".to_owned());
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn invalid_bytes_are_errors() {
         let good = |body: &str| format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
-        assert_eq!(parse(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), BTreeMap::from([(7, 2)]));
+        assert_eq!(parse(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), SortedMap::from([(7, 2)]));
         for body in ["", "logstead-spread 2\n", "logstead-spread 1\n7\n", "logstead-spread 1\n7 -2\n"] {
             assert!(parse(good(body).as_bytes()).is_err(), "{body:?}");
         }

@@ -2,13 +2,13 @@
 #![allow(unsafe_code)]
 #![allow(clippy::disallowed_types, reason = "only storage uses the file system")]
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 
 use memmap2::{MmapOptions, MmapRaw};
 
 use crate::metrics::{Pin, Pins};
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank};
 use crate::sys;
 
@@ -33,12 +33,12 @@ type FileId = (u64, u64);
 #[derive(Debug)]
 struct Mapped {
     /// The number of maps of each file.
-    files: BTreeMap<FileId, usize>,
+    files: SortedMap<FileId, usize>,
     /// The address space that they take.
     bytes: u64,
 }
 
-static MAPPED: Mutex<Mapped> = Mutex::ranked(Rank::Mapped, Mapped { files: BTreeMap::new(), bytes: 0 });
+static MAPPED: Mutex<Mapped> = Mutex::ranked(Rank::Mapped, Mapped { files: SortedMap::new(), bytes: 0 });
 
 /// Returns whether this process has a map of the file, no matter which store created it.
 pub(super) fn is_mapped(file: FileId) -> bool {

@@ -9,7 +9,7 @@
 //! removals, so that no descriptor is reopened by a name that is changing.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fs::File;
 use std::io;
 use std::ops::{Bound, Deref};
@@ -19,6 +19,7 @@ use super::bad_file;
 use super::retry::patiently;
 use super::writer::Writer;
 use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, Weak};
 use crate::sys::access::AccessRules;
 use crate::sys::{self, OpenMode, uninterrupted};
@@ -123,7 +124,7 @@ pub(super) struct Pool {
 /// The slots of each path, and those whose descriptors are open.
 #[derive(Debug, Default)]
 struct Descriptors {
-    by_path: BTreeMap<Arc<Path>, Vec<Arc<Slot>>>,
+    by_path: SortedMap<Arc<Path>, Vec<Arc<Slot>>>,
     /// The key is the address of the slot.
     open: HashMap<usize, Arc<Slot>>,
 }

@@ -5,11 +5,11 @@
 //! - A file ends where it ended then, even if it has grown since.
 //! - Nothing in the directory can be changed. All other directories are used as they are.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::{Entry, File, LockGuard, Map, Open, Storage, Watch, bad_file};
 use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
 /// How the content of a file is kept.
@@ -38,7 +38,7 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct SnapshotStorage {
     disk: Arc<dyn Storage>,
     dir: Arc<Path>,
-    files: BTreeMap<String, SnapshotFile>,
+    files: SortedMap<String, SnapshotFile>,
 }
 
 impl SnapshotStorage {

@@ -3,11 +3,11 @@
 //! The store refers to such a value weakly. The value may keep the store open, and ends with its last handle.
 
 use std::any::{Any, TypeId};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Maintenance, MaintenanceReport, Store, StoreOptions};
 use crate::error::Result;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, Mutex, Weak};
 
 /// A value that all handles of a store share.
@@ -19,7 +19,7 @@ pub(crate) trait Attachment: Any + Send + Sync {
 }
 
 pub(super) struct Attachments {
-    values: Mutex<BTreeMap<(TypeId, usize), Weak<dyn Attachment>>>,
+    values: Mutex<SortedMap<(TypeId, usize), Weak<dyn Attachment>>>,
     has_threads: bool,
     has_system_clock: bool,
 }

@@ -2,7 +2,6 @@
 //!
 //! A restore fills the directory like a first checkpoint, so it cannot be opened before it is complete.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::checkpoint::marker::{self, Marker};
@@ -12,6 +11,7 @@ use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
 use crate::log::VerifyReport;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{EntryKind, LockGuard, Storage, write_new};
 use crate::sync::Arc;
 use crate::topic::catalog::Catalog;
@@ -79,14 +79,14 @@ impl ClosedStore {
     }
 
     /// Returns the partitions that have a directory.
-    pub(crate) fn partitions(&self, catalog: &Catalog) -> Result<BTreeMap<TopicName, BTreeSet<u32>>> {
+    pub(crate) fn partitions(&self, catalog: &Catalog) -> Result<SortedMap<TopicName, SortedSet<u32>>> {
         let storage = self.storage.as_ref();
         Ok(partition_dirs(storage, &self.root, &list_root(storage, &self.root)?, catalog))
     }
 
     /// Locks and marks a directory that is new or empty. What an interrupted restore has left is removed, except for
     /// the files in `wanted`. Those of them that do not exist are removed from the set.
-    pub(crate) fn begin_restore(&self, wanted: &mut BTreeSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
+    pub(crate) fn begin_restore(&self, wanted: &mut SortedSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
         let (storage, root) = (self.storage.as_ref(), &self.root);
         storage.use_for_copy(root);
         let restoring = Marker { complete: false, tails: [(RESTORING.to_owned(), (0, 0))].into() };
@@ -107,7 +107,7 @@ impl ClosedStore {
             checked => drop(checked?),
         }
         let lock = storage.lock(&root.join(LOCK))?;
-        let mut kept = BTreeSet::new();
+        let mut kept = SortedSet::new();
         for entry in leftovers()?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
             let path = root.join(&entry.name);
             match entry.kind {
@@ -132,7 +132,7 @@ impl ClosedStore {
 
     /// Makes the directory a checkpoint. `tails` has the base and the length of the last segment of each partition, by
     /// the name of its directory.
-    pub(crate) fn finish_restore(&self, tails: BTreeMap<String, (Offset, u64)>) -> Result<()> {
+    pub(crate) fn finish_restore(&self, tails: SortedMap<String, (Offset, u64)>) -> Result<()> {
         let storage = self.storage.as_ref();
         write_new(storage, &self.root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
         storage.sync_dir(&self.root)?;

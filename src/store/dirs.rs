@@ -3,7 +3,6 @@
 //! A name such as `export-2024` proves nothing. A directory is a partition if the catalog says so, or if it has the
 //! files of one. In a store that this crate has created, it must not be a user's copy of a partition either.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use super::meta;
@@ -13,6 +12,7 @@ use crate::log::compact;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, RECOVERY_POINTS, read_offsets};
 use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Entry, EntryKind, Storage, read_small};
 use crate::sync::OnceLock;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
@@ -21,7 +21,7 @@ use crate::types::TopicName;
 pub(super) const METADATA: &str = "partition.metadata";
 
 /// The partitions of topics whose directories were found.
-pub(super) type PartitionDirs = BTreeMap<TopicName, BTreeSet<u32>>;
+pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 
 /// What file systems and file managers put into any directory, besides names that begin with a dot.
 const SYSTEM_NAMES: [&str; 7] = [
@@ -93,7 +93,7 @@ pub(super) fn partition_dirs(
         used.contains_key(&(topic.to_string(), partition.cast_signed()))
     };
     let mut found = PartitionDirs::new();
-    for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<BTreeSet<_>>() {
+    for (topic, partition) in entries.iter().filter_map(parse_dir).collect::<SortedSet<_>>() {
         let entry = catalog.topics.get(&topic);
         let is_counted = entry.is_some_and(|entry| partition < entry.config.partitions);
         let is_next =

@@ -4,7 +4,6 @@
 //! The order matters. Nothing is written before the lock is held. The marker of a clean shutdown is durably
 //! removed before the first log is opened, so that a crash from then on is detected.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -21,6 +20,7 @@ use crate::log::offset_files::{
 use crate::log::producers::names;
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
@@ -370,7 +370,7 @@ fn add_ready(
     opened: &mut OpenedStore,
     name: TopicName,
     entry: CatalogEntry,
-    dirs: &BTreeSet<u32>,
+    dirs: &SortedSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
     for left in dirs.range(partitions.end..).filter(|_| !env.is_read_only()) {
@@ -411,7 +411,7 @@ fn add_foreign(
     opened: &OpenedStore,
     name: TopicName,
     config: TopicConfig,
-    dirs: &BTreeSet<u32>,
+    dirs: &SortedSet<u32>,
 ) {
     let Some(last) = dirs.last() else { return };
     let config = config.partitions(last + 1);
@@ -467,7 +467,7 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
             (0..i32::try_from(topic.partitions()).unwrap_or(0)).map(move |p| (Arc::clone(&topic), p))
         })
         .collect();
-    let reports: Mutex<BTreeMap<(String, i32), PartitionReport>> = Mutex::default();
+    let reports: Mutex<SortedMap<(String, i32), PartitionReport>> = Mutex::default();
     in_parallel(env.pool.threads_max(), &partitions, |(topic, partition)| {
         let report = match topic.open(*partition) {
             Ok((_, report)) => report,

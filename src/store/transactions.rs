@@ -9,6 +9,7 @@ use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{GroupMetadata, InTransaction, OffsetAndMetadata, TxnOffsets};
 use crate::producer::{Delivery, Producer, Session};
+use crate::sorted::sort_by_key;
 use crate::sync::{Arc, Mutex, Oneshot, callback};
 use crate::topic::Record;
 use crate::txn::{AwaitedCommit, Committer, Coordinator, Listed, STATE_TOPIC, Status, TxnSlot};
@@ -456,7 +457,7 @@ impl Store {
         let left = shared.coordinator.list_left()?;
         let left = left.into_iter().map(|listed| TransactionDescription::new(listed, false));
         let mut all: Vec<_> = live.chain(left).collect();
-        all.sort_by_key(|description| std::cmp::Reverse(description.age));
+        sort_by_key(&mut all, |description| std::cmp::Reverse(description.age));
         Ok(all)
     }
 

@@ -8,6 +8,7 @@ use super::serde::Stored;
 use super::state::Layout;
 use super::task::Task;
 use crate::Headers;
+use crate::sorted::sort;
 
 pub(super) struct Step {
     pub(super) name: String,
@@ -224,7 +225,7 @@ impl Graph {
     /// The topics that these steps read, sorted.
     pub(super) fn sources_of(&self, steps: &[StepId]) -> Vec<TopicId> {
         let mut topics: Vec<TopicId> = steps.iter().filter_map(|step| self.source(*step)).collect();
-        topics.sort();
+        sort(&mut topics);
         topics.dedup();
         topics
     }

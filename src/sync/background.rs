@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
@@ -169,7 +169,7 @@ impl TaskQueue {
 
     fn spawn(self: &Arc<Self>, state: &mut QueueState, name: &str, run: fn(&Arc<Self>)) -> Result<()> {
         let queue = Arc::clone(self);
-        let thread = Builder::new().name(name.to_owned()).spawn(move || run(&queue));
+        let thread = super::spawn(name, move || run(&queue));
         state.threads.retain(|thread| !thread.is_finished());
         state.threads.push(thread.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
         Ok(())

@@ -163,7 +163,7 @@ pub(crate) fn belong_to_store() {
 /// works for stores starts another thread for it; if that fails, the work is not done.
 pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) {
     if OWNED.try_with(Cell::get).unwrap_or(false) {
-        let _ = std::thread::Builder::new().name("logstead-close".to_owned()).spawn(work);
+        let _ = super::spawn("logstead-close", work);
         return;
     }
     let mut now: Option<DeferredWork> = Some(Box::new(work));

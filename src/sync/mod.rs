@@ -12,6 +12,7 @@ mod oneshot;
 mod order;
 mod parallel;
 mod process;
+mod spawn;
 mod thread_pool;
 mod timer;
 #[cfg(logstead_shuttle)]
@@ -27,6 +28,7 @@ pub(crate) use order::Rank;
 pub(crate) use order::locks_taken_by;
 pub(crate) use parallel::in_parallel;
 pub(crate) use process::Process;
+pub(crate) use spawn::spawn;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Task, ThreadPool};
 pub(crate) use timer::Timer;

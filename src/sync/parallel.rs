@@ -15,8 +15,13 @@ pub(crate) fn in_parallel<T: Sync>(
     items: &[T],
     f: impl Fn(&T) -> Result<()> + Sync,
 ) -> Result<()> {
-    let extra_threads = extra_threads(threads, items.len());
-    let round = ParallelFor::new(items.iter().collect(), |item: &&T| f(item));
+    for_each_index(threads, items.len(), &|index| f(&items[*index]))
+}
+
+/// The part of [`in_parallel`] that is compiled only once.
+fn for_each_index(threads: usize, count: usize, f: &(dyn Fn(&usize) -> Result<()> + Sync)) -> Result<()> {
+    let extra_threads = extra_threads(threads, count);
+    let round = ParallelFor::new((0..count).collect(), f);
     std::thread::scope(|scope| {
         for _ in 0..extra_threads {
             // If a thread cannot be started, the others do its work.

@@ -2,7 +2,6 @@
 //! that long because starting a thread takes about as long as a sync.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::thread::Builder;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -93,7 +92,7 @@ impl ThreadPool {
             drop(counted);
             receiver.try_iter().for_each(run);
         };
-        Builder::new().name(self.name.to_owned()).spawn(body).is_ok()
+        super::spawn(self.name, body).is_ok()
     }
 }
 

@@ -28,10 +28,10 @@ pub(crate) use system::{
     Notifier, WipedPage, access, code, fs, lock, monotonic, now_ms, open_files_max, since_boot,
 };
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::sorted::SortedSet;
 use crate::sync::RwLock;
 
 /// Whether the system refuses to delete, replace or cut files that are in use, and reserves names for devices.
@@ -121,7 +121,7 @@ impl DirUse {
 
 /// The directories that get a backup, or a store that is made of one.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(RwLock<BTreeSet<PathBuf>>);
+pub(crate) struct Copies(RwLock<SortedSet<PathBuf>>);
 
 impl Copies {
     pub(crate) fn add(&self, dir: &Path) {

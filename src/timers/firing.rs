@@ -5,12 +5,12 @@
 //! - A timer that cannot fire stays in the topic, and does not delay the others.
 //! - After an error that concerns all timers, such as a full disk, they keep their order.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::queue::{Entry, IdHash};
 use super::shared::{CHECK_INTERVAL, SharedTimers};
 use super::timer::{Timer, destination, partition_of};
+use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::{Error, ErrorKind, Record, Result, Transaction};
 
@@ -130,7 +130,7 @@ impl<'s> Round<'s> {
 
     /// Returns `false` if some timers are left, because the records are large.
     fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
-        let mut by_topic: BTreeMap<String, Vec<(Entry, Timer)>> = BTreeMap::new();
+        let mut by_topic: SortedMap<String, Vec<(Entry, Timer)>> = SortedMap::new();
         let (mut entries, mut bytes) = (entries.iter().copied(), 0);
         // The records of a transaction that does not fit would be aborted, and take the room of the next one.
         let bytes_max = (self.shared.room() / 4).clamp(1, BYTES_MAX);
@@ -148,7 +148,7 @@ impl<'s> Round<'s> {
             }
         }
         let mut groups = Vec::from_iter(by_topic.into_values());
-        groups.sort_by_key(|timers| timers.first().map(|(entry, _)| *entry));
+        sort_by_key(&mut groups, |timers| timers.first().map(|(entry, _)| *entry));
         groups.iter().try_for_each(|timers| self.fire_together(timers))?;
         Ok(entries.next().is_none())
     }

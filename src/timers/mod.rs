@@ -18,6 +18,7 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::producer::check_storable;
+use crate::sorted::sort;
 use crate::sync::{Arc, callback};
 use crate::{Acks, CleanupPolicy, Error, ErrorKind, Offset, Record, Result, Store, TopicConfig, Transaction};
 pub use due::DueTime;
@@ -88,7 +89,7 @@ impl Store {
         let topics = self.topics().into_iter().filter(has_timers);
         let mut names =
             Vec::from_iter(topics.filter_map(|topic| Some(topic.name().strip_suffix(SUFFIX)?.to_owned())));
-        names.sort();
+        sort(&mut names);
         names
     }
 }
@@ -227,7 +228,7 @@ impl Timers {
             let index = &self.shared.state().index;
             (Vec::from_iter(index.entries().map(|entry| (entry.due_ms, entry.offset))), index.damage.clone())
         };
-        places.sort_unstable();
+        sort(&mut places);
         let timers = self.clone();
         let readable = places.into_iter().filter_map(move |(_, offset)| timers.read(offset).transpose());
         Ok(damage.map(|(_, error)| Err(error)).into_iter().chain(readable))

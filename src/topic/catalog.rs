@@ -15,12 +15,12 @@
 //! lines in `logstead-settings`. This copy is written second. It is used if the first file is missing or damaged, or
 //! lacks a change that is never taken back.
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedMap;
 use crate::storage::{Ledger, Storage, read_small};
 use crate::types::TopicName;
 
@@ -146,7 +146,7 @@ impl CatalogEntry {
     }
 }
 
-type Entries = BTreeMap<TopicName, CatalogEntry>;
+type Entries = SortedMap<TopicName, CatalogEntry>;
 
 /// The catalog in memory, and its files.
 #[derive(Debug)]
@@ -164,7 +164,7 @@ pub(crate) struct Catalog {
 struct SecondFile {
     file: Ledger,
     /// The topics in the file. `None` if there is no file.
-    ids: Option<BTreeMap<TopicName, TopicId>>,
+    ids: Option<SortedMap<TopicName, TopicId>>,
     /// The file lacks a change, or cannot be read.
     is_behind: bool,
 }
@@ -183,7 +183,7 @@ impl Catalog {
         let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
-                catalog.copy.ids = Some(BTreeMap::new());
+                catalog.copy.ids = Some(SortedMap::new());
                 None
             }
             copy => copy?,
@@ -318,7 +318,7 @@ impl Catalog {
     }
 }
 
-fn ids(entries: &Entries) -> BTreeMap<TopicName, TopicId> {
+fn ids(entries: &Entries) -> SortedMap<TopicName, TopicId> {
     entries.iter().map(|(name, entry)| (name.clone(), entry.id)).collect()
 }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
 use crate::log::LogEnv;
+use crate::sorted::sort_by;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
 
 pub(crate) struct Topics {
@@ -122,7 +123,7 @@ impl Topics {
 
     pub(crate) fn sorted(&self) -> Vec<Arc<TopicInner>> {
         let mut topics: Vec<_> = self.by_name.read().values().map(Arc::clone).collect();
-        topics.sort_by(|a, b| a.name.cmp(&b.name));
+        sort_by(&mut topics, |a, b| a.name.cmp(&b.name));
         topics
     }
 

@@ -1,10 +1,9 @@
 //! Encodes and decodes the records of `__transaction_state` in Kafka's schemas (`TransactionLogKey`,
 //! `TransactionLogValue`). Version 0 is written, and versions 0 and 1 are read. Pure functions.
 
-use std::collections::BTreeSet;
-
 use crate::log::producers::names::is_for_transactions;
 use crate::record::fields::{Malformed, Reader, Writer};
+use crate::sorted::SortedSet;
 use crate::types::Offset;
 
 type Result<T> = std::result::Result<T, Malformed>;
@@ -142,7 +141,7 @@ impl StateValue {
 
 /// Lists partitions by topic, each of them once.
 pub(super) fn by_topic<'t>(partitions: impl Iterator<Item = (&'t str, i32)>) -> Vec<(String, Vec<i32>)> {
-    let sorted: BTreeSet<(&str, i32)> = partitions.collect();
+    let sorted: SortedSet<(&str, i32)> = partitions.collect();
     let mut topics: Vec<(String, Vec<i32>)> = Vec::new();
     for (topic, partition) in sorted {
         match topics.last_mut().filter(|(last, _)| last == topic) {

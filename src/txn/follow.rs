@@ -12,6 +12,7 @@ use super::states::read_states;
 use super::{Coordinator, STATE_TOPIC, StateValue};
 use crate::error::Result;
 use crate::log::{Decided, Decision, Log, open_written};
+use crate::sorted::sort_by;
 use crate::storage::{Entry, LOCK_FILE};
 use crate::sync::{Arc, Mutex, Rank};
 use crate::types::{Offset, TopicName};
@@ -91,7 +92,7 @@ impl Coordinator {
             let dirs = logs.iter().map(|log| format!("{STATE_TOPIC}-{}", log.partition()));
             let files = dirs.map(|dir| storage.list(&self.env.root.join(dir))).collect::<Result<Vec<_>>>()?;
             let mut files: Vec<Entry> = files.into_iter().flatten().collect();
-            files.sort_by(|a, b| a.name.cmp(&b.name));
+            sort_by(&mut files, |a, b| a.name.cmp(&b.name));
             Ok(files)
         };
         let before = files()?;

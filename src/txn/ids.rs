@@ -3,9 +3,10 @@
 //! The ids of a producer with the name `billing` are `billing`, `billing#1`, `billing#2` and so on. Producers without a
 //! name share `logstead#1`, `logstead#2` and so on. No name of a producer contains `#`.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 use super::slot::TxnSlot;
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
 /// The beginning of the ids of producers without a name.
@@ -18,9 +19,9 @@ pub(super) struct Ids {
     pub(super) reserved: Option<HashSet<String>>,
     /// The ids whose tombstones are being written. They are not given out.
     expiring: HashSet<String>,
-    taken: BTreeMap<String, Arc<TxnSlot>>,
+    taken: SortedMap<String, Arc<TxnSlot>>,
     /// The ids that were given back and not taken again, each with its producer id and its last epoch.
-    returned: BTreeMap<String, (i64, i16)>,
+    returned: SortedMap<String, (i64, i16)>,
     /// The highest number that was tried after each prefix.
     numbers: HashMap<String, u64>,
     /// The producer ids that this process has made.

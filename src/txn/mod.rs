@@ -21,11 +21,11 @@ mod rounds;
 mod slot;
 mod states;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::{Identity, Log, LogEnv};
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
 use crate::topic::Topics;
 
@@ -166,7 +166,7 @@ impl Coordinator {
     /// If a sync fails, its partition reports that to those who use it, and the slot keeps waiting.
     fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
         let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
-        let logs = logs.collect::<BTreeMap<_, _>>().into_values().collect();
+        let logs = logs.collect::<SortedMap<_, _>>().into_values().collect();
         let _ = self.env.pool.for_each(logs, |log: &Arc<Log>| log.sync_all());
     }
 

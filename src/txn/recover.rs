@@ -10,7 +10,6 @@
 //! - A broker's transaction is ended only if the broker had decided it. Others stay open until somebody aborts them.
 //! - The record that a transaction is complete is written when all its markers are synced.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::codec::{StateValue, Status};
@@ -21,6 +20,7 @@ use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::state::ProducerEntry;
 use crate::log::{Log, Markers, show_commits};
 use crate::record::ControlType;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Ordering, in_parallel};
 
 /// Where to look for open transactions, besides the partitions that unfinished ones name.
@@ -82,12 +82,12 @@ impl Coordinator {
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
         show_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
-        let mut logs: BTreeMap<PartitionKey, Arc<Log>> = BTreeMap::new();
-        let mut missing = BTreeSet::new();
+        let mut logs: SortedMap<PartitionKey, Arc<Log>> = SortedMap::new();
+        let mut missing = SortedSet::new();
         let named = unfinished.values().flat_map(|(_, state)| &state.partitions);
         let named =
             named.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
-        let mut places: BTreeSet<PartitionKey> = named.collect();
+        let mut places: SortedSet<PartitionKey> = named.collect();
         match look {
             RecoveryScope::Everywhere => places.extend(self.all_places()),
             RecoveryScope::In(log) => drop(places.insert((log.topic().to_owned(), log.partition()))),
@@ -113,7 +113,7 @@ impl Coordinator {
     }
 
     /// Returns the transactions of earlier processes that can be ended and are not complete.
-    fn unfinished(&self, known: &LatestStates) -> BTreeMap<String, (i32, StateValue)> {
+    fn unfinished(&self, known: &LatestStates) -> SortedMap<String, (i32, StateValue)> {
         let is_unfinished = |state: &StateValue| match state.status {
             Status::Ongoing => is_for_transactions(state.producer_id) && !known.is_damaged,
             status => status.is_open(),
@@ -143,10 +143,10 @@ impl Coordinator {
     fn end_all(
         &self,
         known: &LatestStates,
-        logs: BTreeMap<PartitionKey, Arc<Log>>,
-    ) -> (Vec<Ended>, BTreeMap<PartitionKey, Error>) {
+        logs: SortedMap<PartitionKey, Arc<Log>>,
+    ) -> (Vec<Ended>, SortedMap<PartitionKey, Error>) {
         let states = by_producer(known);
-        let (ended, failed): (Mutex<Vec<Ended>>, Mutex<BTreeMap<PartitionKey, Error>>) = Default::default();
+        let (ended, failed): (Mutex<Vec<Ended>>, Mutex<SortedMap<PartitionKey, Error>>) = Default::default();
         let logs: Vec<_> = logs.into_iter().collect();
         let end = |(place, log): &(PartitionKey, Arc<Log>)| {
             let verdict = |id: i64, entry: &ProducerEntry| {
@@ -169,10 +169,10 @@ impl Coordinator {
     /// Writes which transactions are complete: those without a missing partition.
     fn complete(
         &self,
-        unfinished: &BTreeMap<String, (i32, StateValue)>,
-        missing: &BTreeSet<PartitionKey>,
+        unfinished: &SortedMap<String, (i32, StateValue)>,
+        missing: &SortedSet<PartitionKey>,
     ) -> Result<()> {
-        let mut by_partition: BTreeMap<i32, Vec<(&str, StateValue)>> = BTreeMap::new();
+        let mut by_partition: SortedMap<i32, Vec<(&str, StateValue)>> = SortedMap::new();
         let now_ms = self.env.clock.now_ms();
         for (id, (partition, state)) in unfinished {
             if missing.iter().any(|(topic, number)| state.lists(topic, *number)) {
@@ -204,10 +204,10 @@ impl Coordinator {
     pub(crate) fn list_left(&self) -> Result<Vec<Listed>> {
         let known = self.states.read()?;
         let states = by_producer(&known);
-        let ids: BTreeMap<i64, &String> =
+        let ids: SortedMap<i64, &String> =
             known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.env.clock.now_ms();
-        let mut left: BTreeMap<i64, Listed> = BTreeMap::new();
+        let mut left: SortedMap<i64, Listed> = SortedMap::new();
         for (topic, partition) in self.all_places() {
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
             for (producer_id, entry) in open_in(&log)?.into_iter().filter(|(id, _)| !self.is_own(*id)) {
@@ -271,7 +271,7 @@ impl Coordinator {
     }
 }
 
-fn by_producer(known: &LatestStates) -> BTreeMap<i64, &StateValue> {
+fn by_producer(known: &LatestStates) -> SortedMap<i64, &StateValue> {
     known.by_id.values().map(|(_, state)| (state.producer_id, state)).collect()
 }
 

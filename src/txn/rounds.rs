@@ -9,7 +9,7 @@
 //! - From the first decision of a round until its markers are written, `decisions` is locked for reading. So a thread
 //!   that locks it for writing finds each transaction either undecided or with all its markers.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::slot::TxnSlot;
@@ -17,6 +17,7 @@ use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
 use crate::record::ControlType;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, Condvar, Mutex};
 use crate::types::Offset;
 
@@ -173,7 +174,7 @@ type Producers = Vec<(i64, i16)>;
 
 /// Writes the markers of committed transactions, with one write per partition, and shows the outcomes to readers.
 fn mark(env: &LogEnv, commits: &[&Arc<Commit>]) {
-    let mut parts: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
+    let mut parts: SortedMap<u64, (Arc<Log>, Producers)> = SortedMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
         for log in commit.logs.iter().filter(|log| log.is_in_use()) {

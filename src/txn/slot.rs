@@ -11,7 +11,6 @@
 //!   first, and a power cut would lose a committed transaction. The id takes its next transaction when that record
 //!   is synced. Otherwise recovery could take records of the next transaction for those of the committed one.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
@@ -20,6 +19,7 @@ use super::states::{StateCache, States};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::{Identity, Log, Markers};
 use crate::record::ControlType;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::topic::Topics;
 use crate::types::Offset;
@@ -244,7 +244,7 @@ impl TxnSlot {
             ((log.topic().to_owned(), log.partition()), first.unwrap_or(-1))
         };
         // The value lists the partitions in this order, too.
-        let first_offsets: BTreeMap<(String, i32), Offset> =
+        let first_offsets: SortedMap<(String, i32), Offset> =
             self.logs().into_iter().map(first_offset).collect();
         let value = self.value(&self.state.lock(), Status::PrepareCommit, now_ms);
         StateValue { first_offsets: first_offsets.into_values().collect(), ..value }

@@ -4,13 +4,12 @@
 //! made has 50 partitions, and the hash of an id decides about its partition. There, only ids of the partition
 //! that this store uses are given out.
 
-use std::collections::BTreeMap;
-
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
@@ -34,14 +33,14 @@ pub(crate) struct States {
 /// The last record of each transactional id.
 #[derive(Debug, Default)]
 pub(super) struct LatestStates {
-    pub(super) by_id: BTreeMap<String, (i32, StateValue)>,
+    pub(super) by_id: SortedMap<String, (i32, StateValue)>,
     /// Some records could not be read, so the state of an id may be missing or outdated.
     pub(super) is_damaged: bool,
 }
 
 /// Keeps what [`States::read`] has returned, so that many transactions in doubt need only one read.
 #[derive(Default)]
-pub(super) struct StateCache(BTreeMap<u64, Result<LatestStates>>);
+pub(super) struct StateCache(SortedMap<u64, Result<LatestStates>>);
 
 impl StateCache {
     /// Returns states that were read after `log` was opened.

@@ -8,7 +8,7 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 use crate::sync::Process;
 use crate::{Error, ErrorKind, Result};
@@ -94,7 +94,7 @@ impl<C: Stoppable> ThreadGroup<C> {
 
     pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
         let context = Arc::clone(&self.context);
-        let spawned = Builder::new().name(name.to_owned()).spawn(move || {
+        let spawned = crate::sync::spawn(name, move || {
             context.signal().enter();
             let _stop = StopOnDrop(&*context);
             work(&context);

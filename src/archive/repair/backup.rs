@@ -1,6 +1,5 @@
 //! The files of an archive or a checkpoint, in one form.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::archive::capture::{Capture, store_id};
@@ -9,6 +8,7 @@ use crate::archive::state::{ArchivedSegment, Files, PartitionId, State, Summary,
 use crate::error::Result;
 use crate::log::origin;
 use crate::segment::Segment;
+use crate::sorted::SortedMap;
 use crate::storage::{Open, read_small};
 use crate::store::{ArchivedStore, ClosedStore, METADATA, StoreOptions};
 use crate::sync::Arc;
@@ -18,12 +18,12 @@ use crate::types::Offset;
 #[derive(Default)]
 pub(super) struct Backup {
     pub(super) files: Files,
-    partitions: BTreeMap<PartitionId, BackupPartition>,
+    partitions: SortedMap<PartitionId, BackupPartition>,
 }
 
 pub(super) struct BackupPartition {
     pub(super) summary: Summary,
-    pub(super) segments: BTreeMap<Offset, BackupSegment>,
+    pub(super) segments: SortedMap<Offset, BackupSegment>,
 }
 
 #[derive(Debug)]

@@ -4,7 +4,6 @@
 //! proven by its entry in a `.txnindex`. That file may be lost too, so a commit needs a proof of its own: each abort
 //! raises the epoch of the producer, and none of those that can be seen was this one.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::survey::{Seen, Survey};
@@ -15,6 +14,7 @@ use crate::log::producers::state::{ProducerEntry, ProducerState};
 use crate::record::{ControlType, Sealed};
 use crate::segment::name::SegmentFile;
 use crate::segment::{AbortedTxn, txn_index};
+use crate::sorted::SortedMap;
 use crate::storage::read_small;
 use crate::types::Offset;
 
@@ -34,7 +34,7 @@ struct Open {
 #[derive(Default)]
 pub(super) struct Outcomes {
     /// The markers to put into the holes, by their offsets.
-    pub(super) markers: BTreeMap<Offset, Sealed>,
+    pub(super) markers: SortedMap<Offset, Sealed>,
     /// The transactions that are aborted because their outcome is not known: the producer and the offsets.
     pub(super) unknown: Vec<(i64, Range<Offset>)>,
     /// Whether a transaction needs a marker, and the holes have no free offset.

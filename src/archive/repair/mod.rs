@@ -16,7 +16,6 @@ mod partition;
 mod patched;
 mod survey;
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -30,6 +29,7 @@ use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::{Finding, VerifyReport, origin};
+use crate::sorted::SortedSet;
 use crate::storage::{read_small, replace};
 use crate::store::{ClosedStore, METADATA, StoreOptions};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
@@ -278,7 +278,7 @@ impl Repair {
 }
 
 /// Returns the partitions of the catalog, and those of a broker.
-fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<BTreeSet<PartitionId>> {
+fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<SortedSet<PartitionId>> {
     let mut found = store.partitions(catalog)?;
     for (name, entry) in &catalog.topics {
         match entry.state {
@@ -340,7 +340,7 @@ impl RootRepair<'_> {
                 let how = format!("the settings of topic {name} are taken from the backup");
                 self.report.note(root.join(catalog::FILE_NAME), 0, how);
                 // The topic may have got partitions since.
-                let found = dirs.get(&name).and_then(BTreeSet::last).map_or(0, |last| last + 1);
+                let found = dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
                 let config = entry.config.clone().partitions(found.max(entry.config.partitions));
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
                 is_changed = true;

@@ -1,6 +1,5 @@
 //! Repairs one partition by its survey: the small files, then the segments, then what follows from their batches.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +22,7 @@ use crate::producer::PARTITION_COUNTS;
 use crate::record::Sealed;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{DigestDraft, Digested};
+use crate::sorted::SortedMap;
 use crate::storage::{File, Open, Storage, check_sum, copy_range, read_small, replace, with_sum, write_new};
 use crate::store::METADATA;
 use crate::types::Offset;
@@ -156,7 +156,7 @@ impl PartitionRepair<'_> {
     fn segments(
         &mut self,
         survey: &mut Survey<'_>,
-        mut markers: BTreeMap<Offset, Sealed>,
+        mut markers: SortedMap<Offset, Sealed>,
     ) -> Result<Vec<LogFile>> {
         let (facts, end, mut logs) = (survey.facts, survey.end, Vec::<LogFile>::new());
         let Facts { storage, dir, .. } = facts;
@@ -350,7 +350,7 @@ fn quarantine(facts: &Facts<'_>, segment: &PlannedSegment<'_>) -> Result<()> {
 fn give_up(
     facts: &Facts<'_>,
     segment: &mut PlannedSegment<'_>,
-    mut markers: BTreeMap<Offset, Sealed>,
+    mut markers: SortedMap<Offset, Sealed>,
     next_base: Offset,
     before: &[LogFile],
 ) -> Result<u64> {

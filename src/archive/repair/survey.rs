@@ -4,7 +4,6 @@
 //! The backup fills a hole if it has the same version of the segment, and the same batches before and after the hole.
 //! If it is not of this very store, there must be such a batch after the hole, or a digest.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 
@@ -21,6 +20,7 @@ use crate::log::recovery::start::{StartSources, epochs_from, read_start};
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{BatchCheck, Batches, Digested, Found, OffsetRange, Scan, digest_reader};
+use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::storage::{Entry, EntryKind, File, Open, Storage};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
@@ -133,7 +133,7 @@ impl<'f> Survey<'f> {
             Some(SegmentFile::Log(base)) if entry.kind == EntryKind::File => Some((base, entry.len)),
             _ => None,
         });
-        let logs: BTreeMap<Offset, u64> = logs.collect();
+        let logs: SortedMap<Offset, u64> = logs.collect();
         let (own_end, epochs) = (facts.own_end(), read_epochs(facts.storage, &facts.dir.join(LEADER_EPOCHS)));
         let mut survey = Survey {
             facts,
@@ -164,7 +164,7 @@ impl<'f> Survey<'f> {
         self.facts.topic_id.is_some()
     }
 
-    fn find_start(&mut self, logs: &BTreeMap<Offset, u64>) {
+    fn find_start(&mut self, logs: &SortedMap<Offset, u64>) {
         let Facts { storage, dir, start: offset_file, backup, is_same_store, .. } = self.facts;
         let bases = Vec::from_iter(logs.keys().copied());
         let epochs = Some(self.epochs.as_slice()).filter(|epochs| !epochs.is_empty());
@@ -186,7 +186,7 @@ impl<'f> Survey<'f> {
         self.end = self.end.max(self.start);
     }
 
-    fn find_compactions(&mut self, logs: &BTreeMap<Offset, u64>) -> Result<()> {
+    fn find_compactions(&mut self, logs: &SortedMap<Offset, u64>) -> Result<()> {
         let Facts { storage, dir, backup, is_same_store, .. } = self.facts;
         let saved = backup.filter(|_| is_same_store).map(|backup| {
             backup
@@ -301,7 +301,7 @@ impl<'f> Survey<'f> {
     }
 
     /// Adds the segments whose `.log` is missing, as far as the other files and the backup know of them.
-    fn add_missing(&mut self, logs: &BTreeMap<Offset, u64>) -> Result<()> {
+    fn add_missing(&mut self, logs: &SortedMap<Offset, u64>) -> Result<()> {
         if !self.is_ours() {
             return Ok(());
         }
@@ -325,14 +325,14 @@ impl<'f> Survey<'f> {
             let before = self.segments.iter().rfind(|segment| segment.base <= *base);
             before.is_some_and(|before| before.base == *base || before.next > *base)
         };
-        let mut missing: BTreeSet<Offset> = missing.into_iter().filter(|base| !is_covered(base)).collect();
+        let mut missing: SortedSet<Offset> = missing.into_iter().filter(|base| !is_covered(base)).collect();
         if first.into_iter().chain(missing.first().copied()).all(|first| first > self.start) {
             missing.insert(self.start);
         }
         for base in missing {
             self.segments.push(self.segment(base, Patched::new(None, 0))?);
         }
-        self.segments.sort_by_key(|segment| segment.base);
+        sort_by_key(&mut self.segments, |segment| segment.base);
         Ok(())
     }
 

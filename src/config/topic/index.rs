@@ -3,6 +3,7 @@
 use super::TopicConfig;
 use crate::config::{check, parse, parse_bool};
 use crate::error::Result;
+use crate::sorted::sort;
 
 /// The keys and headers by which records are indexed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +49,7 @@ impl TopicConfig {
     #[must_use]
     pub fn index_headers<'h>(mut self, names: impl IntoIterator<Item = &'h str>) -> Self {
         self.index.headers = names.into_iter().map(str::to_owned).collect();
-        self.index.headers.sort_unstable();
+        sort(&mut self.index.headers);
         self.index.headers.dedup();
         self.name(HEADERS)
     }
@@ -100,7 +101,7 @@ impl IndexedBy {
             KEYS => self.keys = parse_bool(KEYS, value)?,
             HEADERS => {
                 self.headers = parts().map(str::to_owned).collect();
-                self.headers.sort_unstable();
+                sort(&mut self.headers);
                 self.headers.dedup();
             }
             EARLIER_PARTITIONS => {

@@ -6,13 +6,12 @@ mod getters;
 mod index;
 mod retention;
 
-use std::collections::BTreeSet;
-
 use super::{CleanupPolicy, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_HEADER_BYTES, PARTITIONS_MAX, SEGMENT_BYTES_MAX, UNSYNCED_BYTES_MAX,
 };
+use crate::sorted::SortedSet;
 use crate::types::{Compression, Durability, TimestampType};
 
 pub(crate) use index::IndexedBy;
@@ -63,7 +62,7 @@ pub struct TopicConfig {
 /// The settings that a program set itself, even if it set them to their defaults. They are ignored when two
 /// configurations are compared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Named(BTreeSet<&'static str>);
+pub(crate) struct Named(SortedSet<&'static str>);
 
 impl PartialEq for Named {
     fn eq(&self, _: &Named) -> bool {

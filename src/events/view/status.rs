@@ -2,6 +2,7 @@
 
 use super::position::Position;
 use crate::events::Events;
+use crate::sorted::sort;
 use crate::{CleanupPolicy, Offset, Result};
 
 /// What a view has stored, returned by [`Events::view_status`].
@@ -25,7 +26,7 @@ impl Events {
         let views = topics.filter(|topic| topic.config().get_cleanup_policy() == CleanupPolicy::COMPACT);
         let mut names =
             Vec::from_iter(views.filter_map(|topic| Some(topic.name().strip_prefix(&prefix)?.to_owned())));
-        names.sort();
+        sort(&mut names);
         names
     }
 

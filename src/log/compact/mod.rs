@@ -39,6 +39,7 @@ use super::sizes::{retention_span_ms, span_ms};
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::{Error, ErrorKind, Result};
 use crate::segment::name;
+use crate::sorted::sort_by;
 use crate::storage::Storage;
 use crate::sync::{Arc, AtomicI64, AtomicUsize, Mutex, Ordering, Rank};
 use crate::time::CheckedTime;
@@ -231,7 +232,7 @@ impl<'l> Compactor<'l> {
             return Err(ErrorKind::Closed.into());
         };
         let mut files = if for_pass { log.env.storage.list(&log.dir)? } else { Vec::new() };
-        files.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+        sort_by(&mut files, |one, other| one.name.cmp(&other.name));
         let len = |name: String| {
             let found = files.binary_search_by(|file| file.name.cmp(&name)).ok();
             found.and_then(|at| files.get(at)).map_or(0, |file| file.len)

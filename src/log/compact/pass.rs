@@ -1,6 +1,6 @@
 //! One pass over a log: collects the keys, writes the new segments, and puts them in place of the old ones.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::ops::Range;
 
 use super::filter::{self, Filter, FilterRules, Outcome, Refused, Unpacked};
@@ -18,6 +18,7 @@ use crate::error::{Error, Result};
 use crate::log::producers::state::LastOfProducer;
 use crate::log::{Log, LogCore};
 use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
+use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -48,7 +49,7 @@ impl ClosedSegments {
             (base, ..) => (file.kind == EntryKind::File).then_some((base, file.name)),
         };
         let mut files: Vec<_> = files.into_iter().filter_map(with_base).collect();
-        files.sort_unstable();
+        sort(&mut files);
         ClosedSegments { segments, pieces, active_base, files }
     }
 
@@ -57,12 +58,12 @@ impl ClosedSegments {
     }
 
     /// Returns the files that a group of segments may have now. Snapshots and indexes can be written at any time.
-    fn files_of(&self, group: Range<usize>) -> BTreeSet<String> {
+    fn files_of(&self, group: Range<usize>) -> SortedSet<String> {
         let (end, pieces) = (self.next_base(group.end - 1), self.pieces.get(group).unwrap_or_default());
         let first =
             self.files.partition_point(|(base, _)| pieces.first().is_none_or(|first| *base < first.base));
         let listed = self.files.iter().skip(first).take_while(|(base, _)| *base < end);
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         names.extend(listed.map(|(_, name)| name.clone()));
         names.extend(pieces.iter().flat_map(|piece| name::files_of(piece.base)));
         names

@@ -19,7 +19,6 @@
 //! - A `.swap` file without a manifest belongs to a broker. It is used only if all its batches are valid and
 //!   the old segments do not contain all of them. Otherwise the old segments remain.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
 
@@ -28,6 +27,7 @@ use crate::log::recovery::classify::RecoveryEvent;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Scan, Step};
+use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, File, Open, Storage, check_sum, read_small, replace_summed};
 use crate::types::Offset;
 
@@ -147,11 +147,11 @@ pub(super) struct SwapFiles<'f> {
     storage: &'f dyn Storage,
     dir: &'f Path,
     /// Old files that are named here may be missing.
-    names: BTreeSet<String>,
+    names: SortedSet<String>,
 }
 
 impl<'f> SwapFiles<'f> {
-    pub(super) fn new(storage: &'f dyn Storage, dir: &'f Path, names: BTreeSet<String>) -> Self {
+    pub(super) fn new(storage: &'f dyn Storage, dir: &'f Path, names: SortedSet<String>) -> Self {
         SwapFiles { storage, dir, names }
     }
 
@@ -275,14 +275,14 @@ fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
     Ok(Some(sum.finalize()))
 }
 
-fn listed(storage: &dyn Storage, dir: &Path) -> Result<BTreeSet<String>> {
+fn listed(storage: &dyn Storage, dir: &Path) -> Result<SortedSet<String>> {
     let files = storage.list(dir)?.into_iter().filter(|entry| entry.kind == EntryKind::File);
     Ok(files.map(|entry| entry.name).collect())
 }
 
 /// Returns those of `names` that have this suffix and belong to segments in `bases`, without the suffix.
 fn ending<'n>(
-    names: &'n BTreeSet<String>,
+    names: &'n SortedSet<String>,
     suffix: &'static str,
     bases: Range<Offset>,
 ) -> impl Iterator<Item = &'n str> {
@@ -506,7 +506,7 @@ fn settle_brokers(
 }
 
 /// Returns true if each of these batches is in a segment with a regular name.
-fn covers(storage: &dyn Storage, dir: &Path, names: &BTreeSet<String>, new: &[Span]) -> Result<bool> {
+fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[Span]) -> Result<bool> {
     let (Some(first), Some(last)) = (new.first(), new.last()) else { return Ok(true) };
     let mut logs: Vec<Offset> = names
         .iter()
@@ -515,7 +515,7 @@ fn covers(storage: &dyn Storage, dir: &Path, names: &BTreeSet<String>, new: &[Sp
             _ => None,
         })
         .collect();
-    logs.sort_unstable();
+    sort(&mut logs);
     let from = logs.partition_point(|base| *base <= first.0).saturating_sub(1);
     let mut left = new.iter().peekable();
     for base in logs.into_iter().skip(from) {

@@ -1,17 +1,18 @@
 //! Keeps track of transactions while a compaction reads their batches (Kafka's `CleanedTransactionMetadata`).
 //! Data of aborted transactions is removed at once, and a marker when nothing of its transaction is left.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 use crate::record::{BatchHeader, ControlType};
 use crate::segment::AbortedTxn;
+use crate::sorted::SortedMap;
 use crate::types::Offset;
 
 /// The transactions at the current offset. Batches are read from low offsets to high ones.
 #[derive(Debug, Default)]
 pub(super) struct TransactionTracker {
     /// Aborted transactions that begin after the current offset, by their first offset.
-    ahead: BTreeMap<(Offset, i64), AbortedTxn>,
+    ahead: SortedMap<(Offset, i64), AbortedTxn>,
     /// Aborted transactions at the current offset, and whether one of their batches was found.
     aborted: HashMap<i64, (AbortedTxn, bool)>,
     /// Producers with batches of a transaction that was not aborted and whose marker was not read yet.
@@ -86,9 +87,9 @@ impl TransactionTracker {
         if self.aborted.get(&header.producer_id).is_some_and(|(txn, _)| has_ended(txn)) {
             self.aborted.remove(&header.producer_id);
         }
-        while let Some(entry) = self.ahead.first_entry().filter(|entry| entry.key().0 <= header.last_offset())
+        while self.ahead.first_key_value().is_some_and(|((first, _), _)| *first <= header.last_offset())
+            && let Some((_, txn)) = self.ahead.pop_first()
         {
-            let txn = entry.remove();
             if !has_ended(&txn) {
                 self.aborted.entry(txn.producer_id).or_insert((txn, false));
             }

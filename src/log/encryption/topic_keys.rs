@@ -10,7 +10,6 @@
 //! crc32 0a1b2c3d
 //! ```
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{Encryption, TOPIC_KEYS};
@@ -19,6 +18,7 @@ use crate::error::{ErrorKind, Result};
 use crate::log::{Log, LogCore, LogEnv, LogSnapshot};
 use crate::segment::name::SegmentFile;
 use crate::segment::{self, Scan, Step};
+use crate::sorted::{SortedSet, sort_by};
 use crate::storage::{Open, Storage, check_sum, read_small, replace_summed};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::types::TopicName;
@@ -34,7 +34,7 @@ pub(super) struct KeyringCheck {
     is_accepted: AtomicBool,
     is_noted: AtomicBool,
     /// The topic's keys, if the keyring was refused. It may get one of them later.
-    unknown: Mutex<BTreeSet<KeyId>>,
+    unknown: Mutex<SortedSet<KeyId>>,
 }
 
 impl Encryption {
@@ -46,7 +46,7 @@ impl Encryption {
         }
         cipher.check_keyring()?;
         let before = checked.unknown.lock().clone();
-        let mut search = KeySearch { cipher, unknown: BTreeSet::new() };
+        let mut search = KeySearch { cipher, unknown: SortedSet::new() };
         let is_known = match before.is_empty() {
             true => search.topic(&log.env, &log.topic)?,
             false => search.any_of(before)?,
@@ -74,8 +74,8 @@ impl Encryption {
 }
 
 /// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
-pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<BTreeSet<KeyId>> {
-    let (snapshot, mut ids) = (LogSnapshot::take(log)?, BTreeSet::new());
+pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
+    let (snapshot, mut ids) = (LogSnapshot::take(log)?, SortedSet::new());
     let _names = snapshot.keep_file_names()?;
     let sealed = snapshot.sealed.iter().map(|segment| (segment, segment.written()));
     for (segment, len) in sealed.chain([(&snapshot.last, snapshot.position)]).filter(|(_, len)| *len > 0) {
@@ -130,7 +130,7 @@ fn read(env: &LogEnv, topic: &TopicName) -> Result<Option<KeyId>> {
 /// Looks for a key that the keyring knows. The methods return true when they have found one.
 struct KeySearch<'s> {
     cipher: &'s LogCipher,
-    unknown: BTreeSet<KeyId>,
+    unknown: SortedSet<KeyId>,
 }
 
 impl KeySearch<'_> {
@@ -171,7 +171,7 @@ impl KeySearch<'_> {
         logs.retain(|entry| {
             entry.len > 0 && matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)))
         });
-        logs.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        sort_by(&mut logs, |a, b| a.name.cmp(&b.name));
         for (i, entry) in logs.iter().enumerate() {
             let file = match storage.open(&dir.join(&entry.name), Open::Read) {
                 Err(error) if error.is_not_found() => continue,
@@ -179,7 +179,7 @@ impl KeySearch<'_> {
             };
             let mut scan = Scan::new(file.as_ref(), 0, file.len()?);
             while let Step::Batch { position, header } = scan.next(true)? {
-                let mut ids = BTreeSet::new();
+                let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
                 let is_enough = !ids.is_empty() && (i + 1 < logs.len() || self.unknown.len() >= UNKNOWN_MAX);
                 if self.any_of(ids)? {

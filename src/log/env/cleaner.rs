@@ -1,9 +1,9 @@
 //! The work that logs pass to the tasks that delete, compact and index.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::log::Log;
+use crate::sorted::SortedMap;
 use crate::sync::{AtomicBool, Mutex, Ordering, Timer, Weak};
 
 /// How long after its last check a partition is checked again, if it has changed and is in no hurry: Kafka's
@@ -23,9 +23,9 @@ pub(crate) enum CleanerWork {
 #[derive(Debug, Default)]
 pub(crate) struct CheckRequests {
     /// Topics that are new or have new settings, with the time of that on the monotonic clock.
-    pub(crate) topics: BTreeMap<String, Duration>,
+    pub(crate) topics: SortedMap<String, Duration>,
     /// Partitions, with the time that may pass after their last check.
-    pub(crate) partitions: BTreeMap<(String, i32), Duration>,
+    pub(crate) partitions: SortedMap<(String, i32), Duration>,
 }
 
 /// Files of removed segments that will be deleted later.

@@ -9,8 +9,9 @@
 //! - Code that asks a partition for its log first handles what was noted (`LogEnv::check_opened`), with no lock
 //!   held.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::types::Offset;
 
@@ -36,7 +37,7 @@ struct UncheckedLogs {
 /// The logs that a store has opened, and those of them that were not handled yet.
 #[derive(Debug, Default)]
 pub(crate) struct OpenedLogs {
-    ends: Mutex<HashMap<Arc<str>, BTreeMap<i32, Offset>>>,
+    ends: Mutex<HashMap<Arc<str>, SortedMap<i32, Offset>>>,
     fresh: Mutex<UncheckedLogs>,
     pending: AtomicBool,
 }

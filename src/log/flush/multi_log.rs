@@ -5,12 +5,12 @@
 //! A thread that waits for one log needs no round, because the log lets one thread sync for all
 //! ([`Log::wait_committed`]).
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::gather::gather;
 use crate::error::{Error, Result};
 use crate::log::Log;
+use crate::sorted::SortedMap;
 use crate::sync::{Arc, Condvar, Mutex, OnceLock, ThreadPool};
 use crate::types::Offset;
 
@@ -50,7 +50,7 @@ struct SyncTarget {
 }
 
 /// The errors of logs that could not be synced, by the number of the log.
-type SyncErrors = BTreeMap<u64, Error>;
+type SyncErrors = SortedMap<u64, Error>;
 
 impl SyncRequest {
     /// Everything that was written to these logs before the call is synced, whatever the durability of the topics.
@@ -125,7 +125,7 @@ impl SyncRounds {
             && !part.durable
         {
             return part.log.wait_committed(part.end, deadline).unwrap_or_else(|error| {
-                let failed = BTreeMap::from([(part.log.instance(), error)]);
+                let failed = SortedMap::from([(part.log.instance(), error)]);
                 request.failed.set(Arc::new(failed)).is_ok()
             });
         }
@@ -183,7 +183,7 @@ impl Drop for Round<'_> {
 
 /// Syncs the logs of these requests, each log once.
 fn sync_all_of(pool: &ThreadPool, round: &[Arc<SyncRequest>]) -> SyncErrors {
-    let mut parts: BTreeMap<u64, SyncTarget> = BTreeMap::new();
+    let mut parts: SortedMap<u64, SyncTarget> = SortedMap::new();
     for part in round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached()) {
         let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
         known.include(part);

@@ -11,7 +11,7 @@
 //! - What it contains is durable in the directory of the writer too, as far as the writer's process can tell.
 //! - Nothing is written to that directory.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 
 use super::PAUSE;
@@ -23,6 +23,7 @@ use crate::log::compact::{self, Cleaned, Swap};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::log::{Log, LogEnv, OpenHints, checkpoint};
 use crate::segment::name::{self, SegmentFile};
+use crate::sorted::SortedMap;
 use crate::storage::{
     Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small, with_sum,
 };
@@ -137,10 +138,10 @@ impl DirectorySnapshot<'_> {
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
         let is_outlived = committed_file::is_outlived(self.storage.as_ref(), self.dir)?;
-        let Some(listed) = self.list(&cleaned)? else { return Ok(None) };
+        let Some(mut listed) = self.list(&cleaned)? else { return Ok(None) };
         let mut files = Vec::with_capacity(listed.len());
         // The newest segments come first, because the oldest ones are opened only if there is room.
-        for (shown, entry) in listed.into_iter().rev() {
+        while let Some((shown, entry)) = listed.pop_last() {
             let kept = match SegmentFile::parse(&shown) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
                 // Whoever opens the copy can index the records again.
@@ -174,7 +175,7 @@ impl DirectorySnapshot<'_> {
 
     /// Lists the files with the names that they have when no exchange of segments is under way. Returns `None`
     /// if some were created, renamed or removed during the listing, so that it may lack others.
-    fn list(&self, cleaned: &Cleaned) -> Result<Option<BTreeMap<String, Entry>>> {
+    fn list(&self, cleaned: &Cleaned) -> Result<Option<SortedMap<String, Entry>>> {
         let before = self.storage.list(self.dir)?;
         let mut entries = self.storage.list(self.dir)?;
         if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
@@ -194,7 +195,7 @@ impl DirectorySnapshot<'_> {
         let Some(swap) = cleaned.swap else {
             return Ok(Some(entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect()));
         };
-        let moving = |entries: &[Entry]| -> BTreeMap<String, (u64, u64)> {
+        let moving = |entries: &[Entry]| -> SortedMap<String, (u64, u64)> {
             let of_swap = entries.iter().filter(|entry| {
                 name::split_suffix(&entry.name)
                     .is_some_and(|(base, ..)| (swap.base..swap.end).contains(&base))
@@ -240,11 +241,11 @@ impl DirectorySnapshot<'_> {
 
 /// Returns the files by the names that they have when an exchange of segments is complete or, if its new files
 /// are not all renamed yet, by those that they had before it.
-fn settled(swap: Swap, entries: Vec<Entry>) -> BTreeMap<String, Entry> {
+fn settled(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
     let log = name::log(swap.base);
     let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
     let (is_moving, is_begun) = (has(compact::SWAP), !has(compact::CLEANED));
-    let mut shown = BTreeMap::new();
+    let mut shown = SortedMap::new();
     for entry in entries {
         let Some((base, plain, suffix)) = name::split_suffix(&entry.name) else {
             shown.insert(entry.name.clone(), entry);

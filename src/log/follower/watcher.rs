@@ -18,7 +18,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use crate::limits::FOLLOW_INTERVAL;
@@ -157,7 +157,7 @@ impl Watcher {
             return;
         }
         let watcher = Arc::clone(self);
-        match Builder::new().name("logstead-follow".to_owned()).spawn(move || watcher.run()) {
+        match crate::sync::spawn("logstead-follow", move || watcher.run()) {
             Ok(thread) => state.thread = Some(thread),
             // If no thread can be started, waiting readers check for themselves.
             Err(_) => self.has_no_thread.store(true, Ordering::Release),

@@ -30,6 +30,7 @@ use super::{Log, ReadCursor, RecordRef};
 use crate::config::IndexedBy;
 use crate::error::{ErrorKind, Result};
 use crate::key_index::{Hasher, Run, range_of};
+use crate::sorted::sort_by_key;
 use crate::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
 };
@@ -187,7 +188,7 @@ impl IndexState {
 
     fn add_runs(&mut self, mut new: Vec<Arc<Run>>) {
         new.extend(self.runs.iter().cloned());
-        new.sort_by_key(|run| run.head.from);
+        sort_by_key(&mut new, |run| run.head.from);
         self.runs = Arc::new(new);
     }
 
@@ -275,7 +276,7 @@ impl LoadedIndex {
         let mut files: Vec<_> =
             entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
-        files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
+        sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
         let (mut runs, unread): (Vec<Arc<Run>>, UnreadRanges) = Default::default();
         for (range, name) in files {
             let covered = runs.last().map_or(log_start, |run| run.head.to);

@@ -19,6 +19,7 @@ use crate::log::segments::Chosen;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::txn_index::{Doubt, Findings};
 use crate::segment::{AbortedTxn, Fault, Found, FoundBatch, Segment};
+use crate::sorted::sort;
 use crate::storage::{Open, ReadOnce};
 use crate::types::Offset;
 
@@ -34,7 +35,7 @@ impl TxnEnds {
     fn new(aborted: &[AbortedTxn], doubts: Vec<Doubt>) -> TxnEnds {
         let mut aborted: Vec<_> =
             aborted.iter().map(|txn| (txn.producer_id, txn.first_offset, txn.last_offset)).collect();
-        aborted.sort_unstable();
+        sort(&mut aborted);
         aborted.dedup_by(|(id, first, last), (id_before, _, last_before)| {
             let overlaps = id == id_before && first < last_before;
             if overlaps {

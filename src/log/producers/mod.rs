@@ -20,7 +20,7 @@ pub(crate) mod snapshot;
 pub(super) mod stable_offset;
 pub(crate) mod state;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::path::Path;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use super::segments::{Chosen, Segments};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{EndMarker, Sealed};
 use crate::segment::{AbortedTxn, Segment, name};
+use crate::sorted::{SortedSet, sort_by_key};
 use crate::storage::{Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
@@ -63,7 +64,7 @@ pub(super) struct ProducerCache {
     /// The state at the end of the log, or `None` if it was not loaded yet.
     state: Option<ProducerState>,
     /// The offsets of the snapshots in the directory.
-    snapshots: BTreeSet<Offset>,
+    snapshots: SortedSet<Offset>,
     /// From here on the log must be read to load the state, because its indexes of aborted transactions may
     /// be lost.
     unproven: Offset,
@@ -76,7 +77,7 @@ pub(super) struct ProducerCache {
 
 impl ProducerCache {
     /// Creates the state of a log that was just opened.
-    pub(super) fn new(snapshots: BTreeSet<Offset>, unproven: Offset, clean: bool) -> Self {
+    pub(super) fn new(snapshots: SortedSet<Offset>, unproven: Offset, clean: bool) -> Self {
         ProducerCache { state: None, snapshots, unproven, clean, ends: VecDeque::new() }
     }
 }
@@ -381,7 +382,7 @@ impl Producers {
     pub(crate) fn describe(&self) -> Result<Vec<(i64, ProducerEntry)>> {
         let mut all =
             self.with(|state| state.entries().map(|(id, entry)| (id, entry.clone())).collect::<Vec<_>>())?;
-        all.sort_unstable_by_key(|(id, _)| *id);
+        sort_by_key(&mut all, |(id, _)| *id);
         Ok(all)
     }
 

@@ -21,11 +21,12 @@
 //! - What the ids of a name have written does not expire as long as the file has the name.
 //! - Code that asks about names, with a log's producers locked, never waits for the file.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedMap;
 use crate::storage::{Ledger, Storage};
 use crate::sync::{Arc, Mutex, Process, Rank};
 
@@ -142,7 +143,7 @@ struct Files {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct NameEntry {
-    by_name: BTreeMap<String, Identity>,
+    by_name: SortedMap<String, Identity>,
     /// The name of each id, including earlier ids.
     by_id: HashMap<i64, String>,
 }

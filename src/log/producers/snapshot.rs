@@ -4,10 +4,9 @@
 //! A file has a version (2 bytes), a CRC-32C of everything that follows (4), the number of producers (4), and
 //! 46 bytes per producer, with only its last batch.
 
-use std::collections::BTreeSet;
-
 use crate::log::producers::state::{BatchMeta, NO_OFFSET, NO_SEQUENCE, ProducerEntry, ProducerState};
 use crate::record::crc32c;
+use crate::sorted::{SortedSet, sort_by_key};
 use crate::types::Offset;
 
 const VERSION: i16 = 1;
@@ -18,7 +17,7 @@ const ENTRY_BYTES: usize = 46;
 /// Returns the content of the file for a state. Producers are in the order of their ids.
 pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     let mut entries: Vec<(i64, &ProducerEntry)> = state.entries().collect();
-    entries.sort_unstable_by_key(|(id, _)| *id);
+    sort_by_key(&mut entries, |(id, _)| *id);
     let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
     bytes.extend(VERSION.to_be_bytes());
     bytes.extend([0; 4]);
@@ -98,8 +97,8 @@ impl Fields<'_> {
 /// end (Kafka's `removeStraySnapshots` and `truncateAndReload`). The newest one at or below the start stays:
 /// it knows producers whose records are deleted, and later ones may be damaged or belong to an unproven part.
 pub(crate) fn to_remove(
-    snapshots: &BTreeSet<Offset>,
-    bases: &BTreeSet<Offset>,
+    snapshots: &SortedSet<Offset>,
+    bases: &SortedSet<Offset>,
     log_start: Offset,
     end: Offset,
 ) -> Vec<Offset> {
@@ -162,7 +161,7 @@ mod tests {
 
     #[test]
     fn snapshots_outside_of_the_log_are_removed() {
-        let all = BTreeSet::from([1, 2, 3, 4, 5]);
+        let all = SortedSet::from([1, 2, 3, 4, 5]);
         // Kafka also removes the one at the start.
         assert_eq!(to_remove(&all, &all, 1, 3), [4, 5]);
         assert_eq!(to_remove(&all, &all, 2, 4), [1, 5]);
@@ -170,13 +169,13 @@ mod tests {
 
     #[test]
     fn stray_snapshots_are_removed_except_that_of_an_orderly_stop() {
-        let all = BTreeSet::from([2, 5, 42]);
-        assert_eq!(to_remove(&all, &BTreeSet::from([5]), 0, 42), [2]);
-        assert_eq!(to_remove(&all, &BTreeSet::from([42]), 0, 42), [2, 5]);
+        let all = SortedSet::from([2, 5, 42]);
+        assert_eq!(to_remove(&all, &SortedSet::from([5]), 0, 42), [2]);
+        assert_eq!(to_remove(&all, &SortedSet::from([42]), 0, 42), [2, 5]);
     }
 
     #[test]
     fn the_last_snapshot_stays_if_all_records_are_deleted() {
-        assert!(to_remove(&BTreeSet::from([3]), &BTreeSet::from([3]), 3, 3).is_empty());
+        assert!(to_remove(&SortedSet::from([3]), &SortedSet::from([3]), 3, 3).is_empty());
     }
 }

@@ -10,10 +10,11 @@
 //!   write.
 //! - A producer with an open transaction does not expire.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use crate::record::{BatchHeader, EndMarker, decrement_sequence, increment_sequence};
 use crate::segment::AbortedTxn;
+use crate::sorted::SortedMap;
 use crate::types::Offset;
 
 /// How many of a producer's last batches are remembered (Kafka's `NUM_BATCHES_TO_RETAIN`).
@@ -140,9 +141,9 @@ pub(crate) struct LastOfProducer {
 /// All producers of a partition, at one offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ProducerState {
-    producers: BTreeMap<i64, ProducerEntry>,
+    producers: SortedMap<i64, ProducerEntry>,
     /// The first offsets of open transactions, and their producers.
-    open: BTreeMap<Offset, i64>,
+    open: SortedMap<Offset, i64>,
     /// The first offsets, the producers and the markers of ended transactions whose outcome is not shown yet.
     hidden: Vec<(Offset, i64, Offset)>,
     /// Everything below this offset was added.
@@ -171,7 +172,7 @@ impl Eq for EvictionThreshold {}
 impl ProducerState {
     /// Creates a state at `end` from the entries of a snapshot.
     pub(crate) fn new(end: Offset, entries: impl IntoIterator<Item = (i64, ProducerEntry)>) -> Self {
-        let producers: BTreeMap<i64, ProducerEntry> = entries.into_iter().collect();
+        let producers: SortedMap<i64, ProducerEntry> = entries.into_iter().collect();
         let open = producers.iter().filter_map(|(id, entry)| Some((entry.txn_first?, *id))).collect();
         ProducerState { producers, open, hidden: Vec::new(), end, threshold: EvictionThreshold::default() }
     }

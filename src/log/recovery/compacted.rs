@@ -4,14 +4,13 @@
 //! A broker that compacts a log leaves the files of this crate behind. So they count only if no broker has used the
 //! store.
 
-use std::collections::BTreeSet;
-
 use super::classify::RecoveryEvent;
 use super::open::{CompactedPart, Opening};
 use crate::error::Result;
 use crate::log::{compact, origin};
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Fault, Segment};
+use crate::sorted::SortedSet;
 use crate::storage::Entry;
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -28,7 +27,7 @@ pub(crate) fn without_log(
     bases: &[Offset],
     start: Option<Offset>,
     sparse_below: Offset,
-) -> BTreeSet<Offset> {
+) -> SortedSet<Offset> {
     let is_inside =
         |base| bases.first().zip(bases.last()).is_some_and(|(first, last)| (*first..*last).contains(&base));
     let existed = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
@@ -51,16 +50,16 @@ impl Opening<'_> {
         &mut self,
         entries: &[Entry],
         logs: &[(Offset, u64)],
-    ) -> Result<BTreeSet<Offset>> {
+    ) -> Result<SortedSet<Offset>> {
         self.compacted = CompactedPart::default();
         if !self.hints.contiguous {
-            return Ok(BTreeSet::new());
+            return Ok(SortedSet::new());
         }
         let (storage, sparse_below) = (self.env.storage.as_ref(), self.cleaned.sparse_below);
         let bases: Vec<Offset> = logs.iter().map(|log| log.0).collect();
         let start = self.epochs.as_ref().and_then(|epochs| epochs.first()).map(|(_, start)| *start);
         let lost = without_log(entries, &bases, start, sparse_below);
-        let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut found = CompactedPart::default();
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root) {
             found.missing.extend(&lost);

@@ -10,7 +10,6 @@
 //! - Nothing after a cut, or after a gap that a crash has left, is available to readers. It is set aside.
 //! - Rot is reported and left as it is: no file with committed records is cut, emptied or removed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
@@ -26,6 +25,7 @@ use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
 use crate::record::Invalid;
 use crate::segment::{Found, Segment, SegmentConfig, name};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Open, detach};
 use crate::sync::{Arc, in_parallel};
 use crate::types::{Offset, ReadVisibility, TopicName};
@@ -68,11 +68,11 @@ struct ScannedSegment {
 #[derive(Debug, Default)]
 pub(in crate::log) struct CompactedPart {
     /// The segments in this part that were never rewritten.
-    pub(super) without_gaps: BTreeSet<Offset>,
+    pub(super) without_gaps: SortedSet<Offset>,
     /// The segments that have another length than a compaction gave them, with that length.
-    pub(super) changed: BTreeMap<Offset, u64>,
+    pub(super) changed: SortedMap<Offset, u64>,
     /// The bases of segments that have existed, and whose `.log` is missing.
-    pub(super) missing: BTreeSet<Offset>,
+    pub(super) missing: SortedSet<Offset>,
     /// A compaction has written the last segment, so the one after it is missing.
     pub(super) has_last: bool,
 }
@@ -110,11 +110,11 @@ pub(in crate::log) struct Opening<'c> {
     /// Whether a marker of a transaction was read, or an index of aborted transactions exists.
     pub(in crate::log) has_markers: bool,
     /// The segments whose `.log` is shared with another store: a checkpoint, or the source of this one.
-    pub(in crate::log) shared: BTreeSet<Offset>,
+    pub(in crate::log) shared: SortedSet<Offset>,
     /// The offsets of the producer snapshots in the directory.
-    pub(in crate::log) snapshots: BTreeSet<Offset>,
+    pub(in crate::log) snapshots: SortedSet<Offset>,
     /// How many of the two index files each segment has.
-    pub(in crate::log) indexes: BTreeMap<Offset, u8>,
+    pub(in crate::log) indexes: SortedMap<Offset, u8>,
     pub(in crate::log) events: Vec<RecoveryEvent>,
 }
 
@@ -176,9 +176,9 @@ impl<'c> Opening<'c> {
             epochs: None,
             seen_epoch: 0,
             has_markers: false,
-            shared: BTreeSet::new(),
-            snapshots: BTreeSet::new(),
-            indexes: BTreeMap::new(),
+            shared: SortedSet::new(),
+            snapshots: SortedSet::new(),
+            indexes: SortedMap::new(),
             events: Vec::new(),
         })
     }

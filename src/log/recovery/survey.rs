@@ -4,7 +4,7 @@
 //! - A file with records is never removed. It is set aside under a name that is not read.
 //! - In a read-only store nothing is changed.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 
 use crate::error::Result;
 use crate::limits::SEGMENT_BYTES_MAX;
@@ -15,6 +15,7 @@ use crate::log::recovery::open::Opening;
 use crate::record::Invalid;
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
+use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open, read_small};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -49,7 +50,7 @@ impl Opening<'_> {
             let mut moves = false;
             if let Some(swap) = self.cleaned.swap {
                 // Files that are renamed during a listing may appear twice or not at all.
-                let names = |entries: &[Entry]| -> BTreeSet<_> {
+                let names = |entries: &[Entry]| -> SortedSet<_> {
                     entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
                 };
                 let all = storage.list(&self.dir)?;
@@ -118,7 +119,7 @@ impl Opening<'_> {
                 None => {}
             }
         }
-        logs.sort_unstable();
+        sort(&mut logs);
         if self.in_flux.is_some() {
             return Ok(Vec::new());
         }
@@ -151,7 +152,7 @@ impl Opening<'_> {
         log_start: Offset,
         end: Offset,
     ) -> Result<ProducerCache> {
-        let bases: BTreeSet<Offset> = segments.iter().map(|segment| segment.base()).collect();
+        let bases: SortedSet<Offset> = segments.iter().map(|segment| segment.base()).collect();
         let mut snapshots = std::mem::take(&mut self.snapshots);
         let gone = snapshot::to_remove(&snapshots, &bases, log_start, end);
         snapshots.retain(|offset| !gone.contains(offset));

@@ -26,6 +26,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{
     BatchCheck, Batches, Digested, Disagreement, Found, IndexCheck, OffsetRange, Scan, digest_reader,
 };
+use crate::sorted::sort;
 use crate::storage::{Entry, EntryKind, File, Open, ReadOnce, Storage};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -187,7 +188,7 @@ fn list_logs(
             _ => {}
         }
     }
-    logs.sort_unstable();
+    sort(&mut logs);
     Ok(logs)
 }
 

@@ -1,10 +1,11 @@
 //! Makes the original records from dead letters, and stores them again.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 
 use super::journal::Journal;
 use super::letter::{DeadLetter, ERRORS, Origin};
 use crate::producer::check_storable;
+use crate::sorted::SortedMap;
 use crate::workers::{OwnedHeaders, check_destination};
 use crate::{
     Compression, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Record,
@@ -153,7 +154,7 @@ impl<'s> Sender<'s> {
 
     /// Sends the records that wait.
     pub(super) fn send(&mut self) -> Result<()> {
-        let mut by_partition: BTreeMap<(&str, i32), Vec<&Original>> = BTreeMap::new();
+        let mut by_partition: SortedMap<(&str, i32), Vec<&Original>> = SortedMap::new();
         for original in &self.waiting {
             by_partition
                 .entry((&original.origin.topic, original.origin.partition))

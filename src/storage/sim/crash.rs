@@ -1,13 +1,14 @@
 //! The states that a power cut can leave: any of the unsynced changes may be lost, torn, reordered or
 //! replaced by garbage.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::SimDisk;
 use super::image::PAGE;
 use super::state::{Child, DirNode, DiskState, FileNode, FileOp, NameOp, Names, ROOT};
+use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::sync::Arc;
 
 const SECTOR: u64 = 512;
@@ -107,7 +108,7 @@ impl CrashPoint {
 
     /// Returns all unsynced operations that can make a difference, oldest first.
     fn units(&self) -> Vec<Unit> {
-        let mut named = BTreeSet::new();
+        let mut named = SortedSet::new();
         for dir in self.state.dirs.values() {
             named.extend(dir.durable.values().copied());
             named.extend(dir.pending.iter().filter_map(|(_, op)| match op {
@@ -134,7 +135,7 @@ impl CrashPoint {
                 }));
             }
         }
-        units.sort_unstable_by_key(|unit| (unit.seq, unit.index));
+        sort_by_key(&mut units, |unit| (unit.seq, unit.index));
         units
     }
 
@@ -218,7 +219,7 @@ impl CrashPoint {
 
     /// Returns the disk that is left if every operation has the fate that the plan assigns to it.
     fn realize(&self, units: &[Unit], plan: Plan) -> DiskState {
-        let mut fates: BTreeMap<Child, Vec<CrashEffect>> = BTreeMap::new();
+        let mut fates: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
         for (i, unit) in units.iter().enumerate() {
             let list = fates.entry(unit.node).or_default();
             if list.len() <= unit.index {
@@ -226,7 +227,7 @@ impl CrashPoint {
             }
             list[unit.index] = self.fate(units, i, plan);
         }
-        let (mut files, mut dirs) = (BTreeMap::new(), BTreeMap::new());
+        let (mut files, mut dirs) = (SortedMap::new(), SortedMap::new());
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
             let Some(dir) = self.state.dirs.get(&id) else { continue };
@@ -251,7 +252,8 @@ impl CrashPoint {
     fn hash(&self, state: &DiskState) -> u64 {
         let mut hasher = DefaultHasher::new();
         for (id, dir) in &state.dirs {
-            (id, &dir.now).hash(&mut hasher);
+            (id, dir.now.len()).hash(&mut hasher);
+            dir.now.iter().for_each(|name| name.hash(&mut hasher));
         }
         for (id, file) in &state.files {
             id.hash(&mut hasher);
@@ -345,7 +347,7 @@ fn cuts(position: u64, len: usize) -> Vec<usize> {
     let pages = (first + 1..=last).step_by(step as usize).map(|page| page * PAGE_BYTES);
     let sectors =
         [first, last].into_iter().flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
-    let cuts: BTreeSet<u64> = pages.chain(sectors).filter(|cut| position < *cut && *cut < end).collect();
+    let cuts: SortedSet<u64> = pages.chain(sectors).filter(|cut| position < *cut && *cut < end).collect();
     cuts.into_iter().map(|cut| (cut - position) as usize).collect()
 }
 

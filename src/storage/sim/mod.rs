@@ -33,6 +33,7 @@ use self::inner::SimInner;
 use self::state::{Child, DiskState, NameOp, ROOT, fail, parts};
 use self::windows::Uses;
 use crate::error::Result;
+use crate::sorted::sort;
 use crate::sync::{Arc, Mutex};
 
 /// A disk in memory. Clones refer to the same disk.
@@ -214,7 +215,7 @@ impl SimDisk {
     pub fn files(&self) -> Vec<PathBuf> {
         let inner = self.0.lock();
         let mut files: Vec<PathBuf> = inner.walk().into_iter().map(|(path, _)| path).collect();
-        files.sort_unstable();
+        sort(&mut files);
         files
     }
 
@@ -272,7 +273,7 @@ impl SimDisk {
     pub fn content_hash(&self) -> u64 {
         let inner = self.0.lock();
         let mut files = inner.walk();
-        files.sort_unstable();
+        sort(&mut files);
         let mut hasher = DefaultHasher::new();
         for (path, id) in files {
             path.hash(&mut hasher);

@@ -1,11 +1,11 @@
 //! The content of a simulated disk: for each file and directory, what the program sees and what is durable.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path};
 
 use super::image::{Image, PAGE};
 use crate::error::{Error, Result};
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
 pub(super) const ROOT: u64 = 0;
@@ -32,7 +32,7 @@ pub(super) enum NameOp {
 }
 
 /// The names in a directory, and what they refer to.
-pub(super) type Names = BTreeMap<Arc<str>, Child>;
+pub(super) type Names = SortedMap<Arc<str>, Child>;
 
 #[derive(Clone, Default)]
 pub(super) struct FileNode {
@@ -44,7 +44,7 @@ pub(super) struct FileNode {
     pub(super) pending: Vec<(u64, FileOp)>,
     /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them
     /// durable, unless the cache is dropped or the file is cut to that byte or below.
-    pub(super) lost: BTreeMap<u64, u64>,
+    pub(super) lost: SortedMap<u64, u64>,
     /// Whether reads fail.
     pub(super) unreadable: bool,
     pub(super) links: u64,
@@ -62,8 +62,8 @@ pub(super) struct DirNode {
 /// The whole disk. A clone shares all data with the original until one of them changes.
 #[derive(Clone)]
 pub(super) struct DiskState {
-    pub(super) files: BTreeMap<u64, Arc<FileNode>>,
-    pub(super) dirs: BTreeMap<u64, Arc<DirNode>>,
+    pub(super) files: SortedMap<u64, Arc<FileNode>>,
+    pub(super) dirs: SortedMap<u64, Arc<DirNode>>,
     next: u64,
     /// Whether durable and pending changes are tracked, so that crashes can be simulated.
     pub(super) can_crash: bool,
@@ -104,7 +104,8 @@ impl FileNode {
             }
             for page in position / PAGE_BYTES..=(position + bytes.len() as u64 - 1) / PAGE_BYTES {
                 let first = position.saturating_sub(page * PAGE_BYTES);
-                self.lost.entry(page).and_modify(|f| *f = first.min(*f)).or_insert(first);
+                let lost = self.lost.entry(page).or_insert(first);
+                *lost = first.min(*lost);
             }
         }
         self.pending.retain(|(_, op)| matches!(op, FileOp::SetLen(_)));
@@ -127,7 +128,7 @@ impl FileNode {
         let (kept, dropped) =
             self.lost.iter().map(|(page, first)| (*page, *first)).partition(|(p, _)| dirty(*p));
         self.lost = kept;
-        let dropped: BTreeMap<u64, u64> = dropped;
+        let dropped: SortedMap<u64, u64> = dropped;
         for page in dropped.keys() {
             self.now.take_page(*page, &self.durable);
         }
@@ -172,8 +173,8 @@ impl DiskState {
     pub(super) fn new(can_crash: bool) -> DiskState {
         let root = (ROOT, Arc::default());
         DiskState {
-            files: BTreeMap::new(),
-            dirs: BTreeMap::from([root]),
+            files: SortedMap::new(),
+            dirs: SortedMap::from([root]),
             next: ROOT + 1,
             can_crash,
             lossy: false,
@@ -185,8 +186,8 @@ impl DiskState {
     /// Returns the disk that a power cut leaves, with these files and directories.
     pub(super) fn with_nodes(
         &self,
-        files: BTreeMap<u64, Arc<FileNode>>,
-        dirs: BTreeMap<u64, Arc<DirNode>>,
+        files: SortedMap<u64, Arc<FileNode>>,
+        dirs: SortedMap<u64, Arc<DirNode>>,
     ) -> DiskState {
         let last_ms = files.values().map(|file| file.modified_ms).max();
         let restart_ms = self.restart_ms.max(last_ms.unwrap_or(0));

@@ -15,6 +15,7 @@ use crate::log::encryption::TOPIC_KEYS;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
 use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
+use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::checkpoint::partition::METADATA;
@@ -238,7 +239,7 @@ impl Broker<'_> {
                 logs.push((base, file));
             }
         }
-        logs.sort_unstable_by_key(|(base, _)| *base);
+        sort_by_key(&mut logs, |(base, _)| *base);
         let first = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
         let mut copier = SegmentCopier { broker: self, contiguous: false, expected: None, done };

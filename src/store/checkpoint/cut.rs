@@ -10,11 +10,12 @@
 
 mod read_only;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use super::Checkpointer;
 use crate::error::Result;
 use crate::log::{Log, LogSnapshot, PendingSnapshot};
+use crate::sorted::SortedMap;
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
@@ -24,7 +25,7 @@ pub(crate) use read_only::ChangingPartitions;
 pub(crate) struct Cut {
     /// Each topic with its partitions, or the reasons why they cannot be read.
     pub(crate) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
-    pub(crate) catalog: BTreeMap<TopicName, CatalogEntry>,
+    pub(crate) catalog: SortedMap<TopicName, CatalogEntry>,
     /// Whether a copy may count as closed in order.
     pub(super) clean: bool,
 }
@@ -74,7 +75,7 @@ fn opened<'t>(topics: impl IntoIterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<
 }
 
 /// Returns the entries of the topics that are neither being created nor deleted.
-fn usable(catalog: &Catalog) -> BTreeMap<TopicName, CatalogEntry> {
+fn usable(catalog: &Catalog) -> SortedMap<TopicName, CatalogEntry> {
     let is_usable = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
     let usable = catalog.topics.iter().filter(|(_, entry)| is_usable(entry));
     usable.map(|(name, entry)| (name.clone(), entry.clone())).collect()

@@ -20,12 +20,12 @@
 //! - Opening the directory for writing first makes it an independent store: it gets a new `directory.id`, and
 //!   this file is removed. So a later checkpoint cannot overwrite it by mistake.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use crate::error::{ErrorKind, Result};
 use crate::log::checkpoint::INCOMPLETE;
+use crate::sorted::SortedMap;
 use crate::storage::{Storage, check_sum, read_small, replace, replace_summed};
 use crate::store::dirs::remove_partition_dir;
 use crate::store::meta;
@@ -46,7 +46,7 @@ pub(in crate::store) type Tail = (Offset, u64);
 pub(in crate::store) struct Marker {
     pub(in crate::store) complete: bool,
     /// By the name of the partition's directory.
-    pub(in crate::store) tails: BTreeMap<String, Tail>,
+    pub(in crate::store) tails: SortedMap<String, Tail>,
 }
 
 impl Marker {
@@ -93,7 +93,7 @@ fn parse(bytes: &[u8]) -> Option<Marker> {
         INCOMPLETE => false,
         _ => return None,
     };
-    let mut tails = BTreeMap::new();
+    let mut tails = SortedMap::new();
     for line in lines {
         let mut words = line.split(' ');
         let (dir, base, bytes) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
@@ -131,7 +131,7 @@ mod tests {
         assert_eq!(Marker::read(&disk, root).unwrap(), None);
         for complete in [false, true] {
             let tails =
-                BTreeMap::from([("orders-0".to_owned(), (1500, 4158)), ("a-b-12".to_owned(), (0, 0))]);
+                SortedMap::from([("orders-0".to_owned(), (1500, 4158)), ("a-b-12".to_owned(), (0, 0))]);
             let marker = Marker { complete, tails };
             marker.write(&disk, root).unwrap();
             assert_eq!(Marker::read(&disk, root).unwrap(), Some(marker));

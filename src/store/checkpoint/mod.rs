@@ -25,7 +25,6 @@ pub(super) mod partition;
 mod target;
 mod topic;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
@@ -35,6 +34,7 @@ use super::{Store, StoreInner, meta};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::{LogEnv, LogSnapshot};
+use crate::sorted::{SortedMap, sort_by_key};
 use crate::storage::read_small;
 use crate::sync::{Arc, callback};
 use crate::topic::catalog::{self, CatalogEntry, TopicId, TopicState};
@@ -146,7 +146,7 @@ struct CheckpointWriter<'s> {
     target: Target<'s>,
     copier: PartitionCopier<'s>,
     ends: Ends,
-    tails: BTreeMap<String, marker::Tail>,
+    tails: SortedMap<String, marker::Tail>,
     /// Files to remove at the end.
     stale: Vec<PathBuf>,
     /// The directories of the partitions that keep their state from the previous copy.
@@ -275,7 +275,7 @@ impl<'s> Checkpointer<'s> {
         let (ends, tails, stale, left, damage) = Default::default();
         let mut writer = CheckpointWriter { target, copier, ends, tails, stale, left, damage };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
-        topics.sort_by_key(|(topic, _)| is_offsets(topic));
+        sort_by_key(&mut topics, |(topic, _)| is_offsets(topic));
         for (topic, snapshots) in topics {
             // Groups may have read beyond the end of a partition that keeps its previous state.
             let stays = is_offsets(&topic) && !writer.left.is_empty() && writer.target.holds(&topic);
@@ -331,7 +331,7 @@ impl<'s> Checkpointer<'s> {
     fn check_no_topic_is_lost(
         &self,
         target: &Target<'_>,
-        kept: &BTreeMap<TopicName, CatalogEntry>,
+        kept: &SortedMap<TopicName, CatalogEntry>,
     ) -> Result<()> {
         let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
         let is_missing =
@@ -357,7 +357,7 @@ impl<'s> Checkpointer<'s> {
         &self,
         target: &Target<'_>,
         topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)],
-        kept: &BTreeMap<TopicName, CatalogEntry>,
+        kept: &SortedMap<TopicName, CatalogEntry>,
     ) -> Result<()> {
         let stays = |name: &TopicName| {
             target.catalog.topics.get(name).map(|entry| entry.id) == kept.get(name).map(|entry| entry.id)

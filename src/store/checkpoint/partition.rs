@@ -19,7 +19,7 @@
 mod key_index;
 mod plan;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
 use crate::error::{Error, ErrorKind, Result};
@@ -33,6 +33,7 @@ use crate::log::recovery::start;
 use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
+use crate::sorted::SortedSet;
 use crate::storage::{
     Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, replace, write_new,
 };
@@ -143,7 +144,7 @@ impl<'s> PartitionCopier<'s> {
         copy.if_valid(&here, PARTITION_COUNTS, |bytes| check_sum(bytes).is_ok())?;
         copy.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
         pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
-        let mut kept: BTreeSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
+        let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
         if !kept.contains(&snapshot.log_start) {
             copy.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
@@ -409,7 +410,7 @@ impl PartitionCopy<'_, '_> {
     }
 
     /// Returns the files of segments that no longer exist, and those that interrupted checkpoints have left.
-    fn stale(&self, kept: &BTreeSet<Offset>, here: &Names, end: Offset) -> Vec<PathBuf> {
+    fn stale(&self, kept: &SortedSet<Offset>, here: &Names, end: Offset) -> Vec<PathBuf> {
         let is_stale = |name: &&String| match SegmentFile::parse(name) {
             Some(
                 SegmentFile::Log(base)

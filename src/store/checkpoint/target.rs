@@ -1,6 +1,5 @@
 //! The root directory of a checkpoint: which directory may become one, and its catalog, offset files and marker.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use super::marker::{self, Marker};
@@ -8,6 +7,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
+use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Storage, read_small, replace};
 use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
@@ -17,7 +17,7 @@ use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
 use crate::types::TopicName;
 
 /// The topics of the source.
-type Entries = BTreeMap<TopicName, CatalogEntry>;
+type Entries = SortedMap<TopicName, CatalogEntry>;
 
 /// The directory that receives the copy.
 pub(super) struct Target<'s> {
@@ -113,7 +113,7 @@ impl<'s> Target<'s> {
     /// because directories that only the marker lists count as a broker's topics. In between, the topics
     /// still exist; after the change of the catalog they are hidden.
     fn forget_gone(&mut self, source: &Entries) -> Result<()> {
-        let mut gone: BTreeSet<String> = BTreeSet::new();
+        let mut gone: SortedSet<String> = SortedSet::new();
         let mut dirs = |name: &TopicName, partitions: u32| {
             gone.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
         };
@@ -147,7 +147,7 @@ impl<'s> Target<'s> {
         &mut self,
         source: &Entries,
         ends: &Ends,
-        tails: BTreeMap<String, marker::Tail>,
+        tails: SortedMap<String, marker::Tail>,
         clean: bool,
     ) -> Result<()> {
         // Removes topics that were deleted in the meantime.
@@ -178,7 +178,7 @@ impl<'s> Target<'s> {
 
     /// Removes files that the source no longer has. Nothing refers to them now. The directories in `left` stay.
     pub(super) fn remove(&self, stale: &[PathBuf], left: &[String]) -> Result<()> {
-        let mut dirs = BTreeSet::new();
+        let mut dirs = SortedSet::new();
         for path in stale {
             match self.storage.remove_file(path) {
                 Err(error) if !error.is_not_found() => return Err(error),
@@ -253,7 +253,7 @@ mod tests {
         let mut catalog = Catalog::empty(root);
         catalog.topics.insert(name.clone(), CatalogEntry { id, state: TopicState::Ready, config });
         catalog.write(&sim).unwrap();
-        let tails = BTreeMap::from([("t-0".to_owned(), (0, 0))]);
+        let tails = SortedMap::from([("t-0".to_owned(), (0, 0))]);
         let marker = Marker { complete: true, tails };
         marker.write(&sim, root).unwrap();
         let ends = Ends::default();
@@ -261,7 +261,7 @@ mod tests {
         // The topic was deleted after it was copied.
         let source = Entries::new();
         sim.record_states(true);
-        target.finish(&source, &Ends::default(), BTreeMap::new(), false).unwrap();
+        target.finish(&source, &Ends::default(), SortedMap::new(), false).unwrap();
         let (mut there, mut gone) = (0, 0);
         for state in sim.crash_points().iter().flat_map(|point| point.states(100, 1)) {
             let vouched = Marker::read(&state, root).unwrap().unwrap().tails.contains_key("t-0");

@@ -5,7 +5,6 @@
 //! - If the compaction of a log fails, others continue. A damaged log is not compacted again until it is
 //!   reopened. After other errors it is tried again, with a pause that doubles each time.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{ErrorKind, Result};
@@ -13,6 +12,7 @@ use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::hooks::Need;
 use crate::log::{Log, LogEnv};
+use crate::sorted::SortedMap;
 use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
 use crate::sync::{Arc, Mutex, Weak, callback};
@@ -35,9 +35,9 @@ pub(in crate::store) struct CompactionScheduler {
     offset_files: Arc<OffsetFiles>,
     options: CompactorOptions,
     /// By topic and partition.
-    queue: Mutex<BTreeMap<(String, i32), Queued>>,
+    queue: Mutex<SortedMap<(String, i32), Queued>>,
     /// By topic and partition: when to try again, on the monotonic clock, and the length of that pause.
-    failed: Mutex<BTreeMap<(String, i32), (Duration, Duration)>>,
+    failed: Mutex<SortedMap<(String, i32), (Duration, Duration)>>,
 }
 
 /// A log whose compaction is due.

@@ -3,8 +3,10 @@
 //! Invariant: from its first check on, a partition is checked at least once in each interval. Callers can only make a
 //! check earlier, so an error or a panic does not take a partition off the schedule.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
+
+use crate::sorted::SortedMap;
 
 /// The default of `log.retention.check.interval.ms`.
 const INTERVAL: Duration = Duration::from_secs(300);
@@ -36,7 +38,7 @@ pub(super) struct Deadlines {
     /// When the first checks may delete.
     first_deletion: Duration,
     /// By topic and partition.
-    topics: BTreeMap<String, Vec<Deadline>>,
+    topics: SortedMap<String, Vec<Deadline>>,
     /// No deadline is earlier.
     first: Duration,
     /// The partitions whose deadline has passed.
@@ -49,7 +51,7 @@ impl Deadlines {
         Deadlines {
             interval,
             first_deletion,
-            topics: BTreeMap::new(),
+            topics: SortedMap::new(),
             first: Duration::MAX,
             waiting: VecDeque::new(),
         }

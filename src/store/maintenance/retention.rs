@@ -23,6 +23,7 @@ use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, RemovedSegment
 use crate::metrics::span;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
+use crate::sorted::sort_by_key;
 use crate::storage::{EntryKind, Open};
 use crate::store::Store;
 use crate::store::dirs::holds_log;
@@ -418,7 +419,7 @@ impl Cleaner {
                 (partition_bytes(&topic, partition), topic, partition, log)
             })
             .collect();
-        all.sort_by_key(|(bytes, ..)| std::cmp::Reverse(*bytes));
+        sort_by_key(&mut all, |(bytes, ..)| std::cmp::Reverse(*bytes));
         all.truncate(NAMED_MAX);
         let named = all.into_iter().map(|(bytes, topic, partition, log)| {
             let held = self.held(&topic, partition, &topic.config());

@@ -13,6 +13,7 @@ use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
 use super::outbox::Outbox;
 use super::unit::{Failure, Order, Routes, Unit};
+use crate::sorted::sort_by_key;
 use crate::stream::fault::Fault;
 use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
@@ -255,7 +256,7 @@ impl<'a> Engine<'a> {
 
     /// Returns the error for the first failure that ends the application.
     fn check_failures(&mut self) -> Result<()> {
-        self.failures.sort_by_key(|failure| failure.input);
+        sort_by_key(&mut self.failures, |failure| failure.input);
         let fatal = self.failures.iter().position(|failure| self.routes.is_fatal(&failure.fault));
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;

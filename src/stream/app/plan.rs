@@ -1,9 +1,9 @@
 //! How a topology runs on the topics of a store: its tasks, with equal numbers of partitions where records have to
 //! meet, and the ways that records take from one task to another.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use crate::sorted::SortedSet;
 use crate::stream::graph::{Graph, Topology};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::{ErrorKind, Result, Store, TimestampType, Topic};
@@ -37,7 +37,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Checks the topics of the user. This changes nothing in the store.
     pub(super) fn new(topology: &Topology, store: &Store) -> Result<Plan> {
-        let mut names = BTreeSet::new();
+        let mut names = SortedSet::new();
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());

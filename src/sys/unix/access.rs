@@ -7,7 +7,6 @@
 //! Where there are no files to go by, a process of root goes by the directory: that of a new store if it exists, and
 //! for a backup or a restore also the one in which it is created.
 
-use std::collections::BTreeMap;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -16,6 +15,7 @@ use rustix::fs::{Gid, Mode, OFlags, Uid};
 use rustix::io::Errno;
 
 use crate::error::{Error, Result};
+use crate::sorted::SortedMap;
 use crate::sync::{OnceLock, RwLock};
 use crate::sys::{Copies, OpenMode, uninterrupted};
 
@@ -208,7 +208,7 @@ fn files_of(dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
 
 /// Returns the most common owner and mode. Other accounts may have written some of the files.
 fn most_common(files: &[(PathBuf, Metadata)]) -> Option<Access> {
-    let mut counts = BTreeMap::new();
+    let mut counts = SortedMap::new();
     for (_, meta) in files {
         // The owner must be able to write the files, and none of them is executable.
         let mode = meta.mode() & 0o666 | PRIVATE.mode;

@@ -6,10 +6,11 @@
 //! to be undone to balance the load.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, HashMap};
+use std::collections::{BinaryHeap, HashMap};
 
 use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
+use crate::sorted::{SortedSet, sort_by_key};
 
 pub(super) fn assign(
     group: &GroupSpec,
@@ -60,7 +61,7 @@ impl<'g> Balance<'g> {
             }
         }
         let mut topics: Vec<usize> = (0..wanting.len()).filter(|topic| !wanting[*topic].is_empty()).collect();
-        topics.sort_by_key(|topic| wanting[*topic].len());
+        sort_by_key(&mut topics, |topic| wanting[*topic].len());
         let order = topics.into_iter().flat_map(|topic| group.partitions(topic)).collect();
         Balance {
             group,
@@ -198,7 +199,7 @@ impl<'g> Balance<'g> {
 struct Moves {
     count: usize,
     by_place: HashMap<usize, (usize, usize)>,
-    by_pair: HashMap<(usize, (usize, usize)), BTreeSet<usize>>,
+    by_pair: HashMap<(usize, (usize, usize)), SortedSet<usize>>,
 }
 
 impl Moves {

@@ -9,13 +9,12 @@
 //! - All partitions end between the same two decisions of transactions. So each transaction is decided and has all its
 //!   records in the cut, or has no marker there.
 
-use std::collections::BTreeSet;
-
 use super::{Cut, opened, partitions, usable};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
 use crate::log::{Log, LogSnapshot};
+use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::store::checkpoint::Checkpointer;
 use crate::store::open;
 use crate::sync::Arc;
@@ -30,7 +29,7 @@ const END_ATTEMPTS: u32 = 2_000;
 
 /// The partitions that the writer has changed during earlier attempts. They are opened first, and their files are the
 /// first to be kept open.
-pub(crate) type ChangingPartitions = BTreeSet<(String, i32)>;
+pub(crate) type ChangingPartitions = SortedSet<(String, i32)>;
 
 /// The ends of all partitions between two decisions.
 struct EndsBetweenDecisions {
@@ -89,7 +88,7 @@ impl Checkpointer<'_> {
             .iter()
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
-        others.sort_by_cached_key(|(topic, partition)| !busy.contains(&key(topic, *partition)));
+        sort_by_key(&mut others, |(topic, partition)| !busy.contains(&key(topic, *partition)));
         let mut room = storage.max_open_files() / 2;
         for (topic, partition) in others {
             self.check_open()?;
@@ -110,7 +109,7 @@ impl Checkpointer<'_> {
             busy.extend(changed);
             return Ok(None);
         }
-        let mut taken: std::collections::BTreeMap<_, _> = taken.into_iter().collect();
+        let mut taken: SortedMap<_, _> = taken.into_iter().collect();
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =
                 partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());

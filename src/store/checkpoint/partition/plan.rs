@@ -7,6 +7,7 @@ use crate::error::Result;
 use crate::log::LogSnapshot;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{IndexBytes, Segment};
+use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, Storage};
 use crate::store::checkpoint::marker::Tail;
 use crate::sync::Arc;
@@ -110,7 +111,7 @@ impl DirectoryPair<'_> {
                 logs.push((base, entry));
             }
         }
-        logs.sort_unstable_by_key(|(base, _)| *base);
+        sort_by_key(&mut logs, |(base, _)| *base);
         logs
     }
 

@@ -1,0 +1,569 @@
+//! A map in the order of its keys. Its methods work like those of `BTreeMap`.
+//!
+//! The entries are in chunks, so that a change moves only those of one chunk. A search takes logarithmic time. A change
+//! moves at most [`CHUNK_ENTRIES`] entries, or about the cube root of the length if that is more.
+//!
+//! Invariant: no chunk is empty, and the keys ascend within each chunk and from one chunk to the next.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::ops::{Bound, Index, RangeBounds};
+use std::{fmt, slice, vec};
+
+/// A chunk is split only if it has more entries than this.
+const CHUNK_ENTRIES: usize = 32;
+
+#[derive(Clone)]
+pub(crate) struct SortedMap<K, V> {
+    chunks: Vec<Vec<(K, V)>>,
+    len: usize,
+}
+
+/// Where an entry is, or where it would be inserted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Place {
+    chunk: usize,
+    index: usize,
+}
+
+impl Place {
+    const fn start_of(chunk: usize) -> Place {
+        Place { chunk, index: 0 }
+    }
+
+    /// Returns the place of the entry that follows this many others of its chunk, which has `len` entries.
+    fn skip(self, count: usize, len: usize) -> Place {
+        let index = self.index + count;
+        if index < len { Place { index, ..self } } else { Place::start_of(self.chunk + 1) }
+    }
+}
+
+/// A split moves the later chunks. So chunks get longer in a large map, which makes splits rarer and cheaper.
+fn is_too_long(entries: usize, chunks: usize) -> bool {
+    entries > CHUNK_ENTRIES && entries > chunks.isqrt()
+}
+
+impl<K, V> SortedMap<K, V> {
+    pub(crate) const fn new() -> Self {
+        SortedMap { chunks: Vec::new(), len: 0 }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    pub(crate) fn clear(&mut self) {
+        *self = SortedMap::new();
+    }
+
+    pub(crate) fn iter(&self) -> Iter<'_, K, V> {
+        Iter { entries: self.whole(), len: self.len }
+    }
+
+    fn whole(&self) -> Range<'_, K, V> {
+        Range { chunks: &self.chunks, front: Place::start_of(0), back: Place::start_of(self.chunks.len()) }
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> IterMut<'_, K, V> {
+        IterMut { chunks: self.chunks.iter_mut(), entries: slice::IterMut::default() }
+    }
+
+    pub(crate) fn keys(&self) -> Keys<'_, K, V> {
+        Keys(self.whole())
+    }
+
+    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
+        self.whole().map(|(_, value)| value)
+    }
+
+    pub(crate) fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.iter_mut().map(|(_, value)| value)
+    }
+
+    pub(crate) fn into_keys(self) -> IntoKeys<K, V> {
+        IntoKeys(self.into_iter())
+    }
+
+    pub(crate) fn into_values(self) -> impl Iterator<Item = V> {
+        self.into_iter().map(|(_, value)| value)
+    }
+
+    pub(crate) fn first_key_value(&self) -> Option<(&K, &V)> {
+        self.whole().next()
+    }
+
+    pub(crate) fn last_key_value(&self) -> Option<(&K, &V)> {
+        self.whole().next_back()
+    }
+
+    pub(crate) fn pop_first(&mut self) -> Option<(K, V)> {
+        if self.is_empty() { None } else { Some(self.remove_at(Place::start_of(0))) }
+    }
+
+    pub(crate) fn pop_last(&mut self) -> Option<(K, V)> {
+        let index = self.chunks.last()?.len() - 1;
+        Some(self.remove_at(Place { chunk: self.chunks.len() - 1, index }))
+    }
+
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&K, &mut V) -> bool) {
+        self.retain_shared(&mut keep);
+    }
+
+    /// This is compiled once for all closures.
+    fn retain_shared(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
+        self.chunks.retain_mut(|chunk| {
+            chunk.retain_mut(|(key, value)| {
+                let is_kept = keep(key, value);
+                self.len -= usize::from(!is_kept);
+                is_kept
+            });
+            release_room(chunk);
+            !chunk.is_empty()
+        });
+    }
+
+    fn at(&self, place: Place) -> &(K, V) {
+        &self.chunks[place.chunk][place.index]
+    }
+
+    fn value_at(&mut self, place: Place) -> &mut V {
+        &mut self.chunks[place.chunk][place.index].1
+    }
+
+    /// Returns the place that the entry has afterwards.
+    fn insert_at(&mut self, place: Place, entry: (K, V)) -> Place {
+        if self.chunks.is_empty() {
+            self.chunks.insert(0, Vec::new());
+        }
+        let count = self.chunks.len();
+        let chunk = &mut self.chunks[place.chunk];
+        chunk.insert(place.index, entry);
+        self.len += 1;
+        if !is_too_long(chunk.len(), count) {
+            return place;
+        }
+        let half = chunk.len() / 2;
+        let later = chunk.split_off(half);
+        release_room(chunk);
+        self.chunks.insert(place.chunk + 1, later);
+        if place.index < half { place } else { Place { chunk: place.chunk + 1, index: place.index - half } }
+    }
+
+    fn remove_at(&mut self, place: Place) -> (K, V) {
+        let chunk = &mut self.chunks[place.chunk];
+        let entry = chunk.remove(place.index);
+        self.len -= 1;
+        if chunk.is_empty() {
+            self.chunks.remove(place.chunk);
+        } else {
+            release_room(chunk);
+        }
+        entry
+    }
+
+    /// Returns the place of a key, or as the error the place for inserting it.
+    fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Place, Place>
+    where
+        K: Borrow<Q>,
+    {
+        if self.is_empty() {
+            return Err(Place::start_of(0));
+        }
+        // The key belongs to the last chunk that does not begin after it, or else to the first.
+        let (mut chunk, mut end) = (0, self.chunks.len());
+        while end - chunk > 1 {
+            let middle = (chunk + end) / 2;
+            match self.at(Place::start_of(middle)).0.borrow().cmp(key) {
+                Ordering::Greater => end = middle,
+                _ => chunk = middle,
+            }
+        }
+        let (mut index, mut end) = (0, self.chunks[chunk].len());
+        while index < end {
+            let middle = Place { chunk, index: (index + end) / 2 };
+            match self.at(middle).0.borrow().cmp(key) {
+                Ordering::Less => index = middle.index + 1,
+                Ordering::Equal => return Ok(middle),
+                Ordering::Greater => end = middle.index,
+            }
+        }
+        Err(Place { chunk, index })
+    }
+
+    /// Returns the place of the first entry from a key on, or after it, for a [`Range`].
+    fn seek<Q: Ord + ?Sized>(&self, key: &Q, is_after: bool) -> Place
+    where
+        K: Borrow<Q>,
+    {
+        match self.find(key) {
+            Err(place) if self.is_empty() => place,
+            Err(place) => place.skip(0, self.chunks[place.chunk].len()),
+            Ok(place) => place.skip(is_after.into(), self.chunks[place.chunk].len()),
+        }
+    }
+
+    pub(crate) fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.find(key).is_ok()
+    }
+
+    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(place) = self.find(key) else { return None };
+        Some(&self.at(place).1)
+    }
+
+    pub(crate) fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(place) = self.find(key) else { return None };
+        let (key, value) = self.at(place);
+        Some((key, value))
+    }
+
+    pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(place) = self.find(key) else { return None };
+        Some(self.value_at(place))
+    }
+
+    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        let Ok(place) = self.find(key) else { return None };
+        Some(self.remove_at(place).1)
+    }
+
+    /// A range that ends before it begins is empty.
+    pub(crate) fn range<Q: Ord + ?Sized, R: RangeBounds<Q>>(&self, range: R) -> Range<'_, K, V>
+    where
+        K: Borrow<Q>,
+    {
+        let mut entries = self.whole();
+        match range.start_bound() {
+            Bound::Included(key) => entries.front = self.seek(key, false),
+            Bound::Excluded(key) => entries.front = self.seek(key, true),
+            Bound::Unbounded => {}
+        }
+        match range.end_bound() {
+            Bound::Included(key) => entries.back = self.seek(key, true),
+            Bound::Excluded(key) => entries.back = self.seek(key, false),
+            Bound::Unbounded => {}
+        }
+        entries
+    }
+}
+
+/// Gives memory back if a chunk uses only a small part of it.
+fn release_room<T>(chunk: &mut Vec<T>) {
+    if chunk.capacity() > 3 * chunk.len() + 4 {
+        chunk.shrink_to(2 * chunk.len());
+    }
+}
+
+impl<K: Ord, V> SortedMap<K, V> {
+    pub(crate) fn insert(&mut self, key: K, value: V) -> Option<V> {
+        match self.find(&key) {
+            Ok(place) => Some(std::mem::replace(self.value_at(place), value)),
+            Err(place) => {
+                self.insert_at(place, (key, value));
+                None
+            }
+        }
+    }
+
+    pub(crate) fn entry(&mut self, key: K) -> Entry<'_, K, V> {
+        Entry { found: self.find(&key), map: self, key }
+    }
+
+    /// Removes the entries from a key on, and returns them.
+    pub(crate) fn split_off(&mut self, key: &K) -> Self {
+        let Place { chunk, index } = self.seek(key, false);
+        let mut chunks = self.chunks.split_off(chunk + usize::from(index > 0));
+        if index > 0 {
+            chunks.insert(0, self.chunks[chunk].split_off(index));
+        }
+        let len = chunks.iter().map(Vec::len).sum();
+        self.len -= len;
+        SortedMap { chunks, len }
+    }
+}
+
+pub(crate) struct Entry<'m, K, V> {
+    map: &'m mut SortedMap<K, V>,
+    key: K,
+    found: Result<Place, Place>,
+}
+
+impl<'m, K, V> Entry<'m, K, V> {
+    pub(crate) fn or_insert_with(self, value: impl FnOnce() -> V) -> &'m mut V {
+        let place = match self.found {
+            Ok(place) => place,
+            Err(place) => self.map.insert_at(place, (self.key, value())),
+        };
+        self.map.value_at(place)
+    }
+
+    pub(crate) fn or_insert(self, value: V) -> &'m mut V {
+        self.or_insert_with(|| value)
+    }
+
+    pub(crate) fn or_default(self) -> &'m mut V
+    where
+        V: Default,
+    {
+        self.or_insert_with(V::default)
+    }
+}
+
+// ───────── traits
+
+impl<K, V> Default for SortedMap<K, V> {
+    fn default() -> Self {
+        SortedMap::new()
+    }
+}
+
+impl<K: fmt::Debug, V: fmt::Debug> fmt::Debug for SortedMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self).finish()
+    }
+}
+
+impl<K: PartialEq, V: PartialEq> PartialEq for SortedMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        let mut others = other.whole();
+        self.len == other.len && self.whole().all(|entry| Some(entry) == others.next())
+    }
+}
+
+impl<K: Eq, V: Eq> Eq for SortedMap<K, V> {}
+
+impl<K: Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SortedMap<K, V> {
+    type Output = V;
+
+    fn index(&self, key: &Q) -> &V {
+        self.get(key).expect("the map has the key")
+    }
+}
+
+impl<K: Ord, V> Extend<(K, V)> for SortedMap<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, entries: I) {
+        for (key, value) in entries {
+            self.insert(key, value);
+        }
+    }
+}
+
+impl<K: Ord, V> FromIterator<(K, V)> for SortedMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut map = SortedMap::new();
+        map.extend(entries);
+        map
+    }
+}
+
+impl<K: Ord, V, const N: usize> From<[(K, V); N]> for SortedMap<K, V> {
+    fn from(entries: [(K, V); N]) -> Self {
+        SortedMap::from_iter(entries)
+    }
+}
+
+// ───────── iterators
+
+/// The entries from `front` to before `back`. Each of the two is the place of an entry, or follows the last chunk.
+pub(crate) struct Range<'m, K, V> {
+    chunks: &'m [Vec<(K, V)>],
+    front: Place,
+    back: Place,
+}
+
+impl<K, V> Clone for Range<'_, K, V> {
+    fn clone(&self) -> Self {
+        Range { ..*self }
+    }
+}
+
+impl<'m, K, V> Iterator for Range<'m, K, V> {
+    type Item = (&'m K, &'m V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        if self.front >= self.back {
+            return None;
+        }
+        let chunk = self.chunks[self.front.chunk].as_slice();
+        let (key, value) = &chunk[self.front.index];
+        self.front = self.front.skip(1, chunk.len());
+        Some((key, value))
+    }
+}
+
+impl<K, V> DoubleEndedIterator for Range<'_, K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        if self.front >= self.back {
+            return None;
+        }
+        if self.back.index == 0 {
+            self.back.chunk -= 1;
+            self.back.index = self.chunks[self.back.chunk].len();
+        }
+        self.back.index -= 1;
+        let (key, value) = &self.chunks[self.back.chunk].as_slice()[self.back.index];
+        Some((key, value))
+    }
+}
+
+/// A range of all entries, which knows how many are left.
+pub(crate) struct Iter<'m, K, V> {
+    entries: Range<'m, K, V>,
+    len: usize,
+}
+
+impl<K, V> Clone for Iter<'_, K, V> {
+    fn clone(&self) -> Self {
+        Iter { entries: self.entries.clone(), len: self.len }
+    }
+}
+
+impl<'m, K, V> Iterator for Iter<'m, K, V> {
+    type Item = (&'m K, &'m V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.len = self.len.saturating_sub(1);
+        self.entries.next()
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.len, Some(self.len))
+    }
+}
+
+impl<K, V> DoubleEndedIterator for Iter<'_, K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.len = self.len.saturating_sub(1);
+        self.entries.next_back()
+    }
+}
+
+impl<K, V> ExactSizeIterator for Iter<'_, K, V> {}
+
+impl<'m, K, V> IntoIterator for &'m SortedMap<K, V> {
+    type Item = (&'m K, &'m V);
+    type IntoIter = Iter<'m, K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
+pub(crate) struct Keys<'m, K, V>(pub(super) Range<'m, K, V>);
+
+impl<K, V> Clone for Keys<'_, K, V> {
+    fn clone(&self) -> Self {
+        Keys(self.0.clone())
+    }
+}
+
+impl<'m, K, V> Iterator for Keys<'m, K, V> {
+    type Item = &'m K;
+
+    fn next(&mut self) -> Option<&'m K> {
+        Some(self.0.next()?.0)
+    }
+}
+
+impl<K, V> DoubleEndedIterator for Keys<'_, K, V> {
+    fn next_back(&mut self) -> Option<Self::Item> {
+        Some(self.0.next_back()?.0)
+    }
+}
+
+pub(crate) struct IterMut<'m, K, V> {
+    chunks: slice::IterMut<'m, Vec<(K, V)>>,
+    entries: slice::IterMut<'m, (K, V)>,
+}
+
+impl<'m, K, V> Iterator for IterMut<'m, K, V> {
+    type Item = (&'m K, &'m mut V);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            match self.entries.next() {
+                Some((key, value)) => return Some((key, value)),
+                None => self.entries = self.chunks.next()?.iter_mut(),
+            }
+        }
+    }
+}
+
+impl<'m, K, V> IntoIterator for &'m mut SortedMap<K, V> {
+    type Item = (&'m K, &'m mut V);
+    type IntoIter = IterMut<'m, K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter_mut()
+    }
+}
+
+pub(crate) struct IntoIter<K, V> {
+    chunks: vec::IntoIter<Vec<(K, V)>>,
+    entries: vec::IntoIter<(K, V)>,
+}
+
+impl<K, V> Iterator for IntoIter<K, V> {
+    type Item = (K, V);
+
+    fn next(&mut self) -> Option<(K, V)> {
+        loop {
+            match self.entries.next() {
+                None => self.entries = self.chunks.next()?.into_iter(),
+                entry => return entry,
+            }
+        }
+    }
+}
+
+impl<K, V> IntoIterator for SortedMap<K, V> {
+    type Item = (K, V);
+    type IntoIter = IntoIter<K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        IntoIter { chunks: self.chunks.into_iter(), entries: vec::IntoIter::default() }
+    }
+}
+
+pub(crate) struct IntoKeys<K, V>(IntoIter<K, V>);
+
+impl<K, V> Iterator for IntoKeys<K, V> {
+    type Item = K;
+
+    fn next(&mut self) -> Option<K> {
+        Some(self.0.next()?.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_change_of_a_large_map_moves_few_entries() {
+        let mut map: SortedMap<u32, ()> = (0..200_000).rev().map(|key| (key, ())).collect();
+        let longest = map.chunks.iter().map(Vec::len).max().unwrap();
+        assert!(longest < 100 && map.chunks.len() < 10_000, "{longest} in {} chunks", map.chunks.len());
+        map.retain(|key, ()| key % 100 == 0);
+        assert!(map.chunks.iter().map(Vec::capacity).sum::<usize>() <= 7 * map.len());
+    }
+}

@@ -1,0 +1,8 @@
+//! Starts threads. The closures are boxed, so that the code for starting a thread is compiled only once.
+
+use std::io;
+use std::thread::{Builder, JoinHandle};
+
+pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    Builder::new().name(name.to_owned()).spawn(Box::new(work) as Box<dyn FnOnce() + Send>)
+}
