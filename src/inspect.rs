@@ -24,9 +24,8 @@ pub mod files {
 
 /// Returns a handle that also works without the keys of encrypted topics. Its methods `read`, `scan` and `last` return
 /// neither values nor headers there.
-pub fn without_values(mut partition: Partition) -> Partition {
-    partition.without_values = true;
-    partition
+pub fn without_values(partition: Partition) -> Partition {
+    partition.keys_only()
 }
 
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot

@@ -357,6 +357,12 @@ const _: () = {
     shared::<SharedRecord>();
     shared::<Group>();
     shared::<ResetPlan>();
+    shared::<archive::Archiver>();
+    shared::<timers::Timers>();
+    #[cfg(feature = "events")]
+    shared::<events::Events>();
+    #[cfg(feature = "stream")]
+    shared::<stream::RunningApp>();
     sent::<Consumer>();
     sent::<Delivery>();
     sent::<KeyRecords>();

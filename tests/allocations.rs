@@ -1,7 +1,8 @@
 //! Figures that do not depend on the clock: allocations per record when sending and reading, and the number
 //! of disk calls for a million records.
 //!
-//! Allocations per batch and per poll are allowed, but none per record.
+//! Allocations per batch and per poll are allowed, but none per record. The allocator also sees whether secrets are
+//! overwritten before their memory is freed.
 #![allow(unsafe_code, reason = "a counting allocator")]
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -15,6 +16,12 @@ use logstead::{Acks, Compression, Durability, ProducerConfig, Record, Store, Top
 struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
+
+/// A size that no other allocation of these tests has.
+const ARGON2_KIB: usize = 1_744;
+
+/// How many blocks of that size were freed with content, and how many with zeros.
+static ARGON2_FREED: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 // SAFETY: every call is forwarded to the system allocator unchanged.
 unsafe impl GlobalAlloc for Counting {
@@ -38,6 +45,11 @@ unsafe impl GlobalAlloc for Counting {
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
+        if layout.size() == ARGON2_KIB * 1024 {
+            // SAFETY: the block is still allocated, and Argon2 has written all of it.
+            let bytes = unsafe { std::slice::from_raw_parts(at, layout.size()) };
+            ARGON2_FREED[usize::from(bytes.iter().all(|byte| *byte == 0))].fetch_add(1, Ordering::Relaxed);
+        }
         // SAFETY: as in `alloc`.
         unsafe { System.dealloc(at, layout) }
     }
@@ -141,4 +153,18 @@ fn calls_to_the_disk_are_per_batch() {
         drop(producer);
         store.close().unwrap();
     }
+}
+
+#[test]
+fn the_memory_of_argon2_is_overwritten_before_it_is_freed() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let key = logstead::encryption::PassphraseKey::new().cost(ARGON2_KIB as u32, 1);
+    let store = Store::options()
+        .keyring(key.clone())
+        .disk(&logstead::testing::SimDisk::in_memory())
+        .open("/data")
+        .unwrap();
+    key.unlock(&store, "correct horse").unwrap();
+    let [with_content, with_zeros] = ARGON2_FREED.each_ref().map(|count| count.load(Ordering::Relaxed));
+    assert!(with_content == 0 && with_zeros > 0, "{with_content} with content, {with_zeros} with zeros");
 }

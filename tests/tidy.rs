@@ -7,6 +7,7 @@
 //! - Only `sys/` names an operating system.
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
+//! - Features reach the logs of a topic only through `topic/internal.rs`.
 //! - No two files import each other, and the features of a log do not add methods to `Log`.
 //! - No test sleeps. It waits for an event or uses a manual clock.
 //!
@@ -36,6 +37,8 @@ const LAYERS: &[(u8, &[&str])] = &[
     (9, &["pool", "timers", "events", "encryption", "stream", "inspect", "fuzzing"]),
     (10, &["bin"]),
 ];
+/// The modules that use a topic only through its public methods and `topic/internal.rs`.
+const FEATURES: [&str; 8] = ["encryption", "events", "pool", "state", "stream", "timers", "typed", "workers"];
 const COLUMNS_MAX: usize = 120;
 
 #[test]
@@ -137,6 +140,7 @@ fn check(path: &str, text: &str) -> Vec<String> {
 
     if in_src {
         layers(path, &shipped, &mut say);
+        internal_interface(path, &shipped, &mut say);
         file_system(path, &shipped, &mut say);
         systems(path, &shipped, &mut say);
         unsafe_code(path, &code, &mut say);
@@ -194,6 +198,28 @@ fn layers(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
 fn module_of(path: &str) -> Vec<&str> {
     let inner = path.trim_start_matches("src/").trim_end_matches(".rs");
     inner.split('/').filter(|part| !matches!(*part, "mod" | "lib")).collect()
+}
+
+/// The rule for layers sees only imports. This one also sees the fields and methods that lead into a log.
+fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
+    if !module_of(path).first().is_some_and(|module| FEATURES.contains(module)) {
+        return;
+    }
+    let imports = names_after(shipped, "crate::").into_iter();
+    let mut lines: Vec<_> =
+        imports.filter(|(_, name)| name == "log" || name == "segment").map(|(line, _)| line).collect();
+    for (at, _) in shipped.match_indices('.') {
+        let (before, after) = (shipped[..at].trim_end(), &shipped[at + 1..]);
+        let member = after.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
+        let is_of_topic = before.ends_with("topic") || before.ends_with("topic()");
+        if ["log", "opened_logs", "env"].contains(&member) || member == "inner" && is_of_topic {
+            lines.push(line_of(shipped, at));
+        }
+    }
+    lines.dedup();
+    for line in lines {
+        say(line, "a feature reaches into the core: add a method to topic/internal.rs".into());
+    }
 }
 
 fn file_system(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
@@ -569,6 +595,23 @@ fn imports_that_point_down_are_fine() {
     assert_none("src/log/mod.rs", "// crate::store is above\nfn f() { g(\"crate::store\"); }");
     assert_none("src/log/mod.rs", "crate::ensure!(x);");
     assert_none("src/log/mod.rs", "/// See [`crate::store::Store`].\nfn f() {}");
+}
+
+#[test]
+fn features_use_only_the_internal_interface() {
+    let reaching = [
+        "use crate::{Result, log::Log};",
+        "fn f() { partition.log()?.log_end() }",
+        "fn f() { self.topic.inner.env.check_process() }",
+        "fn f() { partition.topic()\n    .inner.config() }",
+        "fn f() { to.inner.env.root }",
+    ];
+    for body in reaching {
+        assert_one("src/events/read.rs", body, "reaches into the core");
+        assert_one("src/timers/mod.rs", body, "reaches into the core");
+        assert_none("src/archive/capture.rs", body);
+    }
+    assert_none("src/events/read.rs", "fn f() { self.inner.partition.opened()?.log_end() }");
 }
 
 #[test]

@@ -10,16 +10,14 @@ use std::path::Path;
 use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, State, Summary, Version};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
-use crate::log::encryption::TOPIC_KEYS;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::{names, snapshot};
 use crate::log::recovery::start;
 use crate::log::{LogSnapshot, origin};
-use crate::producer::PARTITION_COUNTS;
 use crate::segment::{Segment, name};
 use crate::sorted::SortedMap;
 use crate::storage::{Open, check_sum, read_small, with_sum};
-use crate::store::{ArchivedStore, ChangingPartitions, Cut, METADATA};
+use crate::store::{ArchivedStore, ChangingPartitions, Cut, METADATA, SmallFile};
 use crate::sync::{Arc, Weak};
 use crate::topic::catalog::{self, Catalog, TopicId, TopicState};
 use crate::types::Offset;
@@ -183,24 +181,19 @@ fn partition(
         return Err(snapshot.damaged(format!("the offsets {start}..{first} are missing")));
     }
     let read = |name: &str| read_small(snapshot.storage(), &snapshot.dir().join(name));
-    let of_topic = |name: &str| -> Result<_> {
-        let bytes = if snapshot.partition() == 0 { read(name)? } else { None };
-        Ok(bytes.filter(|bytes| check_sum(bytes).is_ok()))
-    };
     let cleaned = Cleaned { swap: None, ..snapshot.cleaned };
     let mut files = present([
         (METADATA, id.map_or_else(|| read(METADATA), |id| Ok(Some(id.metadata().into_bytes())))?),
         (LEADER_EPOCHS, (!snapshot.epochs.is_empty()).then(|| epochs_text(&snapshot.epochs).into_bytes())),
         (start::FILE_NAME, (!segments.contains_key(&start)).then(|| start::start_file(start))),
         (compact::FILE_NAME, (cleaned != Cleaned::default()).then(|| with_sum(cleaned.text()).into_bytes())),
-        (PARTITION_COUNTS, of_topic(PARTITION_COUNTS)?),
-        (TOPIC_KEYS, of_topic(TOPIC_KEYS)?),
     ]);
     let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
-    // If one of these two files is lost or damaged, the archive keeps its copy.
-    let kept = [PARTITION_COUNTS, TOPIC_KEYS].into_iter().filter_map(|name| known?.get_key_value(name));
-    for (name, bytes) in kept {
-        files.entry(name.clone()).or_insert_with(|| Arc::clone(bytes));
+    for file in SmallFile::of_topic().filter(|_| snapshot.partition() == 0) {
+        let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
+        // If the file is lost or damaged, the archive keeps its copy.
+        let bytes = own.or_else(|| known?.get(file.name).cloned());
+        files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
     }
     for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);

@@ -20,14 +20,10 @@ use super::state::{
     ArchivedSegment, Change, Extent, LastBatch, ObjectKind, ObjectName, PartitionId, Version,
 };
 use crate::limits::{ARCHIVE_LIST_BYTES_MAX, SEGMENT_BYTES_MAX};
-use crate::log::encryption::TOPIC_KEYS;
-use crate::log::offset_files::LEADER_EPOCHS;
+use crate::log::origin;
 use crate::log::producers::names;
-use crate::log::recovery::start;
-use crate::log::{compact, origin};
-use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::SegmentFile;
-use crate::store::METADATA;
+use crate::store::{SMALL_FILES, Scope};
 use crate::topic::catalog;
 use crate::types::{Offset, TopicName};
 
@@ -37,18 +33,11 @@ const VERSION: u32 = 1;
 /// The level of a round without a parent.
 pub(super) const FULL: u8 = 3;
 
-/// The small files that are archived, besides snapshots of producers. A restore writes no others.
-const FILES: [&str; 9] = [
-    origin::FILE_NAME,
-    catalog::FILE_NAME,
-    names::FILE_NAME,
-    METADATA,
-    LEADER_EPOCHS,
-    start::FILE_NAME,
-    compact::FILE_NAME,
-    PARTITION_COUNTS,
-    TOPIC_KEYS,
-];
+/// Returns true for the small files that are archived, besides snapshots of producers. A restore writes no others.
+fn is_archived(name: &str) -> bool {
+    [origin::FILE_NAME, catalog::FILE_NAME, names::FILE_NAME].contains(&name)
+        || SMALL_FILES.iter().any(|file| file.name == name && file.scope != Scope::Tail)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Header {
@@ -248,7 +237,7 @@ impl<'b> Input<'b> {
     fn file_name(&mut self) -> Option<String> {
         let name = self.text()?;
         let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
-        (is_snapshot || FILES.contains(&name)).then(|| name.to_owned())
+        (is_snapshot || is_archived(name)).then(|| name.to_owned())
     }
 
     fn partition(&mut self) -> Option<PartitionId> {

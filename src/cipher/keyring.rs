@@ -35,7 +35,7 @@ pub enum KeyLookup {
 ///
 /// ```
 /// use std::collections::HashMap;
-/// use logstead::encryption::{Found, Key, KeyId, Keyring, KeyringError};
+/// use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 ///
 /// struct Vault {
 ///     newest: Key,
@@ -47,8 +47,8 @@ pub enum KeyLookup {
 ///         Ok(self.newest.clone())
 ///     }
 ///
-///     fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
-///         Ok(self.all.get(&id).cloned().map_or(Found::Unknown, Found::Key))
+///     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
+///         Ok(self.all.get(&id).cloned().map_or(KeyLookup::Unknown, KeyLookup::Key))
 ///     }
 /// }
 /// ```

@@ -11,7 +11,7 @@
 //! Numbers are big-endian. The key for AES-256-GCM is Argon2id (version 1.3) of the passphrase in Unicode's form NFKC.
 //! It is used only once, so the nonce is zero. Bytes 0 to 33 are authenticated.
 
-use argon2::{Algorithm, Argon2, Params, Version};
+use argon2::{Algorithm, Argon2, Block, Params, Version};
 use ring::aead;
 use unicode_normalization::UnicodeNormalization;
 use zeroize::Zeroizing;
@@ -58,8 +58,14 @@ impl Cost {
         let mut normal = Zeroizing::new(String::with_capacity(passphrase.nfkc().map(char::len_utf8).sum()));
         normal.extend(passphrase.nfkc());
         let mut secret = Zeroizing::new([0; 32]);
+        // The secret follows from the last blocks, and Argon2 would free them without overwriting them.
+        let mut blocks = Zeroizing::new(Vec::new());
+        blocks.try_reserve_exact(params.block_count()).map_err(failed)?;
+        blocks.resize(params.block_count(), Block::new());
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        argon2.hash_password_into(normal.as_bytes(), salt, &mut *secret).map_err(failed)?;
+        argon2
+            .hash_password_into_with_memory(normal.as_bytes(), salt, &mut *secret, &mut *blocks)
+            .map_err(failed)?;
         Ok(aead::LessSafeKey::new(aead::UnboundKey::new(&aead::AES_256_GCM, &*secret).map_err(failed)?))
     }
 }

@@ -9,9 +9,9 @@ use crate::error::{Error, Result};
 /// How old records of a topic are removed: Kafka's `cleanup.policy`.
 ///
 /// ```
-/// use logstead::{Cleanup, TopicConfig};
+/// use logstead::{CleanupPolicy, TopicConfig};
 ///
-/// let latest = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+/// let latest = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
 /// assert_eq!(latest, TopicConfig::from_properties([("cleanup.policy", "compact")])?);
 /// # Ok::<(), logstead::Error>(())
 /// ```

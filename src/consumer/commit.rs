@@ -40,9 +40,11 @@ impl Consumer {
         self.commit_all(&self.positions(), true)
     }
 
-    /// Commits like [`Consumer::commit`], but does not wait for the disk; it is no future. When this returns, the
-    /// commit is written to the page cache. It survives a crash of the process at once, and a power failure after
-    /// `flush.ms` (1000) or after the next commit that waits.
+    /// Commits without waiting for the disk, and returns no future: it has the name of Kafka's `commitAsync`.
+    ///
+    /// It commits the same offsets as [`Consumer::commit`]. When it returns, the commit is written to the page cache.
+    /// It survives a crash of the process at once, and a power failure after `flush.ms` (1000) or after the next commit
+    /// that waits.
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`]. If a later sync fails, the next commit that waits returns
@@ -105,7 +107,8 @@ impl Consumer {
     ///
     /// ```
     /// # use std::time::Duration;
-    /// # use logstead::{OffsetAndMetadata, Record, Store, TopicConfig};
+    /// # use logstead::groups::OffsetAndMetadata;
+    /// # use logstead::{Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// # store.create_topic("orders", TopicConfig::default())?;
     /// # for _ in 0..2 { store.producer()?.send(Record::to("orders").value("v"))?.wait()?; }

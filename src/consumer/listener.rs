@@ -17,7 +17,8 @@ use crate::types::TopicPartition;
 ///
 /// ```
 /// use std::time::Duration;
-/// use logstead::{Consumer, RebalanceListener, Result, Store, TopicConfig, TopicPartition};
+/// use logstead::groups::RebalanceListener;
+/// use logstead::{Consumer, Result, Store, TopicConfig, TopicPartition};
 ///
 /// /// Commits before another consumer takes over.
 /// struct CommitFirst;

@@ -77,7 +77,7 @@ impl PassphraseKey {
         let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(COPIES.unsigned_abs()))?;
         let (key, wrapped) = loop {
             if let Some(wrapped) = newest(&topic)? {
-                let wrong = || ErrorKind::WrongPassphrase { path: topic.inner.env.root.clone() };
+                let wrong = || ErrorKind::WrongPassphrase { path: topic.store_dir().to_owned() };
                 break (wrapped.open(passphrase)?.ok_or_else(wrong)?, wrapped);
             }
             let key = Key::random()?;
@@ -154,7 +154,7 @@ fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
             offsets.extend(records?.iter().map(|record| record.offset()));
         }
         offsets.pop();
-        partition.log()?.compactor().erase("PassphraseKey::change", &offsets)
+        partition.erase("PassphraseKey::change", &offsets)
     }))
 }
 

@@ -183,7 +183,7 @@ impl SubjectKeys {
         };
         inner.catch_up()?;
         // A store without the main key could not keep the first key that is made.
-        inner.partition.log()?.check_keyring()?;
+        inner.partition.check_keyring()?;
         // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
         // left to the next call.
         if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
@@ -262,7 +262,7 @@ impl SubjectKeysInner {
     }
 
     fn is_read_only(&self) -> bool {
-        self.partition.topic().inner.env.is_read_only()
+        self.partition.topic().is_read_only()
     }
 
     /// Removes the records with the keys of forgotten subjects from the files.
@@ -273,7 +273,7 @@ impl SubjectKeysInner {
         self.empty_large_segments()?;
         let mut left = self.known.read().left.clone();
         left.sort_unstable();
-        self.partition.log()?.compactor().erase("SubjectKeys::forget", &left)?;
+        self.partition.erase("SubjectKeys::forget", &left)?;
         self.known.write().left.retain(|offset| left.binary_search(offset).is_err());
         Ok(())
     }
@@ -281,8 +281,7 @@ impl SubjectKeysInner {
     /// Appends the keys again that earlier versions have stored in large segments. So such a segment is written again
     /// only once, and not for each key that is deleted.
     fn empty_large_segments(&self) -> Result<()> {
-        let (end, topic) =
-            (self.partition.log()?.end_of_segments_above(2 * SEGMENT_BYTES), self.partition.topic());
+        let (end, topic) = (self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?, self.partition.topic());
         if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }

@@ -360,7 +360,7 @@ impl fmt::Display for ErrorKind {
             ),
             Self::AppStopped { app } => write!(
                 f,
-                "{app:?} has stopped, so its tables cannot be read; start it again and call Running::table"
+                "{app:?} has stopped, so its tables cannot be read; start it again and call RunningApp::table"
             ),
             Self::StreamFailed { app, place, why } => {
                 write!(f, "{app:?} stopped at {place}: {why}; fix the cause and start it again")

@@ -23,7 +23,7 @@ use crate::cipher::Prepared;
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::time::ClockFreeze;
-use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result, SharedRecord};
+use crate::{Acks, Error, ErrorKind, Header, Offset, Record, Result};
 
 /// The locked heads. No code of the user runs until they are unlocked.
 struct HeadsGuard<'e> {
@@ -158,11 +158,11 @@ impl Events {
         callback::check_outside("Events::commit")?;
         append.prepare()?;
         let partition = &self.inner.partition;
-        partition.topic().inner.env.check_process()?;
+        partition.topic().check_process()?;
         let types = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query)).max();
         let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
-            if partition.log()?.are_outdated(&keys)? {
+            if partition.are_outdated(&keys)? {
                 (keys, found) = (self.prepare_keys(&append)?, Lookups::default());
             }
             match self.attempt(&mut append, types.unwrap_or(0), &keys, &mut found)? {
@@ -210,12 +210,12 @@ impl Events {
 
     /// Returns the end of the events that a query may mean, and that are written but not committed yet.
     pub(super) fn uncommitted_end(&self, query: &Query) -> Result<Option<Offset>> {
-        let log = self.inner.partition.log()?;
+        let log = self.inner.partition.opened()?;
         let committed = log.high_watermark();
         if committed >= log.log_end() {
             return Ok(None);
         }
-        self.inner.topic.inner.env.check_process()?;
+        self.inner.topic.check_process()?;
         let mut query = query.clone();
         let types = self.widen(&mut query);
         let (locked, end) = (self.lock()?, self.log_end()?);
@@ -231,16 +231,15 @@ impl Events {
     /// Returns an event as it would be read if it were appended now.
     pub(super) fn preview(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
         event.check()?;
-        let (log, version) = (self.inner.partition.log()?, version.to_string());
-        let time = event.timestamp_ms.unwrap_or_else(|| self.inner.topic.inner.env.clock.now_ms());
+        let version = version.to_string();
+        let time = event.timestamp_ms.unwrap_or_else(|| self.inner.topic.clock().now_ms());
         let headers = event.record_headers(&version);
         let record =
             Record::to(&self.inner.topic).key(event.key(stream)).value(&event.data).headers(&headers);
         let mut builder = BatchBuilder::new(event.data.len());
         builder.push(time, record.key, record.value, record.all_headers())?;
-        let mut batch = builder.seal(Compression::None, None, &mut Vec::new())?;
-        batch.place(log.log_end(), 0);
-        Ok(RecordedEvent::new(SharedRecord::unstored(&log, &batch)).expect("it has a kind and a version"))
+        let batch = builder.seal(Compression::None, None, &mut Vec::new())?;
+        Ok(RecordedEvent::new(self.inner.partition.preview(batch)?).expect("it has a kind and a version"))
     }
 
     /// Compares and writes, or finds out what has to be done first. `types` is the result of [`Events::widen`].
@@ -303,17 +302,16 @@ impl Events {
     fn prepare_keys(&self, append: &Append) -> Result<Prepared> {
         let streams = append.parts.iter().map(|part| &*part.stream);
         let subjects = append.events().filter_map(|event| event.subject.as_deref());
-        self.inner.partition.log()?.prepare_keys(streams.chain(subjects).map(str::as_bytes))
+        self.inner.partition.prepare_keys(streams.chain(subjects).map(str::as_bytes))
     }
 
     fn lock(&self) -> Result<HeadsGuard<'_>> {
-        let (_hold, _frozen) =
-            (callback::DelayedNotifications::begin(), self.inner.partition.log()?.freeze_clock());
+        let (_hold, _frozen) = (callback::DelayedNotifications::begin(), self.inner.topic.freeze_clock());
         Ok(HeadsGuard { heads: self.inner.heads.lock_yielding(), _frozen, _hold })
     }
 
     fn log_end(&self) -> Result<LogEnd> {
-        let log = self.inner.partition.log()?;
+        let log = self.inner.partition.opened()?;
         Ok(LogEnd { instance: log.instance(), offset: log.log_end() })
     }
 

@@ -60,7 +60,7 @@ pub(super) fn run<T>(
 /// Tells the decisions of this thread that it has appended events.
 pub(super) fn note_append(events: &Events, positions: &Range<Offset>) {
     let is_same =
-        |outer: &&mut Decision| Arc::ptr_eq(&outer.events.inner.topic.inner, &events.inner.topic.inner);
+        |outer: &&mut Decision| outer.events.inner.topic.identity() == events.inner.topic.identity();
     let _ = DECISIONS.try_with(|all| {
         all.borrow_mut().iter_mut().filter(is_same).for_each(|outer| outer.appended.push(positions.clone()));
     });

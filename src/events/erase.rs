@@ -5,6 +5,7 @@ use super::{Events, RecordedEvent, snapshot};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
 use crate::sync::{AtomicU64, Ordering};
+use crate::topic::internal::Generation;
 use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
@@ -20,10 +21,8 @@ impl Attachment for Erasures {}
 /// Changes whenever committed events may have been removed. A state that was calculated before must not be used after.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Epoch {
-    /// A log that was opened again can have lost events.
-    instance: u64,
-    /// A read-only store notices an erasure only by the segments that it replaces.
-    exchanges: u64,
+    /// A read-only store notices an erasure only by this.
+    generation: Generation,
     erasures: u64,
     /// See `Keyring::deletions`.
     pub(super) deleted_keys: u64,
@@ -36,13 +35,8 @@ impl Events {
     }
 
     pub(super) fn epoch(&self) -> Result<Epoch> {
-        let (log, erasures) = (self.inner.partition.log()?, self.inner.erasures.calls.load(Ordering::SeqCst));
-        Ok(Epoch {
-            instance: log.instance(),
-            exchanges: log.compaction.exchanges(),
-            erasures,
-            deleted_keys: 0,
-        })
+        let erasures = self.inner.erasures.calls.load(Ordering::SeqCst);
+        Ok(Epoch { generation: self.inner.partition.generation()?, erasures, deleted_keys: 0 })
     }
 
     /// Erases all events of these streams for good, for example those of a customer who wants to be forgotten. After
@@ -81,7 +75,7 @@ impl Events {
             return Err(ErrorKind::InvalidConfig { name: "stream", value: String::new(), why }.into());
         }
         // With a wrong key all events would look lost, and the last step would fail.
-        self.inner.partition.log()?.prepare_keys([])?;
+        self.inner.partition.prepare_keys([])?;
         let mut positions: Vec<Offset> = Vec::new();
         for stream in &streams {
             self.find_for_erasure(stream, &mut positions)?;
@@ -110,7 +104,7 @@ impl Events {
     /// Returns the errors of [`Events::read`] and [`Events::erase`]. The tags of an event are encrypted with it, so an
     /// event whose key is lost is an error here, and one whose key was deleted is not found.
     pub fn erase_tagged<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Result<()> {
-        self.inner.partition.log()?.prepare_keys([])?;
+        self.inner.partition.prepare_keys([])?;
         let (mut positions, mut streams) = (Vec::new(), SortedSet::new());
         for tag in tags {
             for record in self.inner.partition.of_header(TAG, tag, ..)? {
@@ -129,7 +123,7 @@ impl Events {
         positions.dedup();
         // After a crash, the next call could no longer tell from the events which snapshots have their data.
         snapshot::erase(self, streams)?;
-        let erased = self.inner.partition.log()?.compactor().erase("Events::erase", &positions);
+        let erased = self.inner.partition.erase("Events::erase", &positions);
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
@@ -140,8 +134,7 @@ impl Events {
 
     /// Adds the positions of a stream's events, including those that cannot be decrypted.
     fn find_for_erasure(&self, stream: &str, positions: &mut Vec<Offset>) -> Result<()> {
-        let mut keys_only = self.inner.partition.clone();
-        keys_only.without_values = true;
+        let keys_only = self.inner.partition.keys_only();
         let mut records = self.inner.partition.of_key(stream, ..)?;
         while let Some(record) = records.next() {
             match record {
@@ -194,7 +187,7 @@ impl Store {
         mut is_erased: impl FnMut(RecordRef<'_>) -> bool,
     ) -> Result<u64> {
         let topic = self.topic(topic)?;
-        topic.inner.check_user_topic()?;
+        topic.check_user_topic()?;
         if topic.config().get_append_only() {
             let why = "it is append-only; erase events with Events::erase or Events::erase_tagged";
             return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
@@ -207,7 +200,7 @@ impl Store {
                     records?.iter().filter(|record| is_erased(*record)).map(|record| record.offset()),
                 );
             }
-            partition.log()?.compactor().erase("Store::erase_records", &offsets)?;
+            partition.erase("Store::erase_records", &offsets)?;
             count += offsets.len() as u64;
         }
         Ok(count)

@@ -140,7 +140,7 @@ impl Events {
         let config = config.clone().append_only().partitions(1).index_keys(true).index_headers(headers);
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
-        let key = Arc::as_ptr(&topic.inner).addr();
+        let key = topic.identity();
         let inner = EventsInner {
             store: store.clone(),
             is_encrypted: topic.config().get_encrypted(),

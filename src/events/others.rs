@@ -5,7 +5,6 @@ use std::fmt;
 use super::aggregate::{Limit, Scope};
 use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded};
 use crate::sorted::SortedSet;
-use crate::sync::Arc;
 use crate::{ErrorKind, Result};
 
 /// Loads and appends to further streams, as a part of one command. The decision of
@@ -87,7 +86,7 @@ impl<'c> OtherStreams<'c> {
 
     fn entry<A>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<&mut Other> {
         let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
-        if !Arc::ptr_eq(&aggregates.events.inner.topic.inner, &self.events.inner.topic.inner) {
+        if aggregates.events.inner.topic.identity() != self.events.inner.topic.identity() {
             return refuse("all streams of a command must be in one event store");
         }
         if self.own == Some(stream) {

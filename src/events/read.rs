@@ -10,9 +10,9 @@ use super::event::{KIND, TAG};
 use super::kinds::Selector;
 use super::query::Item;
 use super::{Events, Query, RecordedEvent};
-use crate::log::SearchTerm;
+use crate::topic::internal::SearchTerm;
 use crate::types::offset_range;
-use crate::{IsolationLevel, KeyRecords, Offset, Partition, Records, Result, SharedRecord};
+use crate::{KeyRecords, Offset, Partition, Records, Result, SharedRecord};
 
 /// How many bytes are read at once where no index helps.
 const SCAN_BYTES: usize = 256 * 1024;
@@ -76,9 +76,7 @@ impl Events {
             return Ok(());
         };
         for term in terms {
-            let found =
-                partition.log()?.key_index().find(term, positions.clone(), IsolationLevel::ReadUncommitted);
-            add(Source::Indexed(found?));
+            add(Source::Indexed(partition.search(term, positions.clone())?));
         }
         Ok(())
     }
@@ -105,12 +103,12 @@ impl Events {
         if searches.len() <= 1 {
             return Ok(searches.pop());
         }
-        let log = self.inner.partition.log()?;
+        let partition = &self.inner.partition;
         let mut best = (usize::MAX, 0);
         for limit in COUNT_LIMITS {
             best.0 = usize::MAX;
             for (number, terms) in searches.iter().enumerate() {
-                let counts = terms.iter().map(|term| log.key_index().count(term, positions.clone(), limit));
+                let counts = terms.iter().map(|term| partition.count(term, positions.clone(), limit));
                 best = best.min((counts.sum::<Result<usize>>()?, number));
             }
             if best.0 < limit {

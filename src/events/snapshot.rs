@@ -167,8 +167,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
             continue;
         }
-        let mut partition = topic.partition(0)?;
-        partition.without_values = true;
+        let partition = topic.partition(0)?.keys_only();
         let mut offsets: Vec<Offset> = Vec::new();
         for records in partition.scan(partition.try_log_start_offset()?) {
             let records = records?;
@@ -178,7 +177,7 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
             let erased = snapshots.filter(|record| record.key().is_some_and(is_erased));
             offsets.extend(erased.map(|record| record.offset()));
         }
-        partition.log()?.compactor().erase("Events::erase", &offsets)?;
+        partition.erase("Events::erase", &offsets)?;
     }
     Ok(())
 }

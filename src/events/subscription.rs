@@ -63,7 +63,7 @@ pub struct Subscription {
 impl Events {
     /// The monotonic time of the store's clock.
     pub(super) fn now(&self) -> Duration {
-        self.inner.topic.inner.env.clock.monotonic()
+        self.inner.topic.clock().monotonic()
     }
 
     /// Follows events under a name. The store remembers the position for this name, so a program that starts again
@@ -340,7 +340,7 @@ impl Subscription {
     /// Keeps the events of a poll that the query means.
     fn take_in(&mut self, records: &Records) -> Result<()> {
         // A group would go on with a new topic of the same name, whose positions begin again.
-        self.events.inner.topic.inner.check_not_deleted()?;
+        self.events.inner.topic.check_not_deleted()?;
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         if let Some(first) = records.iter().next().map(|first| first.offset())
             && let Err(error) = self.selector.begin(&self.events, &(first..read_to.unwrap_or(first)))
@@ -572,11 +572,7 @@ impl AsyncSubscription {
         let Some(handled) = subscription.handled.filter(|_| subscription.is_named) else { return Ok(()) };
         subscription.consumer.commit_offsets_async([(subscription.events.name(), 0, handled)])?;
         subscription.committed = Some(handled);
-        let logs = subscription.events.inner.store.topic(OFFSETS_TOPIC)?.inner.opened_logs();
-        for (_, log) in logs {
-            log.committed(log.log_end()).await?;
-        }
-        Ok(())
+        subscription.events.inner.store.topic(OFFSETS_TOPIC)?.all_committed().await
     }
 
     /// Returns a handle that tells other threads which events were handled.

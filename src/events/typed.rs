@@ -145,6 +145,8 @@ impl Event {
     /// Creates an event from a value, with its tags. If the value cannot be encoded, or would not be read back the
     /// same, the append returns [`ErrorKind::UnencodableEvent`](crate::ErrorKind::UnencodableEvent). [`Json`] has
     /// examples.
+    ///
+    /// An `f32` is stored with the digits of the equal `f64`, so other programs see `0.1` as `0.10000000149011612`.
     pub fn encode<T: EventType>(value: &T) -> Event {
         encode_and_decode(value).0
     }

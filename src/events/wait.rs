@@ -16,11 +16,9 @@ pub(super) enum Wait {
 
 impl Wait {
     pub(super) async fn until_committed(self, partition: &Partition, end: Offset) -> Result<()> {
-        let log = partition.log()?;
-        // A recovery has cut the log if it ends earlier. The blocking call returns that error at once.
-        match self == Wait::Task && end <= log.log_end() {
-            true => log.committed(end).await,
-            false => partition.wait_committed(end, None).map(drop),
+        match self {
+            Wait::Thread => partition.wait_committed(end, None).map(drop),
+            Wait::Task => partition.committed(end).await,
         }
     }
 }

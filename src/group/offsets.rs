@@ -24,7 +24,7 @@ use crate::types::{Offset, TopicPartition};
 /// A position of a group in a partition: the offset of the next record to read, and optional metadata.
 ///
 /// ```
-/// use logstead::OffsetAndMetadata;
+/// use logstead::groups::OffsetAndMetadata;
 ///
 /// assert_eq!(OffsetAndMetadata::from(7).offset, 7);
 /// assert_eq!(OffsetAndMetadata::from(7).metadata("host a").metadata, "host a");

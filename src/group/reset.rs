@@ -106,7 +106,8 @@ impl Group {
     /// Computes new offsets for a topic without changing anything. [`ResetPlan::apply`] commits them.
     ///
     /// ```
-    /// # use logstead::{Acks, Record, ResetTo, Store, TopicConfig};
+    /// # use logstead::groups::ResetTo;
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// # let topic = store.create_topic("orders", TopicConfig::default())?;
     /// # topic.partition(0)?.append((0..9).map(|_| Record::to(&topic).value("v")), None, Acks::All)?;

@@ -98,7 +98,6 @@ pub(crate) fn first_segment_files() -> [String; 3] {
 
 /// The log of a partition. It appends, syncs and reads. Its other features have types of their own, which
 /// [`Log::retention`], [`Log::compactor`], [`Log::key_index`] and [`Log::follower`] return.
-#[derive(Debug)]
 pub(crate) struct Log {
     core: LogCore,
     writer: LogWriter,
@@ -111,6 +110,12 @@ pub(crate) struct Log {
     follow: Option<Box<FollowerState>>,
     /// Only in encrypted topics, and boxed for the same reason.
     encryption: Option<Box<encryption::Encryption>>,
+}
+
+impl std::fmt::Debug for Log {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Log").field("dir", &self.dir).finish_non_exhaustive()
+    }
 }
 
 impl Deref for Log {

@@ -45,8 +45,8 @@ impl StoredBatches {
     }
 
     /// Writes the batches to a file or a socket, one after the other, and returns the number of bytes. On Linux the
-    /// system copies them from its cache (`sendfile`). Elsewhere, and from segments that are not mapped, they are
-    /// written as usual. A socket must be in blocking mode.
+    /// system copies them from its cache (`sendfile`). They are written as usual on other systems, from segments that
+    /// are not mapped, and to a socket in a process that does not ignore SIGPIPE. A socket must be in blocking mode.
     ///
     /// # Errors
     /// Returns the error of the target. A part of the bytes may have been written then.

@@ -14,7 +14,8 @@ thread_local! {
 /// ```
 /// use std::time::Duration;
 /// use logstead::pool::current_attempt;
-/// use logstead::{HandlerError, RecordRef};
+/// use logstead::pool::HandlerError;
+/// use logstead::RecordRef;
 ///
 /// fn handle(_: RecordRef<'_>) -> Result<(), HandlerError> {
 ///     let minutes = u64::from(current_attempt().unwrap_or(1));

@@ -21,7 +21,7 @@ pub enum OrderBy {
 /// The settings of a [`WorkerPool`](crate::WorkerPool).
 ///
 /// ```
-/// use logstead::{OnError, OrderBy, PoolConfig};
+/// use logstead::pool::{OnError, OrderBy, PoolConfig};
 ///
 /// let config = PoolConfig::default()
 ///     .threads(8)

@@ -137,7 +137,8 @@ impl Group {
     ///
     /// ```
     /// use std::time::Duration;
-    /// use logstead::{PoolConfig, Record, Store, TopicConfig};
+    /// use logstead::pool::PoolConfig;
+    /// use logstead::{Record, Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
     /// store.open_topic("readings", TopicConfig::keep_all())?;
@@ -296,7 +297,8 @@ impl Group {
 ///
 /// ```
 /// use std::time::Duration;
-/// use logstead::{HandlerError, OnError, OrderBy, PoolConfig, Record, Store, TopicConfig};
+/// use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig};
+/// use logstead::{Record, Store, TopicConfig};
 ///
 /// let store = Store::in_memory()?;
 /// store.open_topic("numbers", TopicConfig::keep_all().partitions(2))?;

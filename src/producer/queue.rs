@@ -23,7 +23,6 @@ use crate::topic::partitioner::Sticky;
 use crate::types::{Acks, Offset};
 
 /// The batches of one producer for one partition.
-#[derive(Debug)]
 pub(super) struct PartitionQueue {
     pub(super) shared: Arc<ProducerShared>,
     pub(super) topic: Arc<TopicInner>,
@@ -34,6 +33,15 @@ pub(super) struct PartitionQueue {
     /// The number of the sync during which a waiting thread last appended the batches of this queue.
     appended_during: AtomicU64,
     pub(super) drained: Condvar,
+}
+
+impl std::fmt::Debug for PartitionQueue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PartitionQueue")
+            .field("topic", &self.topic)
+            .field("partition", &self.partition)
+            .finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, Default)]

@@ -77,7 +77,7 @@ impl Partition {
         let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);
         Ok(Writer {
             partition: self.clone(),
-            clock: self.topic().clock(),
+            clock: Arc::clone(self.topic().clock()),
             batch_size: config.batch_size.min(largest),
             codec,
             discarded: None,

@@ -11,6 +11,8 @@
 //! - The zeros are cut off before the segment is sealed and before the log is closed, and the next sync covers that.
 //! - An append that does not fit on a full disk together with new zeros is written without them.
 
+use std::sync::LazyLock;
+
 use super::{Segment, WriteFailed};
 use crate::error::{ErrorKind, Result};
 use crate::limits::SEGMENT_BYTES_MAX;
@@ -29,7 +31,8 @@ const SMALL_SYNC_BYTES: u64 = 16 * 1024;
 /// After this many small syncs without a larger one the segment writes ahead.
 const SMALL_SYNCS: u32 = 3;
 
-static ZEROS: [u8; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize] = [0; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize];
+/// A constant array would be stored in the file of every program.
+static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; (AHEAD_BYTES_MAX + BLOCK_BYTES) as usize]);
 
 #[derive(Debug, Default)]
 pub(super) struct Preallocation {

@@ -114,6 +114,7 @@ impl<K, V> SortedMap<K, V> {
     }
 
     /// This is compiled once for all closures.
+    #[inline(never)]
     fn retain_shared(&mut self, keep: &mut dyn FnMut(&K, &mut V) -> bool) {
         self.chunks.retain_mut(|chunk| {
             chunk.retain_mut(|(key, value)| {
@@ -135,6 +136,7 @@ impl<K, V> SortedMap<K, V> {
     }
 
     /// Returns the place that the entry has afterwards.
+    #[inline(never)]
     fn insert_at(&mut self, place: Place, entry: (K, V)) -> Place {
         if self.chunks.is_empty() {
             self.chunks.insert(0, Vec::new());
@@ -153,6 +155,7 @@ impl<K, V> SortedMap<K, V> {
         if place.index < half { place } else { Place { chunk: place.chunk + 1, index: place.index - half } }
     }
 
+    #[inline(never)]
     fn remove_at(&mut self, place: Place) -> (K, V) {
         let chunk = &mut self.chunks[place.chunk];
         let entry = chunk.remove(place.index);
@@ -166,6 +169,7 @@ impl<K, V> SortedMap<K, V> {
     }
 
     /// Returns the place of a key, or as the error the place for inserting it.
+    #[inline(never)]
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Place, Place>
     where
         K: Borrow<Q>,
@@ -219,15 +223,6 @@ impl<K, V> SortedMap<K, V> {
     {
         let Ok(place) = self.find(key) else { return None };
         Some(&self.at(place).1)
-    }
-
-    pub(crate) fn get_key_value<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
-    where
-        K: Borrow<Q>,
-    {
-        let Ok(place) = self.find(key) else { return None };
-        let (key, value) = self.at(place);
-        Some((key, value))
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>

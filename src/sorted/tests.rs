@@ -41,7 +41,7 @@ proptest! {
                 20 => assert_eq!(map.get_mut(&key), model.get_mut(&key)),
                 _ => assert_eq!(map.insert(key, value), model.insert(key, value)),
             }
-            assert_eq!((map.len(), map.get_key_value(&key)), (model.len(), model.get_key_value(&key)));
+            assert_eq!((map.len(), map.get(&key)), (model.len(), model.get(&key)));
             assert_eq!(map.first_key_value(), model.first_key_value());
             assert_eq!(map.last_key_value(), model.last_key_value());
         }

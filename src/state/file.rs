@@ -7,15 +7,15 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
-use crate::log::Log;
 use crate::storage::{File, Open};
-use crate::sync::{Arc, Weak};
+use crate::sync::Arc;
+use crate::topic::internal::PartitionDirectory;
 use crate::{Error, ErrorKind, Partition, Result};
 
 /// The name of the file in the directory of a partition. A broker ignores it.
 const FILE_NAME: &str = "logstead-state";
 
-/// The address of the topic, and the partition, of each file that is in use.
+/// The identity of the topic, and the partition, of each file that is in use.
 static CLAIMED: Mutex<Vec<(usize, i32)>> = Mutex::new(Vec::new());
 static RELEASED: Condvar = Condvar::new();
 
@@ -23,25 +23,19 @@ static RELEASED: Condvar = Condvar::new();
 pub(super) struct Claim {
     pub(super) partition: Partition,
     pub(super) path: PathBuf,
-    log: Weak<Log>,
+    dir: PartitionDirectory,
     /// The first error of the disk. The database reports later ones without their reason.
     failure: Arc<Mutex<Option<Error>>>,
 }
 
 fn id(partition: &Partition) -> (usize, i32) {
-    (Arc::as_ptr(&partition.topic().inner).addr(), partition.number())
-}
-
-/// Nothing is changed after the log was closed, because the directory can have another owner by then.
-fn check_writable(log: &Weak<Log>) -> Result<()> {
-    log.upgrade().ok_or(ErrorKind::Closed)?.check_writable()
+    (partition.topic().identity(), partition.number())
 }
 
 impl Claim {
     pub(super) fn take(partition: &Partition, patience: Duration) -> Result<Claim> {
-        let (topic, log) = (partition.topic(), Arc::downgrade(&partition.log()?));
-        let path =
-            topic.inner.env.root.join(format!("{}-{}", topic.name(), partition.number())).join(FILE_NAME);
+        let (topic, dir) = (partition.topic(), partition.directory()?);
+        let path = dir.path.join(FILE_NAME);
         let mut claimed = CLAIMED.lock();
         RELEASED.wait_while_for(&mut claimed, |claimed| claimed.contains(&id(partition)), patience);
         if claimed.contains(&id(partition)) {
@@ -49,19 +43,19 @@ impl Claim {
             return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
         }
         claimed.push(id(partition));
-        Ok(Claim { partition: partition.clone(), path, log, failure: Arc::default() })
+        Ok(Claim { partition: partition.clone(), path, dir, failure: Arc::default() })
     }
 
     pub(super) fn open(&self, how: Open) -> Result<Backend> {
-        check_writable(&self.log)?;
-        let file = self.partition.topic().inner.env.storage.open(&self.path, how)?;
+        self.dir.check_writable()?;
+        let file = self.dir.storage.open(&self.path, how)?;
         *self.failure.lock() = None;
-        Ok(Backend { file, log: self.log.clone(), failure: Arc::clone(&self.failure) })
+        Ok(Backend { file, dir: self.dir.clone(), failure: Arc::clone(&self.failure) })
     }
 
     pub(super) fn remove(&self) -> Result<()> {
-        check_writable(&self.log)?;
-        match self.partition.topic().inner.env.storage.remove_file(&self.path) {
+        self.dir.check_writable()?;
+        match self.dir.storage.remove_file(&self.path) {
             Err(error) if error.is_not_found() => Ok(()),
             removed => removed,
         }
@@ -82,7 +76,7 @@ impl Drop for Claim {
 #[derive(Debug)]
 pub(super) struct Backend {
     file: Arc<dyn File>,
-    log: Weak<Log>,
+    dir: PartitionDirectory,
     failure: Arc<Mutex<Option<Error>>>,
 }
 
@@ -95,7 +89,7 @@ impl Backend {
     }
 
     fn change(&self, change: impl FnOnce() -> Result<()>) -> Result<(), BackendError> {
-        self.report(check_writable(&self.log).and_then(|()| change()))
+        self.report(self.dir.check_writable().and_then(|()| change()))
     }
 }
 

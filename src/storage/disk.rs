@@ -17,7 +17,7 @@ use super::{
     Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, bad_file, parent, sync_error, trash, watch,
 };
 use crate::error::{Error, Result};
-use crate::sync::{Arc, Mutex, OnceLock, Weak};
+use crate::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::sys::transfer::{self, SendTarget};
 use crate::sys::{self, OpenMode, uninterrupted};
 
@@ -62,8 +62,29 @@ struct DiskFile {
     pool: Arc<Pool>,
     /// The last map of the file, if there was one. The file must not be cut below the map's published end.
     map: OnceLock<Mutex<Weak<Map>>>,
-    /// Set on Windows when a hint has set the time of the file.
-    has_time: OnceLock<()>,
+    hint_time: HintTime,
+}
+
+/// When a hint has last set the time of its file, on Windows.
+///
+/// Readers tell by that time whether a hint is from before the last start of the machine. Windows may keep the old time
+/// until the file is closed. And once a handle has set the time, its writes no longer change it.
+#[derive(Debug)]
+struct HintTime(AtomicI64);
+
+impl HintTime {
+    fn new() -> HintTime {
+        HintTime(AtomicI64::new(i64::MIN))
+    }
+
+    /// Calls `set` unless that has succeeded within a second of this time of the wall clock.
+    fn keep_current(&self, now_ms: i64, set: impl FnOnce() -> Result<()>) -> Result<()> {
+        if now_ms.abs_diff(self.0.load(Ordering::Relaxed)) >= 1_000 {
+            set()?;
+            self.0.store(now_ms, Ordering::Relaxed);
+        }
+        Ok(())
+    }
 }
 
 impl Drop for DiskFile {
@@ -168,7 +189,7 @@ impl Storage for RawDisk {
         };
         let slot = self.pool.open(path, mode)?;
         let file =
-            DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), has_time: OnceLock::new() };
+            DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), hint_time: HintTime::new() };
         if how == Open::Truncate {
             file.set_len(0)?;
         }
@@ -361,10 +382,9 @@ impl File for DiskFile {
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
         self.pool.writer.check(|| self.slot.path())?;
-        if sys::HAS_WINDOWS_RULES && self.has_time.set(()).is_ok() {
-            // Windows may keep the old time until the file is closed. Readers tell by it whether a hint is from before
-            // the last start of the machine.
-            self.with("set time", |file| file.set_modified(SystemTime::now()))?;
+        if sys::HAS_WINDOWS_RULES {
+            let set = || self.with("set time", |file| file.set_modified(SystemTime::now()));
+            self.hint_time.keep_current(sys::now_ms(), set)?;
         }
         // This does not count as an unsynced write, so the descriptor may be closed before a sync.
         self.with("write", |file| write_whole(file, bytes, position))

@@ -6,7 +6,9 @@
 //! crc32 0a1b2c3d
 //! payments …               the changes since then, each with its own checksum
 //! crc32 4e5f6071
-//! ``` A checksum covers all bytes before its line, including earlier checksums.
+//! ```
+//!
+//! A checksum covers all bytes before its line, including earlier checksums.
 //!
 //! Invariants:
 //! - A change is one line. After a crash it is there as a whole or not at all: an incomplete change at the

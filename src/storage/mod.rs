@@ -27,7 +27,7 @@ mod region;
 mod retry;
 mod snapshot;
 // The faults and crash states are for tests. Without the feature `testing`, only `in_memory` is used.
-#[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub))]
+#[cfg_attr(not(feature = "testing"), allow(dead_code, unreachable_pub, unused_imports))]
 mod sim;
 #[cfg(test)]
 mod tests;

@@ -13,13 +13,11 @@ use crate::error::{ErrorKind, Result};
 use crate::log::VerifyReport;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{EntryKind, LockGuard, Storage, write_new};
-use crate::sync::Arc;
+use crate::sync::{Arc, OpenStore};
 use crate::topic::catalog::Catalog;
 use crate::types::{Offset, TopicName};
 
 pub(crate) use super::meta::sync_above;
-
-pub(crate) const METADATA: &str = super::dirs::METADATA;
 
 /// The only entry in the marker of a restore that is not finished. No partition has this name.
 const RESTORING: &str = "restoring";
@@ -28,11 +26,19 @@ pub(crate) struct ClosedStore {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
     options: StoreOptions,
+    /// A restore and a repair have threads too.
+    _counted: OpenStore,
 }
 
 impl ClosedStore {
     pub(crate) fn new(options: &StoreOptions, dir: &Path) -> Result<ClosedStore> {
-        Ok(ClosedStore { storage: options.storage(), root: super::absolute(dir)?, options: options.clone() })
+        let _counted = OpenStore::count(dir)?;
+        Ok(ClosedStore {
+            storage: options.storage(),
+            root: super::absolute(dir)?,
+            options: options.clone(),
+            _counted,
+        })
     }
 
     /// Returns the disk of these options.

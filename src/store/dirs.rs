@@ -18,7 +18,7 @@ use crate::sync::OnceLock;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::TopicName;
 
-pub(super) const METADATA: &str = "partition.metadata";
+pub(crate) const METADATA: &str = "partition.metadata";
 
 /// The partitions of topics whose directories were found.
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;

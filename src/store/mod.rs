@@ -26,6 +26,7 @@ mod partitions;
 mod producers;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
+mod small_files;
 mod stats;
 mod topics;
 mod transactions;
@@ -45,7 +46,7 @@ use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, Recover
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
 use crate::storage::{LockGuard, replace};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak, callback};
+use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
 use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
@@ -60,12 +61,14 @@ pub(crate) use attached::Attachment;
 pub use broker::{OpenTransaction, TransferReport};
 pub use checkpoint::Checkpoint;
 pub(crate) use checkpoint::{ChangingPartitions, Cut};
-pub(crate) use closed::{ClosedStore, METADATA, sync_above};
+pub(crate) use closed::{ClosedStore, sync_above};
+pub(crate) use dirs::METADATA;
 pub use maintenance::MaintenanceReport;
 pub use maintenance::explain::{PartitionRetention, RetentionReport, SegmentRetention};
 pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
+pub(crate) use small_files::{SMALL_FILES, Scope, SmallFile};
 pub use stats::{ArchiveStats, PartitionMetrics, PartitionStats, Stats, TopicStats};
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
@@ -167,6 +170,7 @@ struct OpenState {
 struct OwnedResources {
     threads: Option<Threads>,
     lock: Option<Box<dyn LockGuard>>,
+    counted: OpenStore,
 }
 
 /// A directory of topics.
@@ -234,6 +238,8 @@ impl Store {
     }
 
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
+        // This comes first, because a forked child must take no lock.
+        let counted = OpenStore::count(dir)?;
         let storage = options.storage();
         let own_threads = options.maintenance == Maintenance::Threads;
         // If the program allows no threads for maintenance, none are started for other work either.
@@ -303,7 +309,10 @@ impl Store {
             true => Some(Threads::start(&shared, options.flush_threads)?),
             false => None,
         };
-        let open = OpenState { parts: Some(OwnedResources { threads, lock: opened.lock }), outcome: Ok(()) };
+        let open = OpenState {
+            parts: Some(OwnedResources { threads, lock: opened.lock, counted }),
+            outcome: Ok(()),
+        };
         Ok(Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) })))
     }
 
@@ -476,7 +485,7 @@ impl Drop for StoreHandle {
 impl OwnedResources {
     fn close(self, shared: &Arc<StoreInner>) -> Result<()> {
         shared.closed.store(true, Ordering::Release);
-        if let Err(error) = shared.env.check_process() {
+        if let Err(error) = self.counted.check_process() {
             // After a fork, the store's threads exist only in the parent process. Dropping its logs would take locks.
             std::mem::forget((self.threads, Arc::clone(shared)));
             return Err(error);

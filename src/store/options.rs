@@ -51,7 +51,8 @@ pub struct StoreOptions {
     pub(super) keyring: SharedKeyring,
     clock: Arc<dyn Clock>,
     pub(super) has_system_clock: bool,
-    disk: Option<SimDisk>,
+    /// Returns the simulated disk. With a function, only programs that use that disk contain its code.
+    disk: Option<Arc<dyn Fn() -> Arc<dyn Storage> + Send + Sync>>,
     pub(super) in_memory: bool,
 }
 
@@ -80,6 +81,10 @@ impl Default for StoreOptions {
             in_memory: false,
         }
     }
+}
+
+fn simulated(disk: SimDisk) -> Arc<dyn Fn() -> Arc<dyn Storage> + Send + Sync> {
+    Arc::new(move || Arc::new(Tolerant::above(disk.clone())))
 }
 
 impl fmt::Debug for StoreOptions {
@@ -239,8 +244,8 @@ impl StoreOptions {
         self
     }
 
-    /// Which records a store returns that is opened with [`StoreOptions::open_read_only`]. Default
-    /// [`ReadVisibility::Committed`].
+    /// Does not make a store read-only, but chooses which records a store returns that is opened with
+    /// [`StoreOptions::open_read_only`]. Default [`ReadVisibility::Committed`].
     ///
     /// [`ReadVisibility::Written`] includes records that are lost if the writer crashes, so a reader may act on
     /// records that disappear.
@@ -265,6 +270,15 @@ impl StoreOptions {
     pub fn offsets_retention_minutes(mut self, minutes: impl Into<Option<u64>>) -> Self {
         let ms = |minutes: u64| i64::try_from(minutes.saturating_mul(60_000)).unwrap_or(i64::MAX);
         self.offsets_retention = OffsetsRetention { ms: minutes.into().map(ms), all_topics: true };
+        self
+    }
+
+    /// Like [`offsets_retention_minutes`](Self::offsets_retention_minutes), with a `Duration`. It is rounded up to
+    /// whole milliseconds.
+    #[must_use]
+    pub fn offsets_retention(mut self, duration: impl Into<Option<Duration>>) -> Self {
+        let ms = duration.into().map(|duration| crate::config::to_ms(duration).cast_signed());
+        self.offsets_retention = OffsetsRetention { ms, all_topics: true };
         self
     }
 
@@ -309,12 +323,12 @@ impl StoreOptions {
     #[cfg(any(test, feature = "testing"))]
     #[must_use]
     pub fn disk(mut self, disk: &SimDisk) -> Self {
-        self.disk = Some(disk.clone());
+        self.disk = Some(simulated(disk.clone()));
         self
     }
 
     pub(super) fn in_memory(mut self) -> Self {
-        self.disk = Some(SimDisk::in_memory());
+        self.disk = Some(simulated(SimDisk::in_memory()));
         self.in_memory = true;
         self
     }
@@ -397,7 +411,7 @@ impl StoreOptions {
     pub(super) fn storage(&self) -> Arc<dyn Storage> {
         crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
-            Some(disk) => Arc::new(Tolerant::above(disk.clone())),
+            Some(disk) => disk(),
             None => {
                 let disk = match self.max_open_files {
                     Some(files) => Disk::new(files),

@@ -1,11 +1,11 @@
-//! Compares every byte of a store with what it should be, without changing anything.
+//! Compares the files of a store with what they should be, without changing anything.
 
 use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
 use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog};
-use super::{Store, StoreOptions, meta};
+use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_epochs,
@@ -13,30 +13,30 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::recovery::compacted::{WITHOUT_LOG, without_log};
-use crate::log::recovery::start::{self, StartSources, read_start};
+use crate::log::recovery::start::{StartSources, read_start};
 use crate::log::{Claims, VerifyReport, compact, readable, verify};
-use crate::producer::{PARTITION_COUNTS, read_partition_counts};
 use crate::segment::name::{self, SegmentFile};
 use crate::storage::{Storage, read_small};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
 use crate::types::{Offset, TopicName};
 
 impl Store {
-    /// Reads every byte of a store, of a checkpoint, or of a directory that a broker created, and reports
+    /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports
     /// what is damaged.
     ///
-    /// This checks the catalog, the names of producers and the offset files. For every batch it checks
-    /// the checksum, the header fields that Kafka's checksum does not cover (by comparison with neighboring
-    /// batches), and the uncompressed records. It also compares the indexes of closed segments with the log,
-    /// including those of aborted transactions. Producer snapshots are not checked, because the log contains
-    /// the same information.
+    /// This checks the catalog, the names of producers, the offset files and the small files of each partition. For
+    /// every batch it checks the checksum, the header fields that Kafka's checksum does not cover (by comparison with
+    /// neighboring batches), and the uncompressed records. It also compares the indexes of closed segments with the
+    /// log, including those of aborted transactions. Producer snapshots are not checked, because the log contains the
+    /// same information.
     ///
     /// Nothing is changed, and no lock is taken. So this works while another process writes to the store, on
     /// a read-only file system, and for a store that does not open. Data after the committed end, which a
     /// crash or an active writer leaves, does not count as damaged. In a
     /// [`Durability::PageCache`](crate::Durability::PageCache) topic, where that end is not recorded, this applies
     /// to bytes that no complete batch follows. The data is read from the device. On Linux, what was not in the
-    /// page cache before does not stay there. Memory use is limited to one batch and one index.
+    /// page cache before does not stay there, if the process owns the files or may write to them. Memory use is
+    /// limited to one batch and one index.
     ///
     /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
     ///
@@ -183,6 +183,7 @@ impl Root<'_> {
         };
         let before = (self.report.damaged.len(), self.report.damaged_more);
         let looked = verify(self.storage, &dir, claims, self.report)
+            .and_then(|()| self.small_files(&dir))
             .and_then(|()| self.metadata(&dir, entry))
             .and_then(|()| self.starts(&dir, entry.is_some(), said, log_start));
         match looked {
@@ -201,6 +202,14 @@ impl Root<'_> {
         Ok(())
     }
 
+    /// Reports the small files that are damaged. The other checks go on without them.
+    fn small_files(&mut self, dir: &Path) -> Result<()> {
+        for file in &SMALL_FILES {
+            readable((file.check)(self.storage, dir), &dir.join(file.name), self.report)?;
+        }
+        Ok(())
+    }
+
     /// Compares the files that contain the start of the log. They can differ while a writer changes it, and
     /// after a crash.
     fn starts(
@@ -210,12 +219,13 @@ impl Root<'_> {
         said: &RootFiles,
         offset_file: Option<Offset>,
     ) -> Result<()> {
-        let own = read_start(self.storage, dir);
-        let own = readable(own, &dir.join(start::FILE_NAME), self.report)?.flatten();
-        readable(read_partition_counts(self.storage, dir), &dir.join(PARTITION_COUNTS), self.report)?;
         if !ours {
             return Ok(());
         }
+        let own = match read_start(self.storage, dir) {
+            Err(error) if error.is_corrupt() => None,
+            own => own?,
+        };
         let epochs =
             read_epochs(self.storage, &dir.join(LEADER_EPOCHS)).ok().filter(|epochs| !epochs.is_empty());
         let entries = self.storage.list(dir)?;
@@ -253,7 +263,10 @@ impl Root<'_> {
 
     fn metadata(&mut self, dir: &Path, entry: Option<&CatalogEntry>) -> Result<()> {
         let path = dir.join(METADATA);
-        let metadata = readable(read_small(self.storage, &path), &path, self.report)?.flatten();
+        let metadata = match read_small(self.storage, &path) {
+            Err(error) if error.is_corrupt() => return Ok(()),
+            metadata => metadata?,
+        };
         match (entry, metadata) {
             (Some(entry), Some(bytes)) if bytes != entry.id.metadata().as_bytes() => {
                 self.report.damage(&path, 0, format!("it does not have the topic's id {}", entry.id));

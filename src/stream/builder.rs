@@ -1,6 +1,7 @@
 //! The builder, with which a program describes a topology.
 
 use std::cell::{RefCell, RefMut};
+use std::fmt;
 
 use super::fault::StepResult;
 use super::graph::{Graph, Source, StepKind, Topology};
@@ -36,6 +37,14 @@ use crate::{ErrorKind, Result};
 /// ```
 pub struct Builder {
     graph: RefCell<Graph>,
+}
+
+impl fmt::Debug for Builder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Builder")
+            .field("name", &self.graph.try_borrow().map(|graph| graph.name.clone()).unwrap_or_default())
+            .finish_non_exhaustive()
+    }
 }
 
 impl Builder {

@@ -1,6 +1,7 @@
 //! Runs a topology in a test, without a store, threads or a clock.
 
 use std::collections::VecDeque;
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +45,12 @@ pub struct TestDriver {
     /// The records that went to topics of the user and were not read yet.
     results: Vec<RawRecord>,
     now: i64,
+}
+
+impl fmt::Debug for TestDriver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TestDriver").field("now_ms", &self.now).finish_non_exhaustive()
+    }
 }
 
 /// A record that the topology has sent.

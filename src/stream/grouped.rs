@@ -1,5 +1,6 @@
 //! Groups of records, and how they are counted, reduced and aggregated.
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::edge::{Edge, Records};
@@ -18,6 +19,12 @@ pub struct GroupedStream<'b, K, V> {
     pub(super) fed_by: Option<TopicId>,
     /// Those steps after `stream` that only need to know whether a record has a value.
     counts: Arc<Records<K, Option<()>>>,
+}
+
+impl<K, V> fmt::Debug for GroupedStream<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupedStream").field("stream", &self.stream).finish_non_exhaustive()
+    }
 }
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {

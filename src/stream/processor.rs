@@ -1,5 +1,6 @@
 //! Processors: steps whose code a program writes itself, with actions at intervals.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,6 +110,12 @@ pub struct Output<'a, K, V> {
     state: Rows<Vec<u8>, Vec<u8>>,
     /// The first error. After it, nothing more is sent or written.
     done: StepResult,
+}
+
+impl<K, V> fmt::Debug for Output<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Output").finish_non_exhaustive()
+    }
 }
 
 impl<K, V> Output<'_, K, V> {

@@ -14,7 +14,7 @@ use crate::codec::{self, Codec, Plain};
 /// of other crates, and for any other [`Codec`], use [`Builder::stream_of`](super::Builder::stream_of).
 ///
 /// ```
-/// use logstead::HandlerError;
+/// use logstead::pool::HandlerError;
 /// use logstead::stream::Serde;
 ///
 /// struct Celsius(f32);

@@ -1,5 +1,6 @@
 //! Aggregations in sessions.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,15 @@ pub struct SessionWindowedStream<'b, K, V> {
     session: Session,
     retention: i64,
     on_close: bool,
+}
+
+impl<K, V> fmt::Debug for SessionWindowedStream<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SessionWindowedStream")
+            .field("grouped", &self.grouped)
+            .field("session", &self.session)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {

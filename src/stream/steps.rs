@@ -1,5 +1,6 @@
 //! Streams of records, and the steps that need no state.
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::builder::Builder;
@@ -23,6 +24,12 @@ pub struct Stream<'b, K, V> {
     /// Whether the key may have changed since the records were read, so that a record can be in another
     /// partition than its key belongs to.
     pub(super) rekeyed: bool,
+}
+
+impl<K, V> fmt::Debug for Stream<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Stream").field("step", &self.step).finish_non_exhaustive()
+    }
 }
 
 impl Builder {
@@ -235,6 +242,12 @@ type OnBranch<K, V> = dyn Fn(&mut Task, &K, &V, i64) -> StepResult<bool> + Send 
 pub struct Split<'b, K, V> {
     stream: Stream<'b, K, V>,
     branches: Arc<Edge<OnBranch<K, V>>>,
+}
+
+impl<K, V> fmt::Debug for Split<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Split").field("stream", &self.stream).finish_non_exhaustive()
+    }
 }
 
 impl<'b, K: 'static, V: 'static> Split<'b, K, V> {

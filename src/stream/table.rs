@@ -1,5 +1,6 @@
 //! Tables, and the steps with one table as input.
 
+use std::fmt;
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -23,6 +24,12 @@ pub struct Table<'b, K, V> {
     pub(super) node: Arc<TableNode<K, V>>,
     pub(super) hooks: Rc<TableHooks<K, V>>,
     pub(super) windows: Option<TableWindows>,
+}
+
+impl<K, V> fmt::Debug for Table<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Table").field("step", &self.step).finish_non_exhaustive()
+    }
 }
 
 /// What later steps have to know about the windows in the keys of a table.

@@ -1,5 +1,6 @@
 //! Grouping the rows of a table.
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::builder::Builder;
@@ -23,6 +24,12 @@ pub struct GroupedTable<'b, K, V> {
     step: StepId,
     out: Arc<Changes<K, V>>,
     fed_by: TopicId,
+}
+
+impl<K, V> fmt::Debug for GroupedTable<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("GroupedTable").field("step", &self.step).finish_non_exhaustive()
+    }
 }
 
 type Add<V, R> = dyn Fn(&V, Option<R>) -> StepResult<Option<R>> + Send + Sync;

@@ -1,5 +1,6 @@
 //! Aggregations in tumbling, hopping and sliding windows. The algorithm for the last ones is in `sliding`.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +28,15 @@ pub struct TimeWindowedStream<'b, K, V> {
     windows: TimeWindows,
     retention: i64,
     on_close: bool,
+}
+
+impl<K, V> fmt::Debug for TimeWindowedStream<'_, K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TimeWindowedStream")
+            .field("grouped", &self.grouped)
+            .field("windows", &self.windows)
+            .finish_non_exhaustive()
+    }
 }
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {

@@ -1,5 +1,6 @@
 //! Reads the rows of a table from outside.
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
 
@@ -21,6 +22,12 @@ pub struct View<K, V> {
     states: Box<dyn Fn() -> Result<Vec<SharedState>> + Send + Sync>,
     layout: Layout,
     types: PhantomData<fn(K) -> V>,
+}
+
+impl<K, V> fmt::Debug for View<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View").field("app", &self.app).finish_non_exhaustive()
+    }
 }
 
 /// A row of a table.

@@ -27,7 +27,7 @@ pub(crate) use order::Rank;
 #[cfg(all(test, debug_assertions))]
 pub(crate) use order::locks_taken_by;
 pub(crate) use parallel::in_parallel;
-pub(crate) use process::Process;
+pub(crate) use process::{OpenStore, Process};
 pub(crate) use spawn::spawn;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Task, ThreadPool};

@@ -1,9 +1,19 @@
 //! Detects that the current process is the child of a `fork()`.
 //!
 //! The child has only the thread that called `fork()`. A mutex that another thread held at that moment stays locked
-//! for ever, so the child must not take it, not even to drop a value.
+//! for ever, so the child must not take it, not even to drop a value. And `parking_lot` has one table for all
+//! sleeping threads of a process. The child inherits entries of threads that it does not have, so a store of its own
+//! could hang or crash when it waits for any lock.
 
-use crate::error::{Error, ErrorKind};
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::error::{Error, ErrorKind, Result};
+
+const ADVICE: &str = "fork before any store is open, or start the child as a new program";
+
+/// The id of a process in the upper half, and the number of its open stores in the lower one. A child inherits it.
+static OPEN_STORES: AtomicU64 = AtomicU64::new(0);
 
 /// A process id. Comparing it with the current one is a system call, so hot paths use `Storage::check_process`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,8 +31,43 @@ impl Process {
     /// Returns the error for a call in a process that was forked from this one.
     #[cold]
     pub(crate) fn refusal(self) -> Error {
-        let why =
-            format!("process {} opened it before it forked this one; open the store after the fork", self.0);
+        let why = format!("process {} opened it before it forked this one; {ADVICE}", self.0);
         ErrorKind::LockLost { path: "the store".into(), why }.into()
+    }
+}
+
+/// Counts a store as open in this process, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct OpenStore(Process);
+
+impl OpenStore {
+    /// Returns an error if this process was forked from one that had a store open at that time.
+    pub(crate) fn count(dir: &Path) -> Result<OpenStore> {
+        let process = Process::current();
+        let owner = |open: u64| Process((open >> 32) as u32);
+        let add = |open: u64| match open as u32 {
+            0 => Some(u64::from(process.0) << 32 | 1),
+            _ => (owner(open) == process).then_some(open + 1),
+        };
+        OPEN_STORES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, add).map_err(|open| {
+            let parent = owner(open).0;
+            let why = format!("process {parent} had a store open when it forked this one, so this one cannot open any; {ADVICE}");
+            ErrorKind::LockLost { path: dir.to_owned(), why }
+        })?;
+        Ok(OpenStore(process))
+    }
+
+    /// Returns an error in a forked process. Unlike `Storage::check_process`, it also does so for a store in memory.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        if self.0.is_current() { Ok(()) } else { Err(self.0.refusal()) }
+    }
+}
+
+impl Drop for OpenStore {
+    fn drop(&mut self) {
+        // A child keeps the inherited table when it drops the stores of its parent.
+        if self.0.is_current() {
+            OPEN_STORES.fetch_sub(1, Ordering::SeqCst);
+        }
     }
 }

@@ -19,10 +19,12 @@ pub trait Descriptor {
     fn write_bytes(&self, bytes: &[u8]) -> io::Result<()>;
     #[cfg(target_os = "linux")]
     fn descriptor(&self) -> std::os::fd::BorrowedFd<'_>;
+    #[cfg(target_os = "linux")]
+    fn is_socket(&self) -> bool;
 }
 
 macro_rules! send_target {
-    ($target:ty) => {
+    ($target:ty, is_socket: $is_socket:literal) => {
         impl SendTarget for $target {}
 
         impl Descriptor for $target {
@@ -34,14 +36,19 @@ macro_rules! send_target {
             fn descriptor(&self) -> std::os::fd::BorrowedFd<'_> {
                 std::os::fd::AsFd::as_fd(self)
             }
+
+            #[cfg(target_os = "linux")]
+            fn is_socket(&self) -> bool {
+                $is_socket
+            }
         }
     };
 }
 
-send_target!(File);
-send_target!(TcpStream);
+send_target!(File, is_socket: false);
+send_target!(TcpStream, is_socket: true);
 #[cfg(unix)]
-send_target!(std::os::unix::net::UnixStream);
+send_target!(std::os::unix::net::UnixStream, is_socket: true);
 
 #[cfg(all(target_os = "linux", not(logstead_portable)))]
 #[allow(unsafe_code)]
@@ -59,7 +66,8 @@ mod linux {
     /// How much of a file is mapped at once to look at its pages.
     const LOOK_BYTES: u64 = 64 << 20;
 
-    /// Returns the pages of a range that are not in the cache, in ascending order.
+    /// Returns the pages of a range that are not in the cache, in ascending order. Linux reports none to a process
+    /// that neither owns the file nor may write to it.
     pub(crate) fn uncached(file: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
         // SAFETY: the call has no preconditions.
         let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
@@ -90,6 +98,10 @@ mod linux {
 
     /// Sends a range of a file until the first error, and returns the number of bytes that were sent.
     pub(crate) fn send(file: &File, range: Range<u64>, to: &dyn SendTarget) -> u64 {
+        // If the peer has gone, `sendfile` raises SIGPIPE. The writes of the standard library do not.
+        if to.is_socket() && !is_sigpipe_ignored() {
+            return 0;
+        }
         let mut at = range.start;
         while at < range.end {
             let len = (range.end - at).min(1 << 30) as usize;
@@ -99,6 +111,16 @@ mod linux {
             }
         }
         at - range.start
+    }
+
+    /// A Rust program ignores the signal from its start. A library in another program cannot rely on that.
+    fn is_sigpipe_ignored() -> bool {
+        // SAFETY: zero is valid for all fields. Without a new action, the call only writes the current one to them.
+        unsafe {
+            let mut action: libc::sigaction = std::mem::zeroed();
+            libc::sigaction(libc::SIGPIPE, std::ptr::null(), &raw mut action) == 0
+                && action.sa_sigaction == libc::SIG_IGN
+        }
     }
 }
 

@@ -105,7 +105,7 @@ impl SharedTimers {
 
 impl Attachment for SharedTimers {
     fn maintain(&self) -> Result<Option<Duration>> {
-        if self.producer.is_err() || self.topic.inner.is_deleted() {
+        if self.producer.is_err() || self.topic.is_deleted() {
             Ok(None)
         } else {
             self.fire_on_schedule(&|| false)

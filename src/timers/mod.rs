@@ -76,7 +76,7 @@ impl Store {
             _ => {}
         }
         let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;
-        let key = Arc::as_ptr(&topic.inner).addr();
+        let key = topic.identity();
         let shared = self.attached(key, || SharedTimers::new(self, &topic))?;
         shared.catch_up()?;
         let needs_thread = self.has_threads() && shared.producer.is_ok();
@@ -266,7 +266,7 @@ impl Timers {
 
     fn writable(&self, call: &'static str) -> Result<&Arc<SharedTimers>> {
         callback::check_outside(call)?;
-        self.shared.topic.inner.env.check_process()?;
+        self.shared.topic.check_process()?;
         self.shared.producer.as_ref().map(|_| &self.shared).map_err(Error::clone)
     }
 
@@ -288,7 +288,7 @@ impl Timers {
         let partition = timer::partition_of(&topic, timer.id(), &record);
         record.timestamp_ms.take_if(|_| timer.due_ms() > self.shared.now_ms());
         check_storable(&topic, partition, &record)?;
-        topic.inner.log(partition)?.failure().cloned().map_or(Ok(()), Err)
+        topic.partition(partition)?.check_not_failed()
     }
 }
 

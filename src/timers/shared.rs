@@ -13,12 +13,11 @@ use super::due::DueTime;
 use super::index::Index;
 use super::queue::{Entry, IdHash};
 use super::timer::{self, Change, Timer};
-use crate::log::{Log, ReadOptions};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard};
+use crate::topic::internal::OpenedPartition;
 use crate::workers::Turn;
 use crate::{
-    Clock, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Records, Result,
-    Store, Topic,
+    Clock, Error, ErrorKind, Offset, Partition, Producer, ProducerConfig, Records, Result, Store, Topic,
 };
 
 const READ_BYTES: usize = 256 * 1024;
@@ -100,19 +99,13 @@ impl SharedTimers {
     /// Refuses changes that set timers and would leave less than a sixteenth of `max_store_bytes`. Firing and
     /// cancelling need room before they can free any.
     pub(super) fn check_room(&self, changes: &[Change]) -> Result<()> {
-        let env = &self.topic.inner.env;
         let bytes: usize = changes.iter().filter_map(Change::timer_bytes).sum();
-        let Some(limit) = env.quota.limit().filter(|_| bytes > 0) else { return Ok(()) };
-        let needed = bytes as u64 + limit / 16;
-        env.prepare_room(needed);
-        env.quota.admit(needed)
+        if bytes == 0 { Ok(()) } else { self.topic.check_room(bytes as u64, 16) }
     }
 
     /// Returns how many bytes the store can still take.
     pub(super) fn room(&self) -> usize {
-        let quota = &self.topic.inner.env.quota;
-        let room = quota.limit().and_then(|limit| limit.saturating_sub(quota.used()).try_into().ok());
-        room.unwrap_or(usize::MAX)
+        self.topic.room().and_then(|room| room.try_into().ok()).unwrap_or(usize::MAX)
     }
 
     // ───────── the state
@@ -145,7 +138,7 @@ impl SharedTimers {
     /// Applies the committed records that are new. Returns `false` if some are behind an open transaction.
     pub(super) fn catch_up(&self) -> Result<bool> {
         loop {
-            let log = self.partition.log()?;
+            let log = self.partition.opened()?;
             let end = log.high_watermark();
             let mut state = self.state.lock();
             if state.index.instance < Some(log.instance()) {
@@ -164,7 +157,7 @@ impl SharedTimers {
     }
 
     /// Returns whether `end` was reached, or `None` if the index belongs to a newer log.
-    fn read_to(&self, log: &Log, end: Offset) -> Result<Option<bool>> {
+    fn read_to(&self, log: &OpenedPartition, end: Offset) -> Result<Option<bool>> {
         loop {
             let position = {
                 let index = &self.state.lock().index;
@@ -177,8 +170,7 @@ impl SharedTimers {
                 return Ok(Some(true));
             }
             let from = position.max(log.log_start());
-            let isolation_level = IsolationLevel::ReadCommitted;
-            let read = log.read(from, ReadOptions { isolation_level, ..ReadOptions::max_bytes(READ_BYTES) });
+            let read = log.read_committed(from, READ_BYTES);
             let next = match &read {
                 Ok(records) => records.next_offset().unwrap_or(from),
                 Err(error) => error.resume_at().ok_or_else(|| error.clone())?.1.max(from + 1),

@@ -170,7 +170,7 @@ impl Change {
             let why = "a timer cannot send a record to its own topic; use another topic";
             return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
         }
-        if to.inner.config().get_encrypted() && !timers.inner.config().get_encrypted() {
+        if to.settings().get_encrypted() && !timers.settings().get_encrypted() {
             let why = "it is encrypted, and the timers would keep the record in plain text; create timers with \
                        Store::timers_with and TopicConfig::encrypted";
             return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());

@@ -10,6 +10,7 @@ pub(crate) mod appender;
 pub(crate) mod catalog;
 pub(crate) mod checks;
 mod find;
+pub(crate) mod internal;
 mod partition;
 pub(crate) mod partitioner;
 mod record;
@@ -30,7 +31,6 @@ use crate::storage::read_small;
 use crate::sync::{
     Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Waiters, Weak, callback,
 };
-use crate::time::Clock;
 use crate::types::TopicName;
 use catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use table::Table;
@@ -85,7 +85,6 @@ impl HotConfig {
 }
 
 /// The state that all handles of a topic share.
-#[derive(Debug)]
 pub(crate) struct TopicInner {
     /// A number that no other topic has had since the store was opened.
     pub(crate) index: usize,
@@ -98,6 +97,12 @@ pub(crate) struct TopicInner {
     hot_config: HotConfig,
     slots: Table<PartitionSlot>,
     partitions: AtomicU32,
+}
+
+impl fmt::Debug for TopicInner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TopicInner").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl TopicInner {
@@ -638,10 +643,6 @@ impl Topic {
     /// when the topic gets more partitions.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> i32 {
         partitioner::partition_of(key.as_ref(), self.partitions()) as i32
-    }
-
-    pub(crate) fn clock(&self) -> Arc<dyn Clock> {
-        Arc::clone(&self.inner.env.clock)
     }
 
     /// Returns a partition of the topic.

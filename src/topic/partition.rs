@@ -63,7 +63,7 @@ pub struct Partition {
     partition: i32,
     pub(super) isolation_level: IsolationLevel,
     /// Whether values and headers are left out in encrypted topics.
-    pub(crate) without_values: bool,
+    pub(super) without_values: bool,
 }
 
 impl Partition {

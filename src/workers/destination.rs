@@ -4,7 +4,7 @@ use crate::{ErrorKind, Result, Topic};
 
 /// Refuses the topic of an event store. A record that is not appended as an event would bypass its versions.
 pub(crate) fn check_destination(topic: &Topic) -> Result<()> {
-    let config = topic.inner.config();
+    let config = topic.settings();
     let has_tags = || config.get_index_headers().iter().any(|name| name == "tag");
     if config.get_append_only() && config.get_index_keys() && has_tags() {
         let why = "it is an event store, which takes only new events with their versions; use another topic, and \

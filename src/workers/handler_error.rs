@@ -14,7 +14,7 @@ use std::time::Duration;
 /// This type does not implement [`Error`], so that every error type can convert into it.
 ///
 /// ```
-/// use logstead::HandlerError;
+/// use logstead::pool::HandlerError;
 ///
 /// fn handle(value: &[u8]) -> Result<u32, HandlerError> {
 ///     let text = std::str::from_utf8(value).map_err(HandlerError::permanent)?;

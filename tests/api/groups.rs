@@ -753,8 +753,11 @@ fn damage_in_the_offsets_topic_is_reported_to_every_affected_group() {
 #[test]
 fn offsets_of_a_group_without_members_go_after_their_time_and_the_group_with_them() {
     let mut bench = Bench::new();
-    bench.store =
-        options(&bench.clock).disk(&bench.disk.kill()).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.store = options(&bench.clock)
+        .disk(&bench.disk.kill())
+        .offsets_retention(Duration::from_secs(3_600))
+        .open(DIR)
+        .unwrap();
     bench.fill("t", 0, 2);
     let mut a = bench.member();
     poll(&mut a);

@@ -429,3 +429,18 @@ fn a_refused_result_leaves_the_sessions_that_its_record_would_have_merged() {
     let input = driver.push("in", "k".to_owned(), Price { orders: 0, last: f64::NAN }, 30).unwrap_err();
     assert!(matches!(input.kind(), ErrorKind::Unencodable { .. }), "{input}");
 }
+
+#[test]
+fn an_f32_in_an_event_has_the_digits_of_an_f64_and_is_read_back_the_same() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Scale {
+        Weighed(f32),
+    }
+    impl EventType for Scale {}
+
+    let events = Events::open(&Store::in_memory().unwrap(), "scale").unwrap();
+    events.append("s", 0, [Event::encode(&Scale::Weighed(0.1))]).unwrap();
+    let stored = events.get(0).unwrap().unwrap();
+    assert_eq!(stored.data(), b"0.10000000149011612");
+    assert_eq!(stored.decode::<Scale>().unwrap(), Scale::Weighed(0.1));
+}

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::archive::Repair;
 use logstead::codec::Json;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::state::StateStorage;
@@ -55,7 +56,7 @@ fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn refused<T>(result: Result<T, Error>) -> bool {
     result.is_err_and(|error| {
         matches!(error.kind(), ErrorKind::LockLost { .. })
-            && error.to_string().contains("open the store after the fork")
+            && error.to_string().contains("fork before any store is open")
     })
 }
 
@@ -80,10 +81,9 @@ fn a_forked_process_writes_nothing_and_the_one_that_opened_the_store_goes_on() {
         let sent = refused(send("child"));
         let made = refused(store.create_topic("u", TopicConfig::default()));
         let copied = refused(store.checkpoint(home.path().join("copy")));
-        let again = Store::open(&dir).unwrap_err();
-        let locked = matches!(again.kind(), ErrorKind::Locked { .. });
+        let opened = refused(Store::open(&dir));
         let closed = refused(store.clone().close());
-        format!("{read} {appended} {sent} {made} {copied} {locked} {closed}")
+        format!("{read} {appended} {sent} {made} {copied} {opened} {closed}")
     });
     assert_eq!(said, "1 true true true true true true");
     assert_eq!(files(&dir), before, "the forked process changed a file");
@@ -102,13 +102,47 @@ fn a_forked_process_writes_nothing_and_the_one_that_opened_the_store_goes_on() {
     let (parent, mut child) = (store.clone(), Some(store));
     let said = in_fork(home.path(), || {
         let closed = refused(child.take().unwrap().close());
-        format!("{closed} {}", Store::open(&dir).is_err())
+        closed.to_string()
     });
-    assert_eq!(said, "true true", "the parent has it open");
+    assert_eq!(said, "true");
+    assert!(matches!(Store::open(&dir).unwrap_err().kind(), ErrorKind::Locked { .. }));
     drop(child);
     parent.close().unwrap();
     let said = in_fork(home.path(), || Store::open(&dir).unwrap().topic_names().join(" "));
     assert_eq!(said, "t");
+}
+
+#[test]
+fn a_forked_process_opens_stores_only_if_none_was_open_at_the_fork() {
+    if ran_alone(a_forked_process_opens_stores_only_if_none_was_open_at_the_fork) {
+        return;
+    }
+    let home = tempfile::tempdir().unwrap();
+    let [closed, parents, own] = ["closed", "parents", "own"].map(|name| home.path().join(name));
+    Store::open(&closed).unwrap().close().unwrap();
+    // An open that has failed does not count.
+    assert!(Store::open_read_only(&own).is_err());
+    let kinds: [&dyn Fn() -> Result<Store, Error>; 3] =
+        [&|| Store::open(&parents), &|| Store::open_read_only(&parents), &Store::in_memory];
+    for open in kinds {
+        let mut store = Some(open().unwrap());
+        Store::open(&closed).unwrap().close().unwrap();
+        let said = in_fork(home.path(), || {
+            // Dropping the inherited store does not help.
+            drop(store.take());
+            let opens = [Store::open(&own), Store::open_read_only(&closed), Store::in_memory()];
+            format!("{:?} {}", opens.map(refused), refused(Repair::default().plan(&closed)))
+        });
+        assert_eq!(said, "[true, true, true] true");
+        assert!(!own.exists());
+    }
+    let said = in_fork(home.path(), || {
+        let store = Store::open(&own).unwrap();
+        store.create_topic("t", TopicConfig::default()).unwrap();
+        let receipt = store.producer().unwrap().send(Record::to("t").value("v")).unwrap().wait().unwrap();
+        format!("{} {:?}", receipt.offset, store.close())
+    });
+    assert_eq!(said, "0 Ok(())");
 }
 
 type Write<'w> = &'w (dyn Fn() -> Result<(), Error> + Sync);

@@ -1,4 +1,4 @@
-//! Settings of the whole process that affect a store: its working directory, file descriptors and user.
+//! Settings of the whole process that affect a store: its working directory, file descriptors, user and signals.
 
 use logstead::{Acks, Record, Store, TopicConfig};
 
@@ -205,4 +205,35 @@ fn a_copy_made_of_hard_links_is_a_store_of_its_own() {
     write_some(Store::open(&dir).unwrap());
     write_some(Store::open(&dir).unwrap());
     assert_eq!((records(&dir), records(&copy)), (15, 10));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+#[allow(unsafe_code, reason = "setting the action of a signal is unsafe")]
+fn sending_batches_to_a_closed_socket_is_an_error_whatever_the_action_of_sigpipe() {
+    use nix::libc::{SIG_DFL, SIG_IGN, SIGPIPE, signal};
+    use std::io::{ErrorKind, Read};
+    use std::os::unix::net::UnixStream;
+
+    if ran_alone(sending_batches_to_a_closed_socket_is_an_error_whatever_the_action_of_sigpipe) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let partition =
+        store.create_topic("t", TopicConfig::default().segment_bytes(30_000)).unwrap().partition(0).unwrap();
+    for _ in 0..2 {
+        partition.append([Record::to("t").value(&[7; 20_000])], None, Acks::All).unwrap();
+    }
+    let stored = partition.read_stored(0..2, 1 << 20).unwrap();
+    for action in [SIG_IGN, SIG_DFL] {
+        // SAFETY: neither action is a handler.
+        unsafe { signal(SIGPIPE, action) };
+        let (socket, mut peer) = UnixStream::pair().unwrap();
+        let mut received = vec![0; stored.send_to(&socket).unwrap() as usize];
+        peer.read_exact(&mut received).unwrap();
+        assert!(received.starts_with(stored.batches()[0].bytes()));
+        drop(peer);
+        assert_eq!(stored.send_to(&socket).unwrap_err().kind(), ErrorKind::BrokenPipe);
+    }
 }

@@ -13,18 +13,16 @@ use crate::error::{ErrorKind, Result};
 use crate::key_index::range_of;
 use crate::log::Finding;
 use crate::log::compact::{self, CLEANED, Cleaned};
-use crate::log::encryption::TOPIC_KEYS;
 use crate::log::flush::committed_file::{self, Committed};
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::names::ProducerNames;
 use crate::log::recovery::start;
-use crate::producer::PARTITION_COUNTS;
 use crate::record::Sealed;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{DigestDraft, Digested};
 use crate::sorted::SortedMap;
 use crate::storage::{File, Open, Storage, check_sum, copy_range, read_small, replace, with_sum, write_new};
-use crate::store::METADATA;
+use crate::store::{METADATA, Scope, SmallFile};
 use crate::types::Offset;
 
 /// How many bytes of batches are collected before they are written.
@@ -135,9 +133,10 @@ impl PartitionRepair<'_> {
         let cleaned =
             (survey.cleaned != Cleaned::default()).then(|| with_sum(survey.cleaned.text()).into_bytes());
         wanted.push((compact::FILE_NAME, cleaned));
-        for name in [PARTITION_COUNTS, TOPIC_KEYS] {
+        for &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
-            if saved.is_some() && own(name).is_none_or(|own| check_sum(&own).is_err()) {
+            let has_remedy = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
+            if has_remedy && own(name).is_none_or(|own| check_sum(&own).is_err()) {
                 wanted.push((name, saved.map(|saved| saved.to_vec())));
             }
         }

@@ -181,7 +181,7 @@ impl Events {
 
     fn open_view(&self, name: &str, query: Query, settings: Settings, apply: Box<Apply>) -> Result<View> {
         let store = &self.inner.store;
-        let is_read_only = self.inner.topic.inner.env.is_read_only();
+        let is_read_only = self.inner.topic.is_read_only();
         let mut topic = self.view_topic(name)?;
         if is_read_only {
             stored_position(&topic.partition(0)?, settings.version)?;
@@ -336,7 +336,7 @@ impl View {
     fn catch_up(&self, retries: bool) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
-        let end = view.events.inner.partition.log()?.high_watermark();
+        let end = view.events.inner.partition.opened()?.high_watermark();
         let mut projector = {
             let mut state = view.state.lock();
             loop {
@@ -374,7 +374,7 @@ impl Drop for ViewInner {
     fn drop(&mut self) {
         let Some(replica) = self.replica.get_mut().take() else { return };
         // A forked process must not close the database, because the parent still uses it.
-        if self.topic.inner.env.check_process().is_ok() { replica.close() } else { std::mem::forget(replica) }
+        if self.topic.check_process().is_ok() { replica.close() } else { std::mem::forget(replica) }
     }
 }
 
@@ -468,7 +468,7 @@ impl Projector {
         }
         if let (Some(cursor), Some(_)) = (&mut self.cursor, &self.no_space) {
             // The rows that were read belong to this cursor only if no other handle has stored something.
-            if view.partition.log()?.log_end() != cursor.end {
+            if view.partition.opened()?.log_end() != cursor.end {
                 return Ok(false);
             }
             cursor.seen = end;
@@ -533,7 +533,7 @@ impl Projector {
 
 impl Cursor {
     fn read(view: &ViewInner) -> Result<Cursor> {
-        let end = view.partition.log()?.log_end();
+        let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;
         let seen = stored_position(&view.partition, view.settings.version)?;
         Ok(Cursor { seen, stored: seen, end })

@@ -45,7 +45,7 @@ impl Position {
     /// Returns whether the event store still has the events before this position. A power cut can have taken the last
     /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
     pub(super) fn is_known(&self, events: &Events) -> Result<bool> {
-        if self.seen == 0 || self.seen > events.inner.partition.log()?.high_watermark() {
+        if self.seen == 0 || self.seen > events.inner.partition.opened()?.high_watermark() {
             return Ok(self.seen == 0);
         }
         let found = events.sum_before(self.seen)?;

@@ -10,9 +10,7 @@ use std::time::Duration;
 
 use super::position::POSITION;
 use crate::events::Events;
-use crate::log::Log;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
-use crate::sync::{Arc, Weak};
 use crate::{Offset, Partition, Result};
 
 const READ_BYTES: usize = 256 * 1024;
@@ -24,7 +22,7 @@ pub(super) struct Replica {
     rows: Box<dyn OrderedStore>,
     partition: Partition,
     /// A log that was opened again can have lost records.
-    log: Weak<Log>,
+    instance: u64,
     has_offsets: bool,
     next: Offset,
     /// The number of compactions when the copy started. `None` if it continues a database.
@@ -36,15 +34,15 @@ pub(super) struct Replica {
 
 /// Only erasing and encrypting again replace the segments of an event store.
 fn erasures(events: &Events) -> Result<u64> {
-    Ok(events.inner.partition.log()?.compaction.exchanges())
+    Ok(events.inner.partition.generation()?.exchanges)
 }
 
 impl Replica {
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
-        let has_file = storage.is_database() && !partition.topic().inner.env.is_read_only();
+        let has_file = storage.is_database() && !partition.topic().is_read_only();
         let erasures = has_file.then(|| erasures(events)).transpose()?;
         let generation = erasures.unwrap_or(0);
-        let log = partition.log()?;
+        let instance = partition.opened()?.instance();
         let usage = Usage { shares: 1, generation, is_temporary: false, patience: Duration::ZERO };
         let rows = storage.open(partition, usage)?;
         let position = rows.position();
@@ -57,8 +55,8 @@ impl Replica {
             partition: partition.clone(),
             has_offsets: partition.topic().config().get_encrypted(),
             next: position.unwrap_or(0),
-            exchanges: position.is_none().then(|| log.compaction.exchanges()),
-            log: Arc::downgrade(&log),
+            exchanges: position.is_none().then_some(partition.generation()?.exchanges),
+            instance,
             erasures,
             uncommitted_bytes: 0,
         })
@@ -67,18 +65,18 @@ impl Replica {
     /// Returns `false` if the copy has to be opened again.
     pub(super) fn is_current(&self, events: &Events) -> Result<bool> {
         let is_erased = self.erasures.is_some() && self.erasures != Some(erasures(events)?);
-        Ok(!is_erased && std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(&self.partition.log()?)))
+        Ok(!is_erased && self.instance == self.partition.opened()?.instance())
     }
 
     /// Reads the topic up to its end, and returns that end.
     pub(super) fn follow(&mut self) -> Result<Offset> {
-        let log = self.partition.log()?;
+        let log = self.partition.opened()?;
         let mut is_new = self.next == 0;
         loop {
             let records = self.partition.read(self.next.max(log.log_start()), READ_BYTES)?;
             let Some(after) = records.next_offset() else { break };
             let has_gap = usize::try_from(after - self.next) != Ok(records.len());
-            if has_gap && self.exchanges != Some(log.compaction.exchanges()) {
+            if has_gap && self.exchanges != Some(self.partition.generation()?.exchanges) {
                 self.restart()?;
                 is_new = true;
                 continue;
@@ -104,7 +102,7 @@ impl Replica {
 
     /// Drops all rows, so that the topic is read from its start.
     pub(super) fn restart(&mut self) -> Result<()> {
-        (self.next, self.exchanges) = (0, Some(self.partition.log()?.compaction.exchanges()));
+        (self.next, self.exchanges) = (0, Some(self.partition.generation()?.exchanges));
         self.rows.clear()
     }
 

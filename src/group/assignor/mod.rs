@@ -141,7 +141,7 @@ fn static_first(group: &GroupSpec) -> Vec<usize> {
 /// [`AssignmentStrategy`](crate::AssignmentStrategy) implements this trait with Kafka's algorithms.
 ///
 /// ```
-/// use logstead::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
+/// use logstead::assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 ///
 /// /// Gives everything to the first member; the others are standbys.
 /// struct Leader;

@@ -35,7 +35,6 @@ pub(crate) const FEW_COMMITS_INTERVAL: Duration = Duration::from_secs(300);
 const FEW_COMMITS_BYTES: u64 = 1 << 20;
 
 /// The environment of the logs of one store.
-#[derive(Debug)]
 pub(crate) struct LogEnv {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
@@ -56,6 +55,12 @@ pub(crate) struct LogEnv {
     pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
     pub(super) index_memory: Arc<IndexMemory>,
+}
+
+impl std::fmt::Debug for LogEnv {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogEnv").field("root", &self.root).finish_non_exhaustive()
+    }
 }
 
 /// Whether this process writes the store.

@@ -81,6 +81,7 @@ struct Piece {
 }
 
 /// Verifies the partition in `dir`, and adds what is wrong to `report`.
+/// Small files that are damaged are left out. The caller reports them.
 pub(crate) fn verify(
     storage: &dyn Storage,
     dir: &Path,
@@ -91,20 +92,14 @@ pub(crate) fn verify(
     // meanwhile.
     let slot = Committed::read(storage, dir)?.filter(|_| claims.contiguous);
     let cleaned = match Cleaned::read(storage, dir) {
-        Err(error) if error.is_corrupt() => {
-            report.damage(&dir.join(compact::FILE_NAME), 0, error.to_string());
-            compact::readable(storage, dir)?
-        }
+        Err(error) if error.is_corrupt() => compact::readable(storage, dir)?,
         cleaned => cleaned?,
     };
     let logs = list_logs(storage, dir, cleaned, report)?;
     claims.clean &= claims.tail.is_none_or(|tail| logs.last() == Some(&tail));
     let path = dir.join(LEADER_EPOCHS);
     let epochs = match read_epochs(storage, &path) {
-        Err(error) if error.is_corrupt() => {
-            report.damage(&path, 0, error.to_string());
-            None
-        }
+        Err(error) if error.is_corrupt() => None,
         epochs => Some(epochs?).filter(|epochs| !epochs.is_empty()),
     };
     let stop = match claims.clean && claims.contiguous {

@@ -109,8 +109,7 @@ impl Journal {
         );
         let (topic, partition, records) = (to.topic().name(), to.number(), pairs.join(","));
         let identity = producer.origin().1.ok_or_else(|| Error::from(ErrorKind::Closed))?;
-        let (end, sequence) =
-            (to.try_log_end_offset()?, to.log()?.producers.next_sequence(identity.id, identity.epoch)?);
+        let (end, sequence) = (to.try_log_end_offset()?, to.next_sequence(identity.id, identity.epoch)?);
         let entry = format!(
             r#"{{"end":{end},"partition":{partition},"records":[{records}],"sequence":{sequence},"topic":"{topic}"}}"#
         );

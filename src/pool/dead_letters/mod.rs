@@ -4,8 +4,6 @@ mod journal;
 mod letter;
 mod send_back;
 
-use std::sync::Arc;
-
 use crate::workers::Turn;
 use crate::{ErrorKind, IsolationLevel, Partition, Result, Store, Topic};
 use journal::Journal;
@@ -81,7 +79,7 @@ impl DeadLetterTopic {
     /// # Errors
     /// Returns the errors of [`DeadLetterTopic::send_back`].
     pub fn send_back_if(&self, mut is_chosen: impl FnMut(&DeadLetter) -> bool) -> Result<SendBackReport> {
-        let turn = self.store.attached(Arc::as_ptr(&self.topic.inner).addr(), || Ok(Turn::default()))?;
+        let turn = self.store.attached(self.topic.identity(), || Ok(Turn::default()))?;
         let _turn = turn.take();
         let mut sender = Sender::begin(&self.store, self.topic.name())?;
         for letter in self.letters() {

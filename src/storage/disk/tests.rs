@@ -395,3 +395,18 @@ fn without_free_descriptors_the_pool_closes_some() {
     assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stdout));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 200);
 }
+
+#[test]
+fn the_time_of_a_hint_is_set_again_whenever_the_clock_has_moved_by_a_second() {
+    let (time, mut set_at) = (HintTime::new(), Vec::new());
+    // A failure does not count.
+    assert!(time.keep_current(5_000, || Err(bad_file(Path::new("hint"), "it fails"))).is_err());
+    for now_ms in [5_000, 5_999, 6_000, 6_500, 90_000, 89_500, 7_000] {
+        let set = || {
+            set_at.push(now_ms);
+            Ok(())
+        };
+        time.keep_current(now_ms, set).unwrap();
+    }
+    assert_eq!(set_at, [5_000, 6_000, 90_000, 7_000]);
+}

@@ -64,6 +64,7 @@ struct Unit {
     index: usize,
 }
 
+#[cfg(any(test, feature = "testing"))]
 impl CrashPoint {
     /// Returns the number of operations before this moment that changed or synced something.
     pub fn op(&self) -> u64 {
@@ -265,6 +266,7 @@ impl CrashPoint {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
 impl fmt::Debug for CrashPoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CrashPoint").field("op", &self.op).field("unsynced", &self.units().len()).finish()

@@ -50,20 +50,6 @@ impl SimDisk {
         SimDisk::with(DiskState::new(false), 0)
     }
 
-    /// Creates an empty disk that simulates crashes. `seed` determines all random choices.
-    pub fn new(seed: u64) -> SimDisk {
-        SimDisk::with(DiskState::new(true), seed)
-    }
-
-    /// Like [`SimDisk::new`], with the rules of Windows. Files that are open or mapped cannot be deleted or replaced,
-    /// nor their directories renamed, and mapped files cannot be cut. A scanner holds some files for a moment after
-    /// they were written. The disks that a crash leaves have the same rules.
-    pub fn windows(seed: u64) -> SimDisk {
-        let mut state = DiskState::new(true);
-        state.has_windows_rules = true;
-        SimDisk::with(state, seed)
-    }
-
     fn with(state: DiskState, seed: u64) -> SimDisk {
         SimDisk(Arc::new(Mutex::new(SimInner {
             state,
@@ -79,6 +65,23 @@ impl SimDisk {
             hard_links: true,
             uses: Uses::default(),
         })))
+    }
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl SimDisk {
+    /// Creates an empty disk that simulates crashes. `seed` determines all random choices.
+    pub fn new(seed: u64) -> SimDisk {
+        SimDisk::with(DiskState::new(true), seed)
+    }
+
+    /// Like [`SimDisk::new`], with the rules of Windows. Files that are open or mapped cannot be deleted or replaced,
+    /// nor their directories renamed, and mapped files cannot be cut. A scanner holds some files for a moment after
+    /// they were written. The disks that a crash leaves have the same rules.
+    pub fn windows(seed: u64) -> SimDisk {
+        let mut state = DiskState::new(true);
+        state.has_windows_rules = true;
+        SimDisk::with(state, seed)
     }
 
     /// Creates the disk that a program finds after a crash.

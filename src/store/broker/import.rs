@@ -11,17 +11,15 @@ use std::path::Path;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::OpenHints;
-use crate::log::encryption::TOPIC_KEYS;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
-use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
-use crate::store::checkpoint::partition::METADATA;
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::partitions::{check_empty, partition_dir};
+use crate::store::{METADATA, SmallFile};
 use crate::store::{Store, StoreInner};
 use crate::sync::{Arc, in_parallel};
 use crate::topic::TopicInner;
@@ -252,7 +250,7 @@ impl Broker<'_> {
         let start = log_start.unwrap_or(first).max(first);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
         write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
-        for name in [PARTITION_COUNTS, TOPIC_KEYS] {
+        for SmallFile { name, .. } in SmallFile::of_topic() {
             if let Some(bytes) = read_small(storage, &from.join(name))? {
                 write_new(storage, &to.join(name), &bytes)?;
             }

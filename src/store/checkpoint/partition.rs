@@ -25,12 +25,10 @@ use std::path::{Path, PathBuf};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::LogSnapshot;
 use crate::log::compact::{self, Cleaned, Unsettled};
-use crate::log::encryption::TOPIC_KEYS;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::snapshot;
 use crate::log::recovery::start;
-use crate::producer::PARTITION_COUNTS;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::sorted::SortedSet;
@@ -40,11 +38,10 @@ use crate::storage::{
 use crate::store::checkpoint::Checkpoint;
 use crate::store::checkpoint::marker::{Marker, Tail};
 use crate::store::dirs::{self, remove_partition_dir};
+use crate::store::{METADATA, SmallFile};
 use crate::topic::catalog::TopicId;
 use crate::types::Offset;
 use plan::{DirectoryPair, Plan, SegmentPart, Step, has_content};
-
-pub(in crate::store) const METADATA: &str = "partition.metadata";
 
 /// The files of a directory, by name.
 type Names = HashMap<String, Entry>;
@@ -140,9 +137,10 @@ impl<'s> PartitionCopier<'s> {
         }
         let mut copy = PartitionCopy { copier: self, snapshot, from, to, there, dirty: false };
         copy.small_file(METADATA, metadata)?;
-        // Write this file before the copy's catalog lists more partitions.
-        copy.if_valid(&here, PARTITION_COUNTS, |bytes| check_sum(bytes).is_ok())?;
-        copy.if_valid(&here, TOPIC_KEYS, |bytes| check_sum(bytes).is_ok())?;
+        // Write these files before the copy's catalog lists more partitions.
+        for file in SmallFile::of_topic() {
+            copy.if_valid(&here, file.name, |bytes| check_sum(bytes).is_ok())?;
+        }
         pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
         let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.

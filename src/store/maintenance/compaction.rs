@@ -72,10 +72,10 @@ impl Store {
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///
     /// ```
-    /// use logstead::{Cleanup, Record, Store, TopicConfig};
+    /// use logstead::{CleanupPolicy, Record, Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// let topic = store.create_topic("position", TopicConfig::default().cleanup_policy(Cleanup::COMPACT))?;
+    /// let topic = store.create_topic("position", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))?;
     /// let producer = store.producer()?;
     /// for value in ["EWR", "ORD", "IAH"] {
     ///     producer.send(Record::to(&topic).key("N14228").value(value))?.wait()?;

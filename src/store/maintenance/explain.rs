@@ -75,7 +75,8 @@ impl Store {
     /// This opens the topic's partitions, but deletes nothing.
     ///
     /// ```
-    /// use logstead::{Acks, Fate, Record, Store, TopicConfig};
+    /// use logstead::retention::RetentionDecision;
+    /// use logstead::{Acks, Record, Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
     /// let topic = store.create_topic("orders", TopicConfig::default().retention_ms(3_600_000))?;
@@ -83,7 +84,7 @@ impl Store {
     ///
     /// let report = store.explain_retention("orders")?;
     /// let segment = &report.partitions[0].segments[0];
-    /// assert_eq!(segment.fate, Fate::Young);
+    /// assert_eq!(segment.fate, RetentionDecision::Young);
     /// assert_eq!(segment.until_ms, segment.aged_ms.map(|youngest| youngest + 3_600_001));
     /// println!("{report}");
     /// # Ok::<(), logstead::Error>(())

@@ -1,5 +1,6 @@
 //! The settings of a running application.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> 
 /// The settings of a [`RunningApp`](super::RunningApp) application.
 ///
 /// ```
-/// use logstead::OnError;
+/// use logstead::pool::OnError;
 /// use logstead::stream::AppConfig;
 ///
 /// let config = AppConfig::default().threads(4).on_error(OnError::Skip);
@@ -30,6 +31,20 @@ pub struct AppConfig {
     pub(super) storage: StateStorage,
     /// The user's own stores, which replace `storage`.
     pub(super) open_state: Option<Arc<OpenState>>,
+}
+
+impl fmt::Debug for AppConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppConfig")
+            .field("threads", &self.threads)
+            .field("commit_interval_ms", &self.commit_interval_ms)
+            .field("exactly_once", &self.exactly_once)
+            .field("isolation_level", &self.isolation_level)
+            .field("on_error", &self.on_error)
+            .field("max_future_ms", &self.max_future_ms)
+            .field("storage", &self.storage)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for AppConfig {

@@ -17,6 +17,7 @@ mod run;
 mod states;
 mod unit;
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -89,7 +90,7 @@ impl Builder {
         let dead_letters = dead_letters(&plan, &name.0, &config)?;
         let context = Arc::new(AppContext::new(topology, config, store, dead_letters));
         let prepared = PreparedRun::new(&context, plan)?;
-        let mut threads = ThreadGroup::new(&context, "Running::join");
+        let mut threads = ThreadGroup::new(&context, "RunningApp::join");
         threads.spawn("logstead-stream-0", move |context| {
             // The name stays taken until the last commit, also if nobody waits for this thread.
             let _name = name;
@@ -154,6 +155,12 @@ pub struct RunningApp {
     context: Arc<AppContext>,
     /// The main thread. It starts and joins the others.
     threads: ThreadGroup<AppContext>,
+}
+
+impl fmt::Debug for RunningApp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RunningApp").field("name", &self.context.name()).finish_non_exhaustive()
+    }
 }
 
 impl RunningApp {

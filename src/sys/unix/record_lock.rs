@@ -8,10 +8,10 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 
-// With 32 bits, Android passes the request to the kernel as it is, and the kernel expects offsets of 64 bits.
-#[cfg(not(target_os = "android"))]
+// The kernel expects offsets of 64 bits. With 32 bits, Android and glibc before 2.28 pass the request on as it is.
+#[cfg(not(any(target_os = "android", all(target_os = "linux", target_env = "gnu"))))]
 use libc::flock as Request;
-#[cfg(target_os = "android")]
+#[cfg(any(target_os = "android", all(target_os = "linux", target_env = "gnu")))]
 use libc::flock64 as Request;
 
 #[cfg(not(any(target_os = "linux", target_os = "android", target_vendor = "apple")))]
@@ -72,8 +72,43 @@ fn request(kind: Kind, (start, len): Bytes) -> Request {
 fn call(file: &File, command: libc::c_int, request: &mut Request) -> io::Result<()> {
     // SAFETY: the descriptor is open, and the commands for locks take a pointer to one request, which they only use
     // during the call.
-    match unsafe { libc::fcntl(file.as_raw_fd(), command, std::ptr::from_mut(request)) } {
+    match unsafe { fcntl(file.as_raw_fd(), command, std::ptr::from_mut(request)) } {
         -1 => Err(io::Error::last_os_error()),
         _ => Ok(()),
+    }
+}
+
+/// The `fcntl` of glibc expects offsets of 32 bits here since version 2.28, and of 64 bits before. So it is bypassed.
+#[cfg(all(
+    target_os = "linux",
+    target_env = "gnu",
+    target_pointer_width = "32",
+    not(any(target_arch = "riscv32", target_arch = "x86_64"))
+))]
+unsafe fn fcntl(file: libc::c_int, command: libc::c_int, request: *mut Request) -> libc::c_long {
+    // SAFETY: the caller passes what `fcntl` needs.
+    unsafe { libc::syscall(libc::SYS_fcntl64, file, command, request) }
+}
+
+#[cfg(not(all(
+    target_os = "linux",
+    target_env = "gnu",
+    target_pointer_width = "32",
+    not(any(target_arch = "riscv32", target_arch = "x86_64"))
+)))]
+use libc::fcntl;
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_has_the_layout_of_the_kernel_and_locks_exactly_its_bytes() {
+        assert_eq!(size_of_val(&request(Kind::Shared, ALL).l_start), 8);
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let other = file.reopen().unwrap();
+        set(file.as_file(), Kind::Exclusive, (1, 2)).unwrap();
+        assert_eq!([0, 1, 2, 3].map(|byte| is_locked(&other, byte).unwrap()), [false, true, true, false]);
+        assert!(set(&other, Kind::Shared, (2, 1)).is_err() && set(&other, Kind::Shared, (3, 1)).is_ok());
     }
 }

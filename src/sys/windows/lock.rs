@@ -90,11 +90,7 @@ impl Claim {
     /// Returns `None` if such objects are not available.
     pub(crate) fn take(dir: &Path, use_: DirUse) -> Result<Option<Claim>, DirInUse> {
         let Ok(info) = super::fs::info_of_target(dir) else { return Ok(None) };
-        let name = |use_: DirUse| -> Vec<u16> {
-            format!("Global\\logstead-{:x}-{:x}-{}\0", info.id.0, info.id.1, use_ as u8)
-                .encode_utf16()
-                .collect()
-        };
+        let name = |use_: DirUse| event_name(info.id, use_ as u8);
         let own = name(use_);
         // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
         let event =
@@ -107,12 +103,22 @@ impl Claim {
         match OwnedHandle::try_from(event) {
             Ok(_) if use_.conflicts().iter().any(is_used) => Err(DirInUse),
             Ok(event) => Ok(Some(Claim { _event: event })),
+            // The call also fails for the object of another account. In a sandbox, any name looks like such an object.
+            Err(_) if exists(&event_name(info.id, NO_USE)) => Ok(None),
+            Err(_) if use_.conflicts().iter().any(|other| exists(&name(*other))) => Err(DirInUse),
             Err(_) => Ok(None),
         }
     }
 
     /// Does nothing: the directory is released when this is dropped, and no other process has a copy of it.
     pub(crate) fn release(&self) {}
+}
+
+/// A number that no [`DirUse`] has.
+const NO_USE: u8 = u8::MAX;
+
+fn event_name(dir: (u64, u64), use_: u8) -> Vec<u16> {
+    format!("Global\\logstead-{:x}-{:x}-{use_}\0", dir.0, dir.1).encode_utf16().collect()
 }
 
 /// Returns true if an event object has this name, which ends with a zero.
@@ -122,4 +128,47 @@ fn exists(name: &[u16]) -> bool {
     // The objects of other accounts cannot be opened.
     let is_foreign = last_error_is(ERROR_ACCESS_DENIED);
     OwnedHandle::try_from(event).is_ok() || is_foreign
+}
+
+#[cfg(test)]
+mod tests {
+    use windows_sys::Win32::Security::{
+        ACL, ACL_REVISION, InitializeAcl, InitializeSecurityDescriptor, SECURITY_ATTRIBUTES,
+        SECURITY_DESCRIPTOR, SetSecurityDescriptorDacl,
+    };
+
+    use super::*;
+
+    /// Creates an event that nobody may open. That is how the event of another account looks.
+    fn foreign_event(name: &[u16]) -> OwnedHandle {
+        let (mut nobody, mut descriptor) = ([0_u32; 2], SECURITY_DESCRIPTOR::default());
+        let (list, descriptor) = (nobody.as_mut_ptr().cast::<ACL>(), (&raw mut descriptor).cast());
+        let attributes = SECURITY_ATTRIBUTES {
+            nLength: size_of::<SECURITY_ATTRIBUTES>() as u32,
+            lpSecurityDescriptor: descriptor,
+            bInheritHandle: 0,
+        };
+        // SAFETY: the list has room for its header, and all pointers outlive the calls.
+        unsafe {
+            assert_ne!(InitializeAcl(list, size_of::<ACL>() as u32, ACL_REVISION), 0);
+            assert_ne!(InitializeSecurityDescriptor(descriptor, 1), 0);
+            assert_ne!(SetSecurityDescriptorDacl(descriptor, 1, list, 0), 0);
+            let event = CreateEventW(&raw const attributes, 0, 0, name.as_ptr());
+            HandleOrNull::from_raw_handle(event).try_into().unwrap()
+        }
+    }
+
+    #[test]
+    fn a_directory_that_another_account_uses_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let id = crate::sys::fs::info_of_target(dir.path()).unwrap().id;
+        for use_ in [DirUse::Store, DirUse::Linked, DirUse::HoldsLinked] {
+            for other in use_.conflicts() {
+                let event = foreign_event(&event_name(id, *other as u8));
+                assert!(Claim::take(dir.path(), use_).is_err(), "{use_:?} beside {other:?}");
+                drop(event);
+                assert!(matches!(Claim::take(dir.path(), use_), Ok(Some(_))));
+            }
+        }
+    }
 }

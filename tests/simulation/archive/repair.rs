@@ -1,9 +1,10 @@
 //! A repair puts back what a backup has, keeps what is newer, and gives up records only on request.
 
 use logstead::archive::{Repair, RepairReport, Restore};
-use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, TopicConfig};
+use logstead::encryption::Key;
+use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, TopicConfig};
 
-use super::support::{DATA, Site, append, append_numbered, assert_same, numbered, on_request};
+use super::support::{DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request};
 use crate::common::{cases, sample, seed};
 
 /// A closed store with 40 records in four segments. The archive and the checkpoint have the first 25.
@@ -160,4 +161,44 @@ fn a_backup_of_another_store_is_refused_before_anything_is_given_up() {
     let error = other.repair().accept_loss(true).options(site.options()).execute(DATA).unwrap_err();
     assert!(error.to_string().contains("a backup of another store"), "{error}");
     assert!(site.repair().execute(DATA).unwrap().is_complete());
+}
+
+#[test]
+fn each_small_file_of_a_partition_is_verified_and_repaired() {
+    let sound = Site::new();
+    let store = sound.options().keyring(Key::from_bytes([7; 32])).open(DATA).unwrap();
+    store.create_topic("t", TopicConfig::default().segment_bytes(1_000).encrypted()).unwrap();
+    let named = store.producer_with(ProducerConfig::default().producer_name("import")).unwrap();
+    named.send(Record::to("t").value("named")).unwrap();
+    named.close().unwrap();
+    append_numbered(&store, 0..20);
+    store.erase_records("t", |record| record.offset() == 3).unwrap();
+    store.delete_records("t", 0, 2).unwrap();
+    store.alter_topic("t", store.topic("t").unwrap().config().partitions(2)).unwrap();
+    store.archive_to(directory(&sound.disk), on_request()).unwrap().stop().unwrap();
+    store.close().unwrap();
+    // The others belong to a segment, or are hints.
+    let is_small =
+        |name: &str| !name.contains("00000") && !["logstead-committed", "logstead-progress"].contains(&name);
+    let mut files = sound.files("/data/t-0", "");
+    files.retain(|file| is_small(file.file_name().unwrap().to_str().unwrap()));
+    assert_eq!(files.len(), 6, "{files:?}");
+    for file in files {
+        let damaged = || {
+            let site = sound.without(|_| false);
+            site.disk.rot(&file, 0, 1).unwrap();
+            site
+        };
+        let site = damaged();
+        let found = site.options().verify(DATA).unwrap().damaged;
+        assert_eq!(found.iter().filter(|finding| finding.file == file).count(), 1, "{file:?}: {found:?}");
+        let report = site.repair().execute(DATA).unwrap();
+        assert!(report.is_complete() && site.options().verify(DATA).unwrap().is_sound(), "{report:?}");
+        if file.ends_with("logstead-keys") {
+            assert_eq!(site.disk.read_file(&file).unwrap(), sound.disk.read_file(&file).unwrap());
+            let site = damaged();
+            let report = Repair::default().options(site.options()).execute(DATA).unwrap();
+            assert!(report.is_complete() && site.options().verify(DATA).unwrap().is_sound(), "{report:?}");
+        }
+    }
 }

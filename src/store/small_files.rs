@@ -1,0 +1,86 @@
+//! The small files in the directory of a partition, for verification, checkpoints, archives, repairs and imports.
+//!
+//! Each of these decides for itself in which order it writes them. Files that are rebuilt when they are missing, such
+//! as `logstead-progress` and `logstead-state`, are neither verified nor copied, and are not listed.
+
+use std::path::Path;
+
+use super::dirs::METADATA;
+use crate::error::{ErrorKind, Result};
+use crate::log::compact::{self, Cleaned};
+use crate::log::encryption::TOPIC_KEYS;
+use crate::log::flush::committed_file;
+use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
+use crate::log::recovery::start::{self, read_start};
+use crate::producer::{PARTITION_COUNTS, read_partition_counts};
+use crate::storage::{Storage, check_sum, read_small};
+
+pub(crate) struct SmallFile {
+    pub(crate) name: &'static str,
+    pub(crate) scope: Scope,
+    /// Gets the directory. Returns an error that [is corrupt](crate::Error::is_corrupt) if the file is damaged, and
+    /// none if it is missing.
+    pub(super) check: fn(&dyn Storage, &Path) -> Result<()>,
+}
+
+/// What a file is about. This decides how a copy gets it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// The log. A copy gets a file that is written for the state of the log at the time of the copy.
+    Log,
+    /// The last bytes of the log in this directory. An archive does not have it: a restore writes its own.
+    Tail,
+    /// The whole topic. It is in the first partition and ends with a checksum. A copy gets it as it is.
+    Topic {
+        /// The store writes it again by itself, so a repair that has no copy removes a damaged one.
+        is_replaceable: bool,
+    },
+}
+
+pub(crate) const SMALL_FILES: [SmallFile; 7] = [
+    SmallFile {
+        name: METADATA,
+        scope: Scope::Log,
+        check: |storage, dir| read_small(storage, &dir.join(METADATA)).map(drop),
+    },
+    SmallFile {
+        name: LEADER_EPOCHS,
+        scope: Scope::Log,
+        check: |storage, dir| read_epochs(storage, &dir.join(LEADER_EPOCHS)).map(drop),
+    },
+    SmallFile {
+        name: start::FILE_NAME,
+        scope: Scope::Log,
+        check: |storage, dir| read_start(storage, dir).map(drop),
+    },
+    SmallFile {
+        name: compact::FILE_NAME,
+        scope: Scope::Log,
+        check: |storage, dir| Cleaned::read(storage, dir).map(drop),
+    },
+    // A crash can leave any bytes in it. Valid ones are compared with the log.
+    SmallFile { name: committed_file::FILE_NAME, scope: Scope::Tail, check: |_, _| Ok(()) },
+    SmallFile {
+        name: PARTITION_COUNTS,
+        scope: Scope::Topic { is_replaceable: false },
+        check: |storage, dir| read_partition_counts(storage, dir).map(drop),
+    },
+    SmallFile {
+        name: TOPIC_KEYS,
+        scope: Scope::Topic { is_replaceable: true },
+        check: |storage, dir| check_summed(storage, &dir.join(TOPIC_KEYS)),
+    },
+];
+
+impl SmallFile {
+    pub(crate) fn of_topic() -> impl Iterator<Item = &'static SmallFile> {
+        SMALL_FILES.iter().filter(|file| matches!(file.scope, Scope::Topic { .. }))
+    }
+}
+
+fn check_summed(storage: &dyn Storage, path: &Path) -> Result<()> {
+    let Some(bytes) = read_small(storage, path)? else { return Ok(()) };
+    check_sum(&bytes)
+        .map(drop)
+        .map_err(|why| ErrorKind::BadFile { file: path.to_owned(), why: why.into() }.into())
+}

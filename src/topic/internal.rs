@@ -1,0 +1,264 @@
+//! What event stores, timers, encryption, state and worker pools may use of a topic besides its public methods.
+//!
+//! They reach neither a log nor the store's environment in another way; `tests/tidy.rs` checks that.
+
+#[cfg(feature = "events")]
+use std::ops::Range;
+
+use super::{Partition, Topic};
+use crate::config::{IsolationLevel, TopicConfig};
+use crate::error::Result;
+use crate::log::{Log, ReadOptions, Records};
+use crate::sync::Arc;
+use crate::time::Clock;
+use crate::types::Offset;
+#[cfg(feature = "events")]
+use crate::{
+    cipher::Prepared,
+    log::{SharedRecord, key_index::KeyRecords},
+    record::Sealed,
+    time::ClockFreeze,
+};
+#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+use crate::{error::ErrorKind, storage::Storage, sync::Weak};
+
+#[cfg(feature = "events")]
+pub(crate) use crate::log::SearchTerm;
+
+impl Topic {
+    /// Returns a number that is the same for all handles of this topic, and for no other topic that has a handle.
+    pub(crate) fn identity(&self) -> usize {
+        Arc::as_ptr(&self.inner).addr()
+    }
+
+    /// Like [`Topic::config`], but without a copy.
+    pub(crate) fn settings(&self) -> Arc<TopicConfig> {
+        self.inner.config()
+    }
+
+    pub(crate) fn clock(&self) -> &Arc<dyn Clock> {
+        &self.inner.env.clock
+    }
+
+    pub(crate) fn is_deleted(&self) -> bool {
+        self.inner.is_deleted()
+    }
+
+    /// Returns an error in a process that was forked from the one that has opened the store.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.inner.env.check_process()
+    }
+
+    #[cfg(any(feature = "encryption", feature = "events", all(feature = "database", feature = "stream")))]
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.inner.env.is_read_only()
+    }
+
+    #[cfg(feature = "encryption")]
+    pub(crate) fn store_dir(&self) -> &std::path::Path {
+        &self.inner.env.root
+    }
+
+    /// Returns how many bytes the store can still take, if it has a limit.
+    pub(crate) fn room(&self) -> Option<u64> {
+        let quota = &self.inner.env.quota;
+        quota.limit().map(|limit| limit.saturating_sub(quota.used()))
+    }
+
+    /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
+    /// make room first.
+    pub(crate) fn check_room(&self, bytes: u64, share: u64) -> Result<()> {
+        let env = &self.inner.env;
+        let Some(limit) = env.quota.limit() else { return Ok(()) };
+        let needed = bytes + limit / share;
+        env.prepare_room(needed);
+        env.quota.admit(needed)
+    }
+}
+
+#[cfg(feature = "events")]
+impl Topic {
+    pub(crate) fn check_not_deleted(&self) -> Result<()> {
+        self.inner.check_not_deleted()
+    }
+
+    /// Refuses the topics that only the store itself writes to.
+    pub(crate) fn check_user_topic(&self) -> Result<()> {
+        self.inner.check_user_topic()
+    }
+
+    /// Keeps this thread from calling the user's clock until the guard is dropped.
+    pub(crate) fn freeze_clock(&self) -> ClockFreeze {
+        self.inner.env.freeze_clock()
+    }
+
+    /// Returns a number that changes when the store's keyring deletes a key, if the keyring has one.
+    pub(crate) fn key_deletions(&self) -> Result<Option<u64>> {
+        self.inner.env.keyring.deletions()
+    }
+
+    /// Waits until all records that are written are committed, without blocking the thread.
+    pub(crate) async fn all_committed(&self) -> Result<()> {
+        for (_, log) in self.inner.opened_logs() {
+            log.committed(log.log_end()).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Partition {
+    /// Returns the log as it is open now. Opens it if necessary.
+    pub(crate) fn opened(&self) -> Result<OpenedPartition> {
+        self.log().map(OpenedPartition)
+    }
+
+    /// Returns the error that has stopped the appends to this partition, if there is one.
+    pub(crate) fn check_not_failed(&self) -> Result<()> {
+        self.log()?.failure().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns the sequence number that the next batch of a producer gets.
+    pub(crate) fn next_sequence(&self, producer_id: i64, epoch: i16) -> Result<i32> {
+        self.log()?.producers.next_sequence(producer_id, epoch)
+    }
+
+    /// Removes the records at these ascending offsets for good. `call` is the name of the user's call.
+    #[cfg(any(feature = "encryption", feature = "events"))]
+    pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
+        self.log()?.compactor().erase(call, offsets)
+    }
+
+    /// Returns an error if the topic has keys, and the keyring knows none of them.
+    #[cfg(feature = "encryption")]
+    pub(crate) fn check_keyring(&self) -> Result<()> {
+        self.log()?.check_keyring()
+    }
+
+    /// Returns the offset after the last segment that is larger than `bytes`, or 0 if there is none.
+    #[cfg(feature = "encryption")]
+    pub(crate) fn end_of_segments_above(&self, bytes: u64) -> Result<Offset> {
+        Ok(self.log()?.end_of_segments_above(bytes))
+    }
+
+    #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+    pub(crate) fn directory(&self) -> Result<PartitionDirectory> {
+        let (topic, log) = (&self.topic().inner, Arc::downgrade(&self.log()?));
+        let path = topic.env.root.join(format!("{}-{}", topic.name, self.number()));
+        Ok(PartitionDirectory { storage: Arc::clone(&topic.env.storage), path, log })
+    }
+}
+
+#[cfg(feature = "events")]
+impl Partition {
+    pub(crate) fn generation(&self) -> Result<Generation> {
+        let log = self.log()?;
+        Ok(Generation { instance: log.instance(), exchanges: log.compaction.exchanges() })
+    }
+
+    /// Returns a handle whose reads decrypt nothing, for a caller that needs only the keys of the records.
+    pub(crate) fn keys_only(&self) -> Partition {
+        let mut partition = self.clone();
+        partition.without_values = true;
+        partition
+    }
+
+    /// Finds records in the index, whatever has become of their transactions.
+    pub(crate) fn search(&self, term: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
+        self.log()?.key_index().find(term, offsets, IsolationLevel::ReadUncommitted)
+    }
+
+    /// Returns how many entries the index has for a search. It stops counting at `limit`.
+    pub(crate) fn count(&self, term: &SearchTerm, offsets: Range<Offset>, limit: usize) -> Result<usize> {
+        self.log()?.key_index().count(term, offsets, limit)
+    }
+
+    /// Chooses the encryption keys for records with these record keys, for a caller that appends under a lock.
+    pub(crate) fn prepare_keys<'k>(
+        &self,
+        record_keys: impl IntoIterator<Item = &'k [u8]>,
+    ) -> Result<Prepared> {
+        self.log()?.prepare_keys(record_keys)
+    }
+
+    /// Returns true if one of these keys was deleted.
+    pub(crate) fn are_outdated(&self, keys: &Prepared) -> Result<bool> {
+        self.log()?.are_outdated(keys)
+    }
+
+    /// Returns the first record of a batch that is not compressed, as it would be read if it were appended now.
+    pub(crate) fn preview(&self, mut batch: Sealed) -> Result<SharedRecord> {
+        let log = self.log()?;
+        batch.place(log.log_end(), 0);
+        Ok(SharedRecord::unstored(&log, &batch))
+    }
+
+    /// Waits like [`Partition::wait_committed`], without blocking the thread.
+    pub(crate) async fn committed(&self, end: Offset) -> Result<()> {
+        let log = self.log()?;
+        // A recovery has cut the log if it ends earlier. The blocking call returns that error at once.
+        match end <= log.log_end() {
+            true => log.committed(end).await,
+            false => self.wait_committed(end, None).map(drop),
+        }
+    }
+}
+
+/// Changes whenever committed records may have left a partition, other than at its start.
+#[cfg(feature = "events")]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Generation {
+    /// See [`OpenedPartition::instance`].
+    pub(crate) instance: u64,
+    /// How often a compaction or an erasure has replaced segments. It is stored, so other processes see it too.
+    pub(crate) exchanges: u64,
+}
+
+/// The log of a partition from one opening to the next. Unlike those of a [`Partition`], its answers belong together
+/// even if the partition is recovered between two calls.
+pub(crate) struct OpenedPartition(Arc<Log>);
+
+impl OpenedPartition {
+    /// Returns a number that rises when the log is opened again. It can have lost records then.
+    pub(crate) fn instance(&self) -> u64 {
+        self.0.instance()
+    }
+
+    /// Returns true if the log accepts appends: it has not failed, and was not closed or replaced.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.0.is_in_use()
+    }
+
+    pub(crate) fn log_start(&self) -> Offset {
+        self.0.log_start()
+    }
+
+    pub(crate) fn high_watermark(&self) -> Offset {
+        self.0.high_watermark()
+    }
+
+    pub(crate) fn log_end(&self) -> Offset {
+        self.0.log_end()
+    }
+
+    pub(crate) fn read_committed(&self, from: Offset, max_bytes: usize) -> Result<Records> {
+        let isolation_level = IsolationLevel::ReadCommitted;
+        self.0.read(from, ReadOptions { isolation_level, ..ReadOptions::max_bytes(max_bytes) })
+    }
+}
+
+/// The directory of a partition, for a file that a feature keeps there.
+#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+#[derive(Clone, Debug)]
+pub(crate) struct PartitionDirectory {
+    pub(crate) storage: Arc<dyn Storage>,
+    pub(crate) path: std::path::PathBuf,
+    log: Weak<Log>,
+}
+
+#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+impl PartitionDirectory {
+    /// Nothing may be changed after the log was closed, because the directory can have another owner by then.
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        self.log.upgrade().ok_or(ErrorKind::Closed)?.check_writable()
+    }
+}
