@@ -2,11 +2,13 @@
 
 use std::fmt;
 
+use siphasher::sip128::SipHasher24;
+
 use super::{check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::BATCH_BYTES_MAX;
 use crate::sync::Arc;
-use crate::types::{Acks, Compression};
+use crate::types::{Acks, Compression, TopicName};
 
 /// The settings of a [`Producer`](crate::Producer).
 ///
@@ -124,13 +126,20 @@ impl ProducerConfig {
     ///
     /// A store allows one producer per name at a time. Opening another one ends the earlier one, which then
     /// fails with [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [exactly
-    /// once](crate::guide::exactly_once) describes what a name guarantees. `transactional.id` is accepted as
-    /// another name of this setting.
-    #[doc(alias("producer.name", "transactional.id"))]
+    /// once](crate::guide::exactly_once) describes what a name guarantees.
+    #[doc(alias = "producer.name")]
     #[must_use]
     pub fn producer_name(mut self, name: &str) -> Self {
         self.name = Some(name.into());
         self
+    }
+
+    /// `transactional.id`: sets [`ProducerConfig::producer_name`] from any text that is not empty, as Kafka accepts
+    /// it. A text that is a valid name is used as it is. Any other becomes a name that ends with a hash of the text.
+    #[doc(alias = "transactional.id")]
+    #[must_use]
+    pub fn transactional_id(self, id: &str) -> Self {
+        self.producer_name(&name_of_transactional_id(id))
     }
 
     /// `compression.type`: the codec for batches. Default none.
@@ -314,8 +323,8 @@ impl ProducerConfig {
                 }
             }
             "enable.idempotence" => self.enable_idempotence = Some(parse_bool("enable.idempotence", value)?),
-            // The name also identifies the producer's transactions.
-            "producer.name" | "transactional.id" => self.name = Some(value.trim().into()),
+            "producer.name" => self.name = Some(value.trim().into()),
+            "transactional.id" => self.name = Some(name_of_transactional_id(value.trim()).into()),
             "compression.type" => self.compression = parse("compression.type", value)?,
             "compression.zstd.level" => self.levels.zstd = level("compression.zstd.level")?,
             "compression.gzip.level" => self.levels.gzip = level("compression.gzip.level")?,
@@ -382,7 +391,7 @@ impl ProducerConfig {
             "it needs acks=all, because otherwise the producer does not know what is stored",
         )?;
         if let Some(name) = &self.name {
-            let is_name = crate::types::TopicName::new(name).is_ok();
+            let is_name = TopicName::new(name).is_ok();
             check(
                 is_name,
                 "producer.name",
@@ -409,6 +418,16 @@ impl ProducerConfig {
         }
         self.compression.available()
     }
+}
+
+/// Returns the name of the producer with this `transactional.id`. Names are stored, so this must never change.
+fn name_of_transactional_id(id: &str) -> String {
+    if id.is_empty() || TopicName::new(id).is_ok() {
+        return id.to_owned();
+    }
+    let allowed = |c: char| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '_' };
+    let start: String = id.chars().take(200).map(allowed).collect();
+    format!("{start}.{:032x}", SipHasher24::new().hash(id.as_bytes()).as_u128())
 }
 
 #[cfg(test)]

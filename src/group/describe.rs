@@ -194,7 +194,7 @@ impl Groups {
         let mut names: SortedSet<Arc<str>> = self.written_groups()?.into_keys().collect();
         let cells: Vec<Arc<GroupCell>> = self.cells.lock().values().map(Arc::clone).collect();
         for cell in cells {
-            if self.with_state(&cell, |state, _, _| !state.is_empty()) {
+            if self.with_state(&cell, |state, _, _| !state.is_empty() || state.unwritten) {
                 names.insert(Arc::clone(&cell.id));
             }
         }

@@ -1,6 +1,7 @@
 //! The public handle of a consumer group.
 
 use std::any::Any;
+use std::cell::Cell;
 use std::fmt;
 
 use super::offsets::Change;
@@ -208,8 +209,12 @@ impl Group {
         let unknown = || ErrorKind::UnknownGroup { group: self.id.to_string() };
         let cell = self.cell()?;
         self.groups.with_state(&cell, |state, _, _| cell.check_empty(state))?;
+        // A group whose members have left exists, also if nothing was written about it yet.
+        let existed = Cell::new(false);
         if self.groups.log_of(&self.id)?.is_none() {
-            return Err(unknown().into());
+            let mut state = cell.state.lock();
+            cell.check_empty(&state)?;
+            return if std::mem::take(&mut state.unwritten) { Ok(()) } else { Err(unknown().into()) };
         }
         let decide = |group: &GroupOffsets| {
             let mut state = cell.state.lock();
@@ -222,11 +227,15 @@ impl Group {
             if group.listed.is_some() {
                 changes.push(Change::Members(None));
             }
-            state.unwritten = false;
+            existed.set(std::mem::take(&mut state.unwritten) || existed.get());
             cell.set_keeps_offsets(false);
             Ok(changes)
         };
-        if self.groups.rewrite(&cell, decide)? == 0 { Err(unknown().into()) } else { Ok(()) }
+        if self.groups.rewrite(&cell, decide)? == 0 && !existed.get() {
+            Err(unknown().into())
+        } else {
+            Ok(())
+        }
     }
 }
 

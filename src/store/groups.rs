@@ -11,7 +11,8 @@ impl Store {
         Group::new(&self.shared().groups, id, self.keep())
     }
 
-    /// Returns the names of all groups that have members or committed offsets, sorted.
+    /// Returns the names of all groups that have members or committed offsets, sorted. A group whose members have
+    /// left stays until it is deleted or expires. In a store without any commit it ends with the store.
     ///
     /// # Errors
     /// Returns an error if the records about groups cannot be read.

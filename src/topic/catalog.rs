@@ -7,6 +7,9 @@
 //! orders S44MOp8dTieKVhwtPk9aaw ready num.partitions=4 segment.bytes=1073741824 …
 //! crc32 0a1b2c3d
 //! ```
+//! A line has all settings of its topic. Those that a program set to their default values follow a second time, which
+//! all versions can read.
+//!
 //! While the file is small, each change replaces it. A large file grows by one line for each change (see
 //! [`Ledger`]). The line contains the new state of the topic, or its name and `gone`. Closing the store
 //! replaces such a file, so that older versions can read it.
@@ -366,7 +369,8 @@ fn write_line(text: &mut String, name: &TopicName, entry: Option<&CatalogEntry>)
         Some(entry) => write!(text, "{name} {} {}", entry.id, entry.state.word()),
         None => write!(text, "{name} {GONE}"),
     };
-    for (property, value) in entry.into_iter().flat_map(|entry| entry.config.saved_properties()) {
+    let properties = |entry: &CatalogEntry| [entry.config.saved_properties(), entry.config.named_defaults()];
+    for (property, value) in entry.into_iter().flat_map(properties).flatten() {
         let _ = write!(text, " {property}={value}");
     }
     text.push('\n');
@@ -398,10 +402,15 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
     let id = TopicId::parse(words.next()?)?;
     let state = TopicState::parse(words.next()?)?;
     // Versions that wrote no retention settings deleted nothing. So without a setting nothing is deleted.
-    let mut config = TopicConfig::default().retention_ms(None);
+    let (mut config, mut seen) = (TopicConfig::default(), Vec::new());
+    config.retention.ms = None;
     for word in words {
         let (property, value) = word.split_once('=')?;
         config.set(property, value).ok()?;
+        if seen.contains(&property) {
+            config.name_property(property);
+        }
+        seen.push(property);
     }
     config.validate().ok()?;
     Some((name, CatalogEntry { id, state, config }))

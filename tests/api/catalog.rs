@@ -818,3 +818,24 @@ fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_
         assert!(topic.partition(0).unwrap().get(0).unwrap().is_some(), "{number}");
     }
 }
+
+#[test]
+fn a_topic_keeps_which_settings_were_set() {
+    let dir = tempfile::tempdir().unwrap();
+    let set = |store: &Store| -> Vec<&str> {
+        let config = store.topic("t").unwrap().config();
+        config.properties().into_iter().map(|(name, _)| name).filter(|name| config.is_set(name)).collect()
+    };
+    let store = Store::open(dir.path()).unwrap();
+    let week = TopicConfig::from_properties([("retention.ms", "604800000")]).unwrap();
+    let topic = store.create_topic("t", week.flush_ms(7)).unwrap();
+    assert_eq!(set(&store), ["flush.ms", "retention.ms"]);
+    store.alter_topic("t", topic.config().segment_jitter_ms(0)).unwrap();
+    store.close().unwrap();
+
+    let store = Store::open(dir.path()).unwrap();
+    assert_eq!(set(&store), ["segment.jitter.ms", "flush.ms", "retention.ms"]);
+    store.alter_topic("t", TopicConfig::default()).unwrap();
+    store.close().unwrap();
+    assert_eq!(set(&Store::open(dir.path()).unwrap()), [""; 0]);
+}

@@ -1171,6 +1171,26 @@ fn a_reset_changes_nothing_before_apply_and_stays_within_the_log() {
 }
 
 #[test]
+fn a_group_whose_members_have_left_exists_until_it_is_deleted() {
+    for has_commits in [false, true] {
+        let bench = Bench::new();
+        if has_commits {
+            bench.store.group("other").commit_offsets([("t", 0, 0)]).unwrap();
+        }
+        let mut member = bench.group().from_beginning().consumer().unwrap();
+        member.subscribe(["t"]).unwrap();
+        poll(&mut member);
+        member.close().unwrap();
+        let is_listed = || bench.store.group_names().unwrap().contains(&"g".to_owned());
+        assert!(is_listed());
+        assert_eq!(bench.store.topic(OFFSETS).is_ok(), has_commits);
+        bench.group().delete().unwrap();
+        assert!(!is_listed());
+        assert_eq!(kind(bench.group().delete()), "UnknownGroup");
+    }
+}
+
+#[test]
 fn a_deleted_group_is_forgotten_for_good() {
     let mut bench = Bench::new();
     bench.fill("t", 0, 3);

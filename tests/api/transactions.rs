@@ -864,3 +864,28 @@ fn no_crash_leaves_a_part_of_a_transaction_or_loses_a_committed_one() {
     let states: usize = (seed..seed + runs).map(|seed| crash_everywhere(seed, steps, limit)).sum();
     assert!(states > common::cases(20, 50), "only {states}");
 }
+
+#[test]
+fn any_text_is_a_transactional_id_and_fences_only_itself() {
+    let store = Store::in_memory().unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    let open = |id: &str| store.producer_with(ProducerConfig::default().transactional_id(id));
+    let long = "x".repeat(300);
+    let ids = ["a_b", "a b", "a/b", "a#1", "..", "zähler\n", &long, &format!("{long}y")];
+    let producers = ids.map(|id| open(id).unwrap());
+    for (id, producer) in ids.iter().zip(&producers) {
+        let transaction = producer.begin().unwrap();
+        transaction.send(Record::to("t").value(id)).unwrap();
+        transaction.commit().unwrap();
+        open(id).unwrap();
+        assert!(matches!(producer.begin().unwrap_err().kind(), ErrorKind::ProducerFenced { .. }), "{id}");
+    }
+    assert!(open("").is_err());
+    // Stores have these names in their files.
+    let named = |name| ProducerConfig::default().producer_name(name);
+    assert_eq!(ProducerConfig::default().transactional_id("a_b"), named("a_b"));
+    assert_eq!(
+        ProducerConfig::from_properties([("transactional.id", "a b")]).unwrap(),
+        named("a_b.6d8e7602ba4478c415d67d5b9a1d812e")
+    );
+}

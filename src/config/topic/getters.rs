@@ -7,6 +7,20 @@ use crate::config::CleanupPolicy;
 use crate::types::{Compression, Durability, TimestampType};
 
 impl TopicConfig {
+    /// Returns whether the property with this name was set, even if it was set to its default. A topic keeps this
+    /// with its settings. Kafka reports such a property as a `DYNAMIC_TOPIC_CONFIG`.
+    ///
+    /// ```
+    /// use logstead::TopicConfig;
+    ///
+    /// let config = TopicConfig::default().retention_ms(604_800_000);
+    /// assert!(config.is_set("retention.ms") && !config.is_set("segment.ms"));
+    /// ```
+    pub fn is_set(&self, name: &str) -> bool {
+        let value = |config: &TopicConfig| config.properties().into_iter().find(|(known, _)| *known == name);
+        self.named.set.contains(name) || value(self) != value(&TopicConfig::default())
+    }
+
     /// Returns the setting of [`TopicConfig::partitions`].
     pub fn get_partitions(&self) -> u32 {
         self.partitions

@@ -62,7 +62,11 @@ pub struct TopicConfig {
 /// The settings that a program set itself, even if it set them to their defaults. They are ignored when two
 /// configurations are compared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Named(SortedSet<&'static str>);
+pub(crate) struct Named {
+    set: SortedSet<&'static str>,
+    /// These too, and all settings of a configuration that comes from a topic.
+    compared: SortedSet<&'static str>,
+}
 
 impl PartialEq for Named {
     fn eq(&self, _: &Named) -> bool {
@@ -156,17 +160,33 @@ impl TopicConfig {
 
     /// Remembers that the program set this setting.
     fn name(mut self, setting: &'static str) -> Self {
-        self.named.0.insert(setting);
+        self.named.set.insert(setting);
+        self.named.compared.insert(setting);
         self
     }
 
-    fn is_named(&self, setting: &str) -> bool {
-        self.named.0.contains(setting)
+    /// Does the same for a property that [`TopicConfig::set`] has accepted.
+    pub(crate) fn name_property(&mut self, name: &str) {
+        if let Some((setting, _)) = self.properties().into_iter().find(|(known, _)| *known == name) {
+            *self = std::mem::take(self).name(setting);
+        }
     }
 
-    /// Returns the same settings, as if the program had set each of them.
+    /// Returns the properties that the program set to their default values.
+    pub(crate) fn named_defaults(&self) -> Vec<(&'static str, String)> {
+        let mut defaults = TopicConfig::default().saved_properties();
+        let own = self.properties();
+        defaults.retain(|default| self.named.set.contains(default.0) && own.contains(default));
+        defaults
+    }
+
+    fn is_named(&self, setting: &str) -> bool {
+        self.named.compared.contains(setting)
+    }
+
+    /// Returns the same settings, of which [`TopicConfig::difference`] then compares each.
     pub(crate) fn with_all_named(mut self) -> Self {
-        self.named.0 = self.properties().into_iter().map(|(setting, _)| setting).collect();
+        self.named.compared = self.properties().into_iter().map(|(setting, _)| setting).collect();
         self
     }
 
@@ -178,7 +198,7 @@ impl TopicConfig {
             let property = properties.iter().find(|(name, value)| *name == setting && !value.is_empty());
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
         };
-        let named = self.named.0.iter();
+        let named = self.named.compared.iter();
         let values = named.map(|setting| (setting, value(&wanted, setting), value(&found, setting)));
         let others = values.filter(|(_, wanted, found)| wanted != found);
         let others: Vec<String> =
@@ -526,8 +546,7 @@ impl TopicConfig {
         let mut config = TopicConfig::default();
         each_once(properties, |name, value| {
             config.set(name, value)?;
-            let known = config.properties().into_iter().map(|(known, _)| known);
-            config.named.0.extend(known.filter(|known| *known == name));
+            config.name_property(name);
             Ok(())
         })?;
         config.settle_append_only();
@@ -634,7 +653,7 @@ mod tests {
         }
         assert_eq!(read, config);
         // `Store::open_topic` ignores settings whose setters do not call `name`.
-        assert_eq!(config.named.0, config.clone().with_all_named().named.0);
+        assert_eq!(config.named.set, config.clone().with_all_named().named.compared);
     }
 
     #[test]
