@@ -2,6 +2,7 @@
 
 #![allow(clippy::disallowed_types, reason = "the input file does not belong to a store")]
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -48,11 +49,18 @@ impl Row {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-#[error("line {line}: {why}")]
+#[derive(Debug)]
 pub(crate) struct BadLine {
     line: u64,
     why: String,
+}
+
+impl std::error::Error for BadLine {}
+
+impl fmt::Display for BadLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}: {}", self.line, self.why)
+    }
 }
 
 pub(crate) struct Rows {
