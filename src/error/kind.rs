@@ -1,5 +1,6 @@
-//! The kinds of errors, grouped by area. Their texts are in `text.rs`.
+//! The kinds of errors, grouped by area. The text of each says what happened, where, and what to do next.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -9,26 +10,33 @@ use std::time::Duration;
 /// The kind of an error, with its details.
 ///
 /// `std::io::Error` cannot be cloned, so [`ErrorKind::Io`] has its kind and its code instead.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
     // ───────── Topics and settings
     /// The topic does not exist.
+    #[error("topic {topic:?} does not exist; create it with Store::create_topic")]
     UnknownTopic {
         /// The requested name.
         topic: String,
     },
     /// The topic was deleted. A new topic with the same name does not replace it.
+    #[error("topic {topic:?} was deleted; call Store::topic to get the current topic with this name")]
     TopicDeleted {
         /// The name of the topic.
         topic: String,
     },
     /// A topic with this name already exists.
+    #[error("topic {topic:?} already exists; open it with Store::open_topic")]
     TopicExists {
         /// The requested name.
         topic: String,
     },
     /// The topic exists with other settings than those that were passed to `Store::open_topic`.
+    #[error(
+        "topic {topic:?} exists with other settings: {settings}; change the topic with Store::alter_topic, or open it \
+         without these settings"
+    )]
     TopicDiffers {
         /// The name of the topic.
         topic: String,
@@ -36,6 +44,7 @@ pub enum ErrorKind {
         settings: String,
     },
     /// The name is not valid for a topic, or the call is not possible for this topic.
+    #[error("topic {topic:?} is refused: {why}")]
     InvalidTopic {
         /// The requested name.
         topic: String,
@@ -43,6 +52,9 @@ pub enum ErrorKind {
         why: &'static str,
     },
     /// The topic has no partition with this number.
+    #[error(
+        "topic {topic:?} has no partition {partition}, only 0..{partitions}; add partitions with Store::alter_topic"
+    )]
     UnknownPartition {
         /// The topic.
         topic: String,
@@ -52,6 +64,7 @@ pub enum ErrorKind {
         partitions: u32,
     },
     /// A setting is invalid, or contradicts another one.
+    #[error("{name} = {} is invalid: {why}", quoted(value))]
     InvalidConfig {
         /// Kafka's name of the setting, or that of logstead if Kafka has none.
         name: &'static str,
@@ -63,6 +76,9 @@ pub enum ErrorKind {
 
     // ───────── Records and offsets
     /// The record, or the batch that contains it, is larger than the limit.
+    #[error(
+        "a record of {bytes} bytes exceeds the limit of {limit} bytes ({setting}); make the record smaller or raise the limit"
+    )]
     RecordTooLarge {
         /// The largest size that the record can have when it is stored.
         bytes: usize,
@@ -72,11 +88,15 @@ pub enum ErrorKind {
         setting: &'static str,
     },
     /// The record cannot be stored.
+    #[error("the record cannot be stored: {why}")]
     InvalidRecord {
         /// The reason.
         why: &'static str,
     },
     /// The timestamps of some records are further from the current time than the topic allows.
+    #[error(
+        "the timestamps of records {records:?} are too far from the current time ({now_ms}) for topic {topic:?}; change them, or the topic's message.timestamp.before.max.ms and message.timestamp.after.max.ms"
+    )]
     InvalidTimestamp {
         /// The topic.
         topic: String,
@@ -86,6 +106,7 @@ pub enum ErrorKind {
         now_ms: i64,
     },
     /// There is no record at this offset: it was deleted, or is not committed yet.
+    #[error("offset {requested} of {topic}-{partition} is out of range; seek to an offset in {}..={}", valid.start, valid.end)]
     OffsetOutOfRange {
         /// The topic.
         topic: String,
@@ -98,6 +119,9 @@ pub enum ErrorKind {
         valid: Range<i64>,
     },
     /// The partition did not end at the offset that the caller expected.
+    #[error(
+        "{topic}-{partition} ends at offset {actual}, but {expected} was expected; read the new records and decide again"
+    )]
     OffsetMismatch {
         /// The topic.
         topic: String,
@@ -109,6 +133,9 @@ pub enum ErrorKind {
         actual: i64,
     },
     /// The topic has no index by which these records could be found.
+    #[error(
+        "the records of topic {topic:?} cannot be found by {by}, because they are not indexed; set TopicConfig::index_keys or TopicConfig::index_headers with Store::alter_topic"
+    )]
     NotIndexed {
         /// The topic.
         topic: String,
@@ -117,6 +144,9 @@ pub enum ErrorKind {
     },
     /// The index of a partition is too far behind, and this store cannot complete it: it was opened read-only, or its
     /// disk is full.
+    #[error(
+        "the index of {topic}-{partition} has only the records below offset {indexed_to} of {end}, and completing it needs too much memory; open the store for writing with free disk space, or raise StoreOptions::index_memory_bytes"
+    )]
     IndexBehind {
         /// The topic.
         topic: String,
@@ -128,6 +158,9 @@ pub enum ErrorKind {
         end: i64,
     },
     /// Records cannot be deleted, because the topic is only compacted.
+    #[error(
+        "the records of topic {topic:?} cannot be deleted, because its cleanup.policy is {policy:?}; add delete to the policy"
+    )]
     NotDeletable {
         /// The topic.
         topic: String,
@@ -138,6 +171,9 @@ pub enum ErrorKind {
     // ───────── Producers
     /// A batch does not continue where the last batch of its producer ended, because a batch in between is
     /// missing.
+    #[error(
+        "{topic}-{partition} expected sequence number {expected} from producer {producer_id}, but got {actual}, because an earlier batch was not stored; create a new producer"
+    )]
     OutOfOrderSequence {
         /// The topic.
         topic: String,
@@ -151,6 +187,9 @@ pub enum ErrorKind {
         actual: i32,
     },
     /// A batch has an old epoch: its producer, or the coordinator of its transaction, was replaced.
+    #[error(
+        "{topic}-{partition} refused a batch with the old epoch {epoch} of producer {producer_id}; use the producer with the current epoch {current}"
+    )]
     InvalidProducerEpoch {
         /// The topic.
         topic: String,
@@ -164,6 +203,9 @@ pub enum ErrorKind {
         current: i32,
     },
     /// A producer with an open transaction sent a batch outside of it.
+    #[error(
+        "{topic}-{partition} refused a batch outside of a transaction, because producer {producer_id} has an open transaction; end it first"
+    )]
     InvalidTxnState {
         /// The topic.
         topic: String,
@@ -173,11 +215,17 @@ pub enum ErrorKind {
         producer_id: i64,
     },
     /// The producer was replaced, because its name was opened again.
+    #[error(
+        "producer {producer:?} was replaced, because its name was opened again; use the new producer, or choose another name"
+    )]
     ProducerFenced {
         /// The name of the producer.
         producer: String,
     },
     /// The transaction was aborted. None of its records counts, and no offset that it would have committed.
+    #[error(
+        "the transaction of {transactional_id:?} was aborted: {why}; begin a new one and repeat its work"
+    )]
     TransactionAborted {
         /// The id of the transaction, as in [`Store::transactions`](crate::Store::transactions).
         transactional_id: String,
@@ -187,6 +235,9 @@ pub enum ErrorKind {
     /// It is not known whether the transaction is committed, because the decision was written but could not be
     /// synced. It is either committed completely or aborted completely, and until that is known,
     /// [`ReadCommitted`](crate::IsolationLevel::ReadCommitted) readers wait before its records.
+    #[error(
+        "it is not known whether the transaction of {transactional_id:?} is committed ({why}); call Store::recover(\"__transaction_state\", 0) or open the store again, then look whether its records are there"
+    )]
     TransactionInDoubt {
         /// The id of the transaction, as in [`Store::transactions`](crate::Store::transactions).
         transactional_id: String,
@@ -194,6 +245,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// It is not known which timers wait, because a transaction in their topic has not ended.
+    #[error(
+        "the timers in {topic:?} are not known, because the transaction at offset {offset} has not ended; try again, end it with Store::abort_transaction, or open the store for writing if its program has crashed"
+    )]
     TimersUnknown {
         /// The topic of the timers.
         topic: String,
@@ -202,12 +256,19 @@ pub enum ErrorKind {
     },
     /// A read-only store could not make a copy with whole transactions only: between two commits of another program
     /// there was never enough time to note where all partitions end.
+    #[error(
+        "another program commits transactions or deletes records in {} all the time, so a copy could have a part of that; try again, or call Store::checkpoint in that program", path.display()
+    )]
     TransactionsInCopy {
         /// The directory of the store.
         path: PathBuf,
     },
     /// A named producer could not store a record in a partition. It stores nothing there any more, so that no
     /// record is missing in between.
+    #[error(
+        "producer {producer:?} has stopped in {topic}-{partition}: {} was not stored ({why}), so later records are refused; open the producer again and continue after Producer::last_offset",
+        behind(*last_offset)
+    )]
     ProducerStopped {
         /// The name of the producer.
         producer: String,
@@ -223,6 +284,9 @@ pub enum ErrorKind {
     },
     /// A named producer continues in a topic that got more partitions since it stored something. A key can
     /// belong to another partition now, so it is not known whether its record is stored.
+    #[error(
+        "producer {producer:?} stored records in topic {topic:?} when it had {before} partitions instead of {partitions}, so keys can belong to other partitions now, and records could be stored twice or left out; get the partition of each record from Producer::partition_for_key, and set it with Record::partition"
+    )]
     KeysMoved {
         /// The name of the producer.
         producer: String,
@@ -234,6 +298,9 @@ pub enum ErrorKind {
         partitions: u32,
     },
     /// The producer's buffer was full for `max.block.ms`.
+    #[error(
+        "the producer's buffer was full for {waited:?}, because records are sent faster than they are written; send again later, or raise buffer.memory"
+    )]
     BufferFull {
         /// How long the call waited.
         waited: Duration,
@@ -241,6 +308,7 @@ pub enum ErrorKind {
 
     // ───────── Encrypted topics
     /// The topic is encrypted, and the store has no keys.
+    #[error("topic {topic:?} is encrypted, and there are no keys for it: {why}")]
     NoKeyring {
         /// The topic.
         topic: String,
@@ -248,6 +316,9 @@ pub enum ErrorKind {
         why: &'static str,
     },
     /// A record was encrypted with a key that the keyring does not have.
+    #[error(
+        "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which is not in the keyring; add this key to it or, if it is lost, name it in LostKeys"
+    )]
     KeyNotFound {
         /// The topic.
         topic: String,
@@ -259,6 +330,9 @@ pub enum ErrorKind {
         key: String,
     },
     /// The keyring has none of the keys of an encrypted topic, so nothing was written to it.
+    #[error(
+        "topic {topic:?} is encrypted with the key {key}, and the keyring has none of its keys; check the passphrase or key, or add the old key after the new one"
+    )]
     WrongKey {
         /// The topic.
         topic: String,
@@ -266,11 +340,15 @@ pub enum ErrorKind {
         key: String,
     },
     /// The passphrase is not that of the store.
+    #[error("the passphrase of {} is another one; try again", path.display())]
     WrongPassphrase {
         /// The directory of the store.
         path: PathBuf,
     },
     /// An encrypted record was changed, or it was encrypted for another place than this one.
+    #[error(
+        "the record at offset {offset} of {topic}-{partition} was changed after it was encrypted, or comes from another place; restore the store from a backup, or continue reading at the next offset"
+    )]
     Forged {
         /// The topic.
         topic: String,
@@ -280,6 +358,7 @@ pub enum ErrorKind {
         offset: i64,
     },
     /// The keyring returned an error instead of a key.
+    #[error("the keyring returned no key: {why}")]
     KeyringFailed {
         /// The error of the keyring.
         why: String,
@@ -287,6 +366,7 @@ pub enum ErrorKind {
 
     // ───────── Files
     /// Bytes of a log are damaged.
+    #[error("{} is damaged at byte {position} (offsets {}..{}): {why}; run \"logstead repair\", or continue reading at offset {resume_at}", file.display(), offsets.start, offsets.end)]
     Corrupt {
         /// The file.
         file: PathBuf,
@@ -300,6 +380,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A file other than a log is damaged, or not the expected one.
+    #[error("{} cannot be used: {why}", file.display())]
     BadFile {
         /// The file.
         file: PathBuf,
@@ -307,6 +388,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A batch has a format that does not exist in any version of Kafka.
+    #[error("{} has a batch in the unknown format {magic} at byte {position}; run \"logstead repair\", or seek to the next segment", file.display())]
     UnsupportedMagic {
         /// The file.
         file: PathBuf,
@@ -316,11 +398,13 @@ pub enum ErrorKind {
         magic: i8,
     },
     /// A batch is compressed with a codec that is not in this build.
+    #[error("the codec {codec} is not in this build; enable the feature {codec:?} of logstead")]
     CodecMissing {
         /// The name of the codec, and of the feature that adds it.
         codec: &'static str,
     },
     /// The records of a compressed batch need more memory than allowed.
+    #[error("the batch at byte {position} of {} needs {needed} bytes when it is decompressed, but only {limit} are allowed; open the store with StoreOptions::max_unpacked_bytes({needed})", file.display())]
     UnpackedTooLarge {
         /// The file.
         file: PathBuf,
@@ -333,6 +417,9 @@ pub enum ErrorKind {
     },
     /// A sync failed, or a write that could not be undone. Records that are not committed may be lost, and
     /// the partition accepts no more records.
+    #[error(
+        "{topic}-{partition} accepts no more records, and those from offset {from} on may be lost: {why}; call Store::recover, or open the store again"
+    )]
     Poisoned {
         /// The topic.
         topic: String,
@@ -344,6 +431,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// The files of a partition cannot be used.
+    #[error(
+        "{topic}-{partition} is damaged: {why}; close the store and run \"logstead repair\", or restore its files and call Store::recover"
+    )]
     Damaged {
         /// The topic.
         topic: String,
@@ -353,27 +443,34 @@ pub enum ErrorKind {
         why: String,
     },
     /// The file system is full, or a disk quota is reached.
+    #[error("there is no space left for {}; free space, then repeat the call, or open the store again", path.display())]
     Full {
         /// The file that could not be written.
         path: PathBuf,
     },
     /// The process has no free file descriptors.
+    #[error("{} could not be opened, because the process has too many open files; raise its limit, or lower StoreOptions::max_open_files", path.display())]
     TooManyOpenFiles {
         /// The file that could not be opened.
         path: PathBuf,
     },
     /// The store was opened read-only, or the file system is read-only.
+    #[error("{} cannot be changed, because the store was opened with Store::open_read_only or its file system is read-only; write with Store::open on a writable file system, or read with Store::open_read_only", path.display())]
     ReadOnly {
         /// The file or directory that should have been changed.
         path: PathBuf,
     },
     /// Another thread panicked while it did work for this call, for example in the program's [`Clock`](crate::Clock).
     /// The work may or may not be done.
+    #[error(
+        "a thread panicked while it {work}, so the result is not known; close the store and open it again"
+    )]
     Panicked {
         /// What the thread was doing.
         work: &'static str,
     },
     /// The operating system returned an error.
+    #[error("could not {} {}: {kind}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default())]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -387,6 +484,10 @@ pub enum ErrorKind {
 
     // ───────── The store and its directory
     /// The store has reached its size limit, and retention may delete nothing.
+    #[error(
+        "the store is full: it has {used_bytes} bytes of records, and the limit is {max_store_bytes} (max_store_bytes){}; shorten the retention, call Store::delete_records, or raise the limit",
+        held.iter().map(|held| format!("; {held}")).collect::<String>()
+    )]
     StoreFull {
         /// [`StoreOptions::max_store_bytes`](crate::StoreOptions::max_store_bytes).
         max_store_bytes: u64,
@@ -396,6 +497,7 @@ pub enum ErrorKind {
         held: Arc<[HeldSpace]>,
     },
     /// Another store or a broker has the directory open.
+    #[error("{} is in use by {holder}; close the store there, or open it here with Store::open_read_only, to read it or to back it up", path.display())]
     Locked {
         /// The lock file.
         path: PathBuf,
@@ -403,6 +505,7 @@ pub enum ErrorKind {
         holder: String,
     },
     /// This process can no longer write to the store. Nothing was written.
+    #[error("this process can no longer write to {}: {why}", path.display())]
     LockLost {
         /// The store's directory, or the file that should have been written.
         path: PathBuf,
@@ -410,6 +513,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// The directory cannot be used as a store.
+    #[error("{:?} cannot be used as a store: {why}", path.display())]
     NotAStore {
         /// The directory.
         path: PathBuf,
@@ -417,6 +521,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A checkpoint cannot be written to this directory.
+    #[error("no checkpoint can be written to {}: {why}; use an empty or a new directory", path.display())]
     NotACheckpoint {
         /// The directory.
         path: PathBuf,
@@ -425,6 +530,7 @@ pub enum ErrorKind {
     },
     /// A topic cannot be copied between a store and a broker's directory, at least not without losing
     /// something.
+    #[error("topic {topic:?} cannot be copied between the store and {}: {why}", path.display())]
     TransferRefused {
         /// The topic.
         topic: String,
@@ -436,6 +542,7 @@ pub enum ErrorKind {
 
     // ───────── Archives
     /// A request to an archive has failed, or got no answer in time. The store is not affected.
+    #[error("the archive {archive} is not available: {why}; check that it can be reached, and try again")]
     ArchiveUnavailable {
         /// Where the archive is.
         archive: String,
@@ -443,6 +550,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// The archive has another history than the store. Nothing was added to it.
+    #[error(
+        "the store does not continue the archive {archive}: {why}; use a new archive, or take this one over with ArchiveConfig::take_over, or run \"logstead repair\" if the store has lost records"
+    )]
     ArchiveDiverged {
         /// Where the archive is.
         archive: String,
@@ -450,11 +560,17 @@ pub enum ErrorKind {
         why: String,
     },
     /// Another store has written to the archive since this archiver did.
+    #[error(
+        "another store has taken over the archive {archive}; stop one of the two, or give it an archive of its own"
+    )]
     ArchiveTaken {
         /// Where the archive is.
         archive: String,
     },
     /// An object of an archive is damaged, cut or missing.
+    #[error(
+        "the object {object} of the archive {archive} cannot be used: {why}; use another round or another backup, and if the store still exists, send it again with \"logstead archive --resend\""
+    )]
     ArchiveDamaged {
         /// Where the archive is.
         archive: String,
@@ -464,6 +580,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// The place cannot be used as an archive, or does not have what was asked for.
+    #[error("the archive {archive} cannot be used for this: {why}")]
     ArchiveRefused {
         /// Where the archive is.
         archive: String,
@@ -471,6 +588,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A store cannot be restored to this directory. Nothing was changed there.
+    #[error("no store can be restored to {}: {why}; use an empty or a new directory", path.display())]
     RestoreRefused {
         /// The directory.
         path: PathBuf,
@@ -480,6 +598,7 @@ pub enum ErrorKind {
 
     // ───────── Consumers, groups and worker pools
     /// The partition is not assigned to this consumer.
+    #[error("{topic}-{partition} is not assigned to this consumer; call Consumer::assign first")]
     NotAssigned {
         /// The topic.
         topic: String,
@@ -487,6 +606,7 @@ pub enum ErrorKind {
         partition: i32,
     },
     /// The partition has no position, and `auto.offset.reset` is `none`.
+    #[error("{topic}-{partition} has no position, and auto.offset.reset is none; call Consumer::seek first")]
     NoPosition {
         /// The topic.
         topic: String,
@@ -494,9 +614,13 @@ pub enum ErrorKind {
         partition: i32,
     },
     /// The consumer has no group.
+    #[error("the consumer has no group; create it with Group::consumer, or set group.id")]
     NoGroup,
     /// The consumer did not poll in time and is no longer a member of its group. Other members may read its
     /// partitions.
+    #[error(
+        "{member} was removed from group {group:?}, because it did not poll for max.poll.interval.ms; poll again to join the group and continue at the committed offsets"
+    )]
     RemovedFromGroup {
         /// The group.
         group: String,
@@ -504,6 +628,9 @@ pub enum ErrorKind {
         member: String,
     },
     /// Another consumer has taken over the id of this static member.
+    #[error(
+        "another consumer of group {group:?} has taken over the group.instance.id {instance_id:?}; close this consumer"
+    )]
     FencedInstance {
         /// The group.
         group: String,
@@ -512,6 +639,9 @@ pub enum ErrorKind {
     },
     /// The consumer committed an offset for a partition that the group did not give to it, or has given to
     /// another one since.
+    #[error(
+        "group {group:?} refused a commit for {topic}-{partition}, because this consumer does not have that partition (any more); its new consumer continues at the last committed offset"
+    )]
     NotOwner {
         /// The group.
         group: String,
@@ -521,6 +651,9 @@ pub enum ErrorKind {
         partition: i32,
     },
     /// The consumer has no assignment strategy in common with the other members.
+    #[error(
+        "the members of group {group:?} have none of the strategies {strategies} in common; give all of them the same partition.assignment.strategy"
+    )]
     InconsistentStrategies {
         /// The group.
         group: String,
@@ -528,6 +661,7 @@ pub enum ErrorKind {
         strategies: String,
     },
     /// The group has members, so the change is not possible.
+    #[error("group {group:?} still has members ({}); close their consumers first", members.join(", "))]
     GroupNotEmpty {
         /// The group.
         group: String,
@@ -535,11 +669,15 @@ pub enum ErrorKind {
         members: Vec<String>,
     },
     /// The group does not exist.
+    #[error("group {group:?} does not exist; Store::group_names lists the existing groups")]
     UnknownGroup {
         /// The group.
         group: String,
     },
     /// The metadata of a committed offset is too long.
+    #[error(
+        "the metadata that group {group:?} commits for {topic}-{partition} has {bytes} bytes, but at most 4096 are allowed (offset.metadata.max.bytes); make it shorter"
+    )]
     OffsetMetadataTooLarge {
         /// The group.
         group: String,
@@ -551,6 +689,7 @@ pub enum ErrorKind {
         bytes: usize,
     },
     /// The offset that a group committed for a partition is unknown, because its record is or may be damaged.
+    #[error("the committed offset of group {group:?} for {topic}-{partition} is unknown, because {} is damaged at byte {position} ({why}); run \"logstead repair\", seek and commit, or reset the group", file.display())]
     OffsetsDamaged {
         /// The group.
         group: String,
@@ -566,6 +705,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// An assignor returned an invalid assignment.
+    #[error(
+        "the assignor {assignor:?} of group {group:?} returned an invalid assignment: {why}; all members keep their partitions until it is fixed"
+    )]
     InvalidAssignment {
         /// The group.
         group: String,
@@ -575,6 +717,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// The handler of a worker pool failed for a record after all retries, and the pool has stopped.
+    #[error(
+        "the handler of group {group:?} failed {attempts} times for offset {offset} of {topic}-{partition}: {why}; fix the cause and start the pool again, or choose an OnError that skips such records or sends them to a dead-letter topic"
+    )]
     HandlerFailed {
         /// The group.
         group: String,
@@ -592,6 +737,7 @@ pub enum ErrorKind {
 
     // ───────── Stream processing
     /// The topology of an application contains a mistake.
+    #[error("the topology of {app:?} is invalid: {why}")]
     InvalidTopology {
         /// The name of the application.
         app: String,
@@ -600,6 +746,10 @@ pub enum ErrorKind {
     },
     /// Topics whose records an application joins have different numbers of partitions, so that records with
     /// the same key can be in different partitions.
+    #[error(
+        "{app:?} joins topics with different numbers of partitions ({}); give them the same number with Store::alter_topic, or call Stream::repartition before the join",
+        topics.iter().map(|(topic, partitions)| format!("{topic}: {partitions}")).collect::<Vec<_>>().join(", ")
+    )]
     PartitionsDiffer {
         /// The name of the application.
         app: String,
@@ -607,12 +757,16 @@ pub enum ErrorKind {
         topics: Vec<(String, u32)>,
     },
     /// An application with this name already runs on this store.
+    #[error("an application named {app:?} already runs on this store; stop it first, or use another name")]
     AppRuns {
         /// The name of the application.
         app: String,
     },
     /// An application cannot continue with the state that it has stored, because its topology or its topics have
     /// changed. Nothing was deleted.
+    #[error(
+        "{app:?} cannot continue: {why}. stream::reset deletes its state and makes it process its topics again"
+    )]
     AppChanged {
         /// The name of the application.
         app: String,
@@ -620,11 +774,13 @@ pub enum ErrorKind {
         why: String,
     },
     /// A table was read after its application had ended.
+    #[error("{app:?} has stopped, so its tables cannot be read; start it again and call RunningApp::table")]
     AppStopped {
         /// The name of the application.
         app: String,
     },
     /// An application could not process a record.
+    #[error("{app:?} stopped at {place}: {why}; fix the cause and start it again")]
     StreamFailed {
         /// The name of the application.
         app: String,
@@ -634,6 +790,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// The application has no table with this name.
+    #[error("{app:?} has no table {table:?}, only {}; name a table with Table::named", known.join(", "))]
     UnknownTable {
         /// The name of the application.
         app: String,
@@ -645,6 +802,10 @@ pub enum ErrorKind {
 
     // ───────── Event stores
     /// A stream does not have the version that an append to an event store expected. Nothing was appended.
+    #[error(
+        "stream {stream:?} of event store {store:?} has {actual} events, but {} expected; read its new events and decide again",
+        expected.map_or_else(|| "at least one was".to_owned(), |expected| format!("{expected} were"))
+    )]
     VersionConflict {
         /// The name of the event store.
         store: String,
@@ -656,6 +817,9 @@ pub enum ErrorKind {
         actual: u64,
     },
     /// An event store has an event that a condition of the append forbids. Nothing was appended.
+    #[error(
+        "the event at position {position} of event store {store:?} fails a condition of the append; read the new events and decide again"
+    )]
     ConditionFailed {
         /// The name of the event store.
         store: String,
@@ -663,6 +827,9 @@ pub enum ErrorKind {
         position: i64,
     },
     /// The event of a bookmark is not in the event store.
+    #[error(
+        "event store {store:?} does not have the event that was read at position {position}, so it was restored from a backup or has lost events; discard the results, and follow it from the first event"
+    )]
     UnknownBookmark {
         /// The name of the event store.
         store: String,
@@ -670,6 +837,7 @@ pub enum ErrorKind {
         position: i64,
     },
     /// An event could not be encoded. Nothing was appended.
+    #[error("an event of the type {event_type} cannot be stored: {why}; change the value or the type")]
     UnencodableEvent {
         /// The name of the Rust type.
         event_type: &'static str,
@@ -677,6 +845,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// An aggregate could not decode an event that is stored.
+    #[error(
+        "the event at position {position} of event store {store:?} (kind {kind:?}) cannot be decoded: {why}; make Aggregate::decode or EventType::upgrade accept every kind and form of event that was ever stored"
+    )]
     UnknownEvent {
         /// The name of the event store.
         store: String,
@@ -688,6 +859,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// The function of a view failed. The view does not continue after this event.
+    #[error(
+        "the function of view {view:?} failed for the event at position {position}: {why}; correct the function, and open the view again"
+    )]
     ViewFailed {
         /// The topic of the view.
         view: String,
@@ -699,6 +873,9 @@ pub enum ErrorKind {
 
     // ───────── Codecs
     /// A codec cannot read the key or the value of a record.
+    #[error(
+        "the record at offset {offset} of {topic}-{partition} cannot be decoded: {why}; use a codec that reads this form, or skip the record"
+    )]
     Undecodable {
         /// The topic.
         topic: String,
@@ -710,6 +887,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// A codec cannot write a key or a value.
+    #[error("a record for topic {topic:?} cannot be encoded: {why}; change the value or the codec")]
     Unencodable {
         /// The topic.
         topic: String,
@@ -717,6 +895,9 @@ pub enum ErrorKind {
         why: String,
     },
     /// A codec cannot read a row of a view.
+    #[error(
+        "the row {key:?} of view {view:?} cannot be decoded: {why}; if its types have changed, give the view a new version"
+    )]
     UndecodableRow {
         /// The topic of the view.
         view: String,
@@ -728,15 +909,23 @@ pub enum ErrorKind {
 
     // ───────── Any call
     /// The timeout of a call has passed.
+    #[error(
+        "the call timed out after {waited:?}, but the operation continues; wait for it with flush, or call Delivery::wait_timeout again"
+    )]
     TimedOut {
         /// How long the call waited.
         waited: Duration,
     },
     /// The handle or its store was closed.
+    #[error("the store or this handle was closed; open it again")]
     Closed,
     /// Another thread called [`Waker::wake`](crate::Waker::wake).
+    #[error("Waker::wake ended this poll; poll again to continue")]
     Woken,
     /// The call would wait for the callback from which it was made.
+    #[error(
+        "{call} would wait for itself, because it was called from inside a callback of the store (a delivery hook, a rebalance listener, a handler, or the decision of a command); do this after the callback, or on another thread"
+    )]
     WouldWaitForItself {
         /// The name of the call.
         call: &'static str,
@@ -766,5 +955,57 @@ impl HeldSpace {
 impl fmt::Display for HeldSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{} has {} bytes ({})", self.topic, self.partition, self.bytes, self.why)
+    }
+}
+
+/// Puts a value in quotes if it would not be recognized as one without them.
+fn quoted(value: &str) -> Cow<'_, str> {
+    match value.is_empty() || value.contains(char::is_whitespace) {
+        true => format!("{value:?}").into(),
+        false => value.into(),
+    }
+}
+
+/// Returns words for an operation whose name is that of a system call.
+fn in_words(op: &'static str) -> &'static str {
+    match op {
+        "resolve" => "find",
+        "stat" => "read the size and the times of",
+        "flock" | "fcntl lock" => "lock",
+        "list" | "open directory" => "open the directory",
+        "create directory" => "create the directory",
+        "remove directory" => "remove the directory",
+        "sync directory" => "sync the directory",
+        "set length" => "change the length of",
+        "set time" => "change the time of",
+        "drop cache" => "drop the cached pages of",
+        "start thread" => "start a thread for",
+        op => op,
+    }
+}
+
+/// Describes the record that was not stored.
+fn behind(last_offset: Option<i64>) -> String {
+    last_offset
+        .map_or_else(|| "the first record".to_owned(), |last| format!("the record after offset {last}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_text_of_an_error_shows_empty_values_and_names_operations_in_plain_words() {
+        let setting = |value: &str| {
+            let (name, why) = ("group.id", "it needs at least one character");
+            ErrorKind::InvalidConfig { name, value: value.to_owned(), why }.to_string()
+        };
+        assert_eq!(setting(""), "group.id = \"\" is invalid: it needs at least one character");
+        assert!(setting("a b").starts_with("group.id = \"a b\" is invalid"));
+        assert!(setting("ab").starts_with("group.id = ab is invalid"));
+        let kind = std::io::ErrorKind::PermissionDenied;
+        let failed = |op| ErrorKind::Io { path: "/data".into(), op, kind, code: Some(13) }.to_string();
+        assert_eq!(failed("resolve"), "could not find /data: permission denied (os error 13)");
+        assert_eq!(failed("write"), "could not write /data: permission denied (os error 13)");
     }
 }

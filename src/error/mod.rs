@@ -1,7 +1,6 @@
 //! The error type of the crate: a pointer to an [`ErrorKind`] that is cheap to clone.
 
 mod kind;
-mod text;
 
 use std::fmt;
 use std::path::Path;
