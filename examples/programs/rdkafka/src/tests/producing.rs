@@ -1,0 +1,94 @@
+//! Sending, and transactions.
+
+use super::*;
+use crate::error::Consequence;
+use crate::message::{self, Header};
+use crate::partitioner::Hash;
+
+#[test]
+fn a_message_counts_against_the_queue_until_its_report_is_handled() {
+    let bench = Bench::new(1);
+    let client = bench.producer(&[("queue.buffering.max.messages", "1")]);
+    let before = message::now().as_millis() as i64;
+    client.send(b"first").unwrap();
+    let Some(Event::Reports(reports)) = client.poll(&client.base.main, soon()) else { panic!("no report") };
+    assert!(reports.messages[0].timestamp.ms() >= Some(before));
+    assert_eq!(Code::of(&client.send(b"second")), Code::_QUEUE_FULL);
+    drop(reports);
+    client.send(b"second").unwrap();
+    assert_eq!(client.reports(1)[0].offset, 1);
+}
+
+#[test]
+fn without_a_store_messages_time_out_and_the_first_error_says_why() {
+    let client = start(Kind::Producer, "no-store", &[("message.timeout.ms", "1")]).unwrap();
+    client.warn_about_settings();
+    let Some(Event::Error(error)) = client.poll(&client.base.main, Deadline::Now) else { panic!("no error") };
+    assert!(error.code == Code::_ALL_BROKERS_DOWN && error.text.contains("has no network"));
+    client.send(b"lost").unwrap();
+    assert_eq!(codes(&client.reports(1)), [Code::_MSG_TIMED_OUT]);
+}
+
+#[test]
+fn a_full_store_fails_messages_with_its_reason_and_takes_them_again_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::on(Store::options().max_store_bytes(4 << 20).open(dir.path()).unwrap(), 1);
+    bench.store.alter_topic("t", TopicConfig::keep_all()).unwrap();
+    let client = bench.producer(&[("enable.idempotence", "true"), ("linger.ms", "0")]);
+    let send = || {
+        client.send(&vec![0; 500_000]).unwrap();
+        client.reports(1).remove(0)
+    };
+    let stored = (0..100).take_while(|_| send().error().is_none()).count() as i64;
+    assert_eq!(codes(&[send()]), [Code::KAFKA_STORAGE_ERROR]);
+    assert!(
+        matches!(client.base.logs.pop(), Ok(Event::Log { text, .. }) if text.contains("max_store_bytes"))
+    );
+    bench.store.delete_records("t", 0, stored).unwrap();
+    assert_eq!(send().offset, stored);
+}
+
+#[test]
+fn a_message_that_cannot_be_stored_as_it_is_fails_alone() {
+    let bench = Bench::new(1);
+    let client = bench.producer(&[("linger.ms", "60000")]);
+    let topic = client.base.topic("t", None);
+    let odd = Message { headers: vec![Header::new(b"\xff", None)], ..Message::new(Arc::clone(&topic), 0) };
+    for message in [odd, Message::new(Arc::clone(&topic), -7), Message::new(topic, 0)] {
+        client.sender().produce(message, Deadline::Now).unwrap();
+    }
+    client.sender().hurry();
+    assert_eq!(codes(&client.reports(3)), [Code::INVALID_RECORD, Code::_UNKNOWN_PARTITION, Code::NO_ERROR]);
+}
+
+#[test]
+fn a_transaction_with_a_purged_message_cannot_be_committed() {
+    let bench = Bench::new(1);
+    let client = bench.producer(&[("transactional.id", "p"), ("linger.ms", "50000")]);
+    let producer = client.sender();
+    producer.init_transactions().unwrap();
+    producer.begin_transaction().unwrap();
+    client.send(b"purged").unwrap();
+    producer.purge();
+    assert_eq!(codes(&client.reports(1)), [Code::_PURGE_QUEUE]);
+    let refused = producer.commit_transaction(soon(), || true).unwrap_err();
+    assert_eq!(refused.consequence, Consequence::AbortTransaction);
+    producer.abort_transaction(soon(), || true).unwrap();
+
+    producer.begin_transaction().unwrap();
+    client.send(b"kept").unwrap();
+    assert_eq!(producer.commit_transaction(soon(), || false).unwrap_err().consequence, Consequence::Retry);
+    producer.commit_transaction(soon(), || true).unwrap();
+    let reader = bench.consumer(&[]);
+    reader.assign(0);
+    assert_eq!(reader.record().value.unwrap(), b"kept");
+}
+
+#[test]
+fn murmur2_puts_keys_where_the_store_looks_for_them() {
+    let topic = Bench::new(7).store.topic("t").unwrap();
+    for len in 0..40 {
+        let key: Vec<u8> = (0..len).map(|at: u8| at.wrapping_mul(97) ^ len).collect();
+        assert_eq!(Partitioner::WithKey(Hash::Murmur2).of_key(Some(&key), 7), topic.partition_for_key(&key));
+    }
+}
