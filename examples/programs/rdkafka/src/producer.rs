@@ -251,7 +251,8 @@ impl Producer {
 
     fn work(&self) {
         let settings = &self.base.settings;
-        let timeout = settings.period("message.timeout.ms");
+        // librdkafka looks for expired messages once a second, so programs can still purge them until then.
+        let timeout = settings.period("message.timeout.ms").map(|limit| limit.max(Duration::from_secs(1)));
         // Without a store, messages wait for their timeout, as they do for a broker that is down.
         let down = self.base.cluster().err().map(|error| Error { code: Code::_MSG_TIMED_OUT, ..error });
         let wait = if down.is_some() { timeout } else { Some(settings.duration("linger.ms")) };
