@@ -2,7 +2,6 @@
 
 #![allow(clippy::disallowed_types, reason = "the input file does not belong to a store")]
 
-use std::fmt;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
@@ -49,18 +48,11 @@ impl Row {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("line {line}: {why}")]
 pub(crate) struct BadLine {
     line: u64,
     why: String,
-}
-
-impl std::error::Error for BadLine {}
-
-impl fmt::Display for BadLine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.why)
-    }
 }
 
 pub(crate) struct Rows {

@@ -3,6 +3,7 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::{fmt, iter};
@@ -13,7 +14,6 @@ use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde_json::{Map, Value};
 
 use crate::codec::CodecError;
-use crate::sorted::SortedMap;
 
 /// A name that no variant and no field has.
 const NO_NAME: &str = "\0";
@@ -55,7 +55,7 @@ enum Complaint {
 thread_local! {
     /// The forms that this thread has found, by the address of the function that finds them. An event type need not be
     /// `'static`, so it has no `TypeId`. Two types share an address only if their functions are the same.
-    static KNOWN: RefCell<SortedMap<usize, Rc<Form>>> = const { RefCell::new(SortedMap::new()) };
+    static KNOWN: RefCell<BTreeMap<usize, Rc<Form>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Returns the name of a type without its path and its parameters.
@@ -244,7 +244,8 @@ impl Complaint {
 }
 
 /// What a type has asked for. [`Probe`] returns this as its error.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, thiserror::Error)]
+#[error("a probe has no data")]
 enum Found {
     Enum {
         name: &'static str,
@@ -259,14 +260,6 @@ enum Found {
     /// Anything else that says what it expects.
     Struct,
     Complaint(Option<Complaint>),
-}
-
-impl std::error::Error for Found {}
-
-impl fmt::Display for Found {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a probe has no data")
-    }
 }
 
 impl fmt::Debug for Found {

@@ -83,74 +83,35 @@ pub fn header<'a, V: AsRef<[u8]> + ?Sized>(key: &'a str, value: &'a V) -> Header
 }
 
 /// The reason why bytes are not a valid batch, or why a record cannot be added to one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Invalid {
-    Short {
-        have: usize,
-        need: usize,
-    },
+    #[error("there are {have} bytes, but the batch needs {need}")]
+    Short { have: usize, need: usize },
+    #[error("the batch length {0} is invalid")]
     Length(i32),
+    #[error("the batch has the unknown format {0}")]
     Magic(i8),
-    Crc {
-        stored: u32,
-        computed: u32,
-    },
+    #[error("the checksum is {computed:08x}, but should be {stored:08x}")]
+    Crc { stored: u32, computed: u32 },
+    #[error("the codec number {0} is unknown")]
     Codec(u8),
+    #[error("the codec {0} is not in this build")]
     CodecMissing(&'static str),
+    #[error("the records are not valid {0} data")]
     #[allow(dead_code, reason = "a build may leave all codecs out")]
     Decompress(&'static str),
-    TooLarge {
-        needed: u64,
-        limit: usize,
-    },
-    Oversize {
-        bytes: usize,
-        limit: usize,
-        limit_is: &'static str,
-    },
-    Count {
-        declared: i32,
-        found: i32,
-    },
-    Record {
-        index: u32,
-        why: &'static str,
-    },
-    Field {
-        name: &'static str,
-        why: &'static str,
-    },
-}
-
-impl std::error::Error for Invalid {}
-
-impl std::fmt::Display for Invalid {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Short { have, need } => write!(f, "there are {have} bytes, but the batch needs {need}"),
-            Self::Length(length) => write!(f, "the batch length {length} is invalid"),
-            Self::Magic(magic) => write!(f, "the batch has the unknown format {magic}"),
-            Self::Crc { stored, computed } => {
-                write!(f, "the checksum is {computed:08x}, but should be {stored:08x}")
-            }
-            Self::Codec(number) => write!(f, "the codec number {number} is unknown"),
-            Self::CodecMissing(codec) => write!(f, "the codec {codec} is not in this build"),
-            Self::Decompress(codec) => write!(f, "the records are not valid {codec} data"),
-            Self::TooLarge { needed, limit } => write!(
-                f,
-                "its records need {needed} bytes when they are decompressed, but only {limit} are allowed; raise \
-                 StoreOptions::max_unpacked_bytes"
-            ),
-            Self::Oversize { bytes, limit, limit_is } => {
-                write!(f, "{bytes} bytes exceed the limit of {limit} ({limit_is})")
-            }
-            Self::Count { declared, found } => {
-                write!(f, "the batch should have {declared} records, but has {found}")
-            }
-            Self::Record { index, why } => write!(f, "record {index} of the batch is invalid: {why}"),
-            Self::Field { name, why } => write!(f, "the {name} is invalid: {why}"),
-        }
-    }
+    #[error(
+        "its records need {needed} bytes when they are decompressed, but only {limit} are allowed; raise StoreOptions::max_unpacked_bytes"
+    )]
+    TooLarge { needed: u64, limit: usize },
+    #[error("{bytes} bytes exceed the limit of {limit} ({limit_is})")]
+    Oversize { bytes: usize, limit: usize, limit_is: &'static str },
+    #[error("the batch should have {declared} records, but has {found}")]
+    Count { declared: i32, found: i32 },
+    #[error("record {index} of the batch is invalid: {why}")]
+    Record { index: u32, why: &'static str },
+    #[error("the {name} is invalid: {why}")]
+    Field { name: &'static str, why: &'static str },
 }
 
 /// Converts the reason why a record or batch given by a caller cannot be stored.

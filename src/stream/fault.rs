@@ -1,7 +1,7 @@
 //! Why a record could not be processed.
 
 use std::any::{Any, type_name};
-use std::fmt::{self, Display};
+use std::fmt::Display;
 
 use crate::{Error, ErrorKind, HandlerError};
 
@@ -9,16 +9,9 @@ use crate::{Error, ErrorKind, HandlerError};
 pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;
 
 /// Why a key or a value cannot be written.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub struct Refusal(Box<str>);
-
-impl std::error::Error for Refusal {}
-
-impl Display for Refusal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 impl Refusal {
     #[cold]

@@ -1,16 +1,21 @@
-//! The stores that commit 0cedbfd has left of [`program`](super::program), and the answers that it gave about them. The
-//! archive is never replaced: if a format changes, another one is added.
+//! The stores that the commits 0cedbfd and 54085a6 have left of [`program`](super::program), and the answers that they
+//! gave about them. The archives are never replaced: if a format changes, another one is added.
 
 use std::io::Read;
+use std::time::Duration;
 
-use super::program::{Files, disk_of};
+use logstead::IsolationLevel;
+use logstead::clock::ManualClock;
+
+use super::program::{Files, NOW_MS, disk_of, options};
 use super::questions::ask;
 
-const ARCHIVE: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
+const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
+const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.tar.zst");
 
-/// Returns the files below a folder of the archive.
-pub(super) fn unpacked(folder: &str) -> Files {
-    let bytes = zstd::decode_all(ARCHIVE).unwrap();
+/// Returns the files below a folder of an archive.
+fn unpacked(archive: &[u8], folder: &str) -> Files {
+    let bytes = zstd::decode_all(archive).unwrap();
     let mut files = Files::new();
     for entry in tar::Archive::new(&bytes[..]).entries().unwrap() {
         let mut entry = entry.unwrap();
@@ -23,14 +28,23 @@ pub(super) fn unpacked(folder: &str) -> Files {
 }
 
 #[test]
-fn stores_of_an_earlier_version_give_the_same_answers() {
-    let recorded = String::from_utf8(unpacked("").remove("answers.txt").unwrap()).unwrap();
+fn stores_of_0cedbfd_give_the_same_answers() {
+    check_answers(OF_0CEDBFD);
+}
+
+#[test]
+fn stores_of_54085a6_give_the_same_answers() {
+    check_answers(OF_54085A6);
+}
+
+fn check_answers(archive: &[u8]) {
+    let recorded = String::from_utf8(unpacked(archive, "").remove("answers.txt").unwrap()).unwrap();
     let recorded: Vec<(&str, &str)> = recorded.lines().map(|line| line.split_once('\t').unwrap()).collect();
     for folder in ["closed/", "killed/"] {
-        let disk = disk_of(&unpacked(folder));
+        let disk = disk_of(&unpacked(archive, folder));
         let verify = || {
             for dir in ["/home/data", "/home/vault"] {
-                let report = super::program::options(&disk).verify(dir).unwrap();
+                let report = options(&disk).verify(dir).unwrap();
                 assert!(report.is_sound(), "{folder}: {report}");
             }
         };
@@ -50,4 +64,27 @@ fn stores_of_an_earlier_version_give_the_same_answers() {
         }
         verify();
     }
+}
+
+/// A pool has handled "1" and "3", and made "two" a dead letter. Of four timers, one has fired and one was cancelled.
+/// Then the program was killed.
+#[test]
+fn timers_and_dead_letters_of_54085a6_are_continued() {
+    let (disk, clock) = (disk_of(&unpacked(OF_54085A6, "jobs/")), ManualClock::new(NOW_MS as u64));
+    let store = options(&disk).clock(clock.clone()).open("/home/data").unwrap();
+    let values = |topic: &str| {
+        let partition = store.topic(topic).unwrap().partition(0).unwrap();
+        let records = partition.isolation_level(IsolationLevel::ReadCommitted).last(10).unwrap();
+        Vec::from_iter(
+            records.iter().map(|record| String::from_utf8(record.value().unwrap().to_vec()).unwrap()),
+        )
+    };
+    let timers = store.timers("deadlines").unwrap();
+    assert_eq!(timers.fire_due().unwrap(), 0);
+    clock.advance(Duration::from_secs(60));
+    assert_eq!(timers.fire_due().unwrap(), 2);
+    assert_eq!(values("reminders"), ["fired", "sooner", "later"]);
+    assert_eq!(store.group("sums").committed().unwrap()[0].1.offset, 3);
+    assert_eq!(store.dead_letters("numbers.dead").unwrap().send_back().unwrap().sent, 1);
+    assert_eq!(values("numbers"), ["1", "two", "3", "two"]);
 }
