@@ -3,7 +3,6 @@
 //! Each request runs on a thread of its own. If its time is up, that thread is left alone. It has a copy of the bytes
 //! and nothing of the store, so it can end at any time.
 
-use std::fmt;
 use std::io;
 use std::ops::Range;
 use std::thread::JoinHandle;
@@ -25,16 +24,9 @@ const UNANSWERED_BYTES_MAX: usize = 3 * ARCHIVE_OBJECT_BYTES;
 const THREAD_BYTES: usize = 256 * 1024;
 
 /// The error of a request for which there is no more time. It is not repeated.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
 pub(super) struct GivenUp(String);
-
-impl std::error::Error for GivenUp {}
-
-impl fmt::Display for GivenUp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 impl From<GivenUp> for io::Error {
     fn from(error: GivenUp) -> Self {

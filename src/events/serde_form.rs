@@ -3,7 +3,6 @@
 
 use std::any::type_name;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::rc::Rc;
 use std::{fmt, iter};
@@ -14,6 +13,7 @@ use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde_json::{Map, Value};
 
 use crate::codec::CodecError;
+use crate::sorted::SortedMap;
 
 /// A name that no variant and no field has.
 const NO_NAME: &str = "\0";
@@ -55,7 +55,7 @@ enum Complaint {
 thread_local! {
     /// The forms that this thread has found, by the address of the function that finds them. An event type need not be
     /// `'static`, so it has no `TypeId`. Two types share an address only if their functions are the same.
-    static KNOWN: RefCell<BTreeMap<usize, Rc<Form>>> = const { RefCell::new(BTreeMap::new()) };
+    static KNOWN: RefCell<SortedMap<usize, Rc<Form>>> = const { RefCell::new(SortedMap::new()) };
 }
 
 /// Returns the name of a type without its path and its parameters.

@@ -13,7 +13,7 @@ use crate::common::{cases, seed};
 /// Returns the message with which a start is refused, and checks that no topic was deleted.
 fn refusal(app: Builder, store: &Store) -> String {
     let before = store.topic_names();
-    let error = app.start(store).err().expect("the application has started");
+    let error = app.start(store).expect_err("the application has started");
     assert!(matches!(error.kind(), ErrorKind::AppChanged { .. }), "{error}");
     assert!(error.to_string().contains("stream::reset") && store.topic_names() == before, "{error}");
     error.to_string()
