@@ -22,6 +22,11 @@ use_seed() {
   export LOGSTEAD_SEED=$1 PROPTEST_RNG_SEED=$1 SHUTTLE_RANDOM_SEED=$1
 }
 
+# journal_for PROGRAM: prints an argument for `env`. With an odd seed, the simulations run with a journal.
+journal_for() {
+  if [ "$1" = simulation ] && ((LOGSTEAD_SEED % 2 == 1)); then echo LOGSTEAD_JOURNAL=on; else echo --unset=LOGSTEAD_JOURNAL; fi
+}
+
 # step NAME FUNCTION [ARGUMENT]…: runs the function in a subshell that ends at the first failing command. Steps can
 # run at the same time, so the output is printed when the step has ended.
 step() {

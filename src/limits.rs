@@ -52,6 +52,13 @@ pub(crate) const PARTITIONS_MAX: u32 = 10_000;
 /// How much of a partition of a `Disk` topic may be written and not yet synced.
 pub(crate) const UNSYNCED_BYTES_MAX: u64 = 8 * 1024 * 1024;
 
+/// The most bytes of one partition that a commit writes to the journal. With more, the sync of its own file is faster.
+/// A partition with unsynced data keeps a copy of up to this much in memory, while the store has a journal.
+pub(crate) const JOURNAL_ENTRY_BYTES_MAX: u64 = 64 * 1024;
+
+/// The largest file of a journal that is read. A store makes them an eighth as long.
+pub(crate) const JOURNAL_FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
+
 /// How much data of full batches a producer writes with one call. When a file grows, writing 128 KiB at a
 /// time takes half as long per byte as writing 16 KiB, because the page cache gets larger pieces in fewer
 /// calls.

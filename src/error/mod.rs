@@ -144,6 +144,13 @@ impl Error {
         matches!(self.kind(), ErrorKind::Io { op: "read", code: Some(code), .. } if code::DEVICE_FAILED.contains(code))
     }
 
+    /// Returns true if this user, or this mount of the file system, does not allow the call.
+    pub(crate) fn is_not_permitted(&self) -> bool {
+        use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
+        let ErrorKind::Io { kind, .. } = self.kind() else { return false };
+        matches!(kind, InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported)
+    }
+
     /// Returns true if Windows has refused a call because the file is open or mapped elsewhere.
     pub(crate) fn is_in_use(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::ResourceBusy, .. })

@@ -28,6 +28,12 @@ pub use envelope::envelope;
 pub use keys::keys;
 pub use producers::producers;
 
+/// Reads the input as the frames of a journal, and as the entries of a frame. Nothing may panic, and readers must see
+/// what a replay writes.
+pub fn journal(data: &[u8]) {
+    crate::log::journal::fuzz::journal(data);
+}
+
 /// The input. If it is too short, numbers are padded with zeros.
 struct Bytes<'d>(&'d [u8]);
 

@@ -3,6 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::journal::Copies;
 use super::producers::state::goes_on;
 use super::producers::{FirstBatch, refusal};
 use super::roll::{RollCheck, should_roll, time_left};
@@ -13,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
-use crate::segment::{Fill, Segment};
+use crate::segment::{Fill, Segment, WriteFailed};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Ordering, Rank};
 use crate::types::Offset;
 
@@ -26,7 +27,7 @@ pub(super) struct LogWriter {
 
 /// The end of the log, where records are appended.
 #[derive(Debug)]
-struct Tail {
+pub(super) struct Tail {
     active: Arc<Segment>,
     next_offset: Offset,
     config: Arc<TopicConfig>,
@@ -35,12 +36,14 @@ struct Tail {
     /// How full the active segment's indexes are.
     fill: Fill,
     rolling: bool,
+    copies: Copies,
 }
 
 impl LogWriter {
     pub(super) fn new(active: Arc<Segment>, next_offset: Offset, config: &Arc<TopicConfig>) -> Self {
         let (fill, segment_ms, config) = (active.fill(), jittered_segment_ms(config), Arc::clone(config));
-        let tail = Tail { active, next_offset, config, segment_ms, fill, rolling: false };
+        let tail =
+            Tail { active, next_offset, config, segment_ms, fill, rolling: false, copies: Copies::default() };
         LogWriter { tail: Mutex::ranked(Rank::LogEnd, tail), rolled: Condvar::new() }
     }
 
@@ -48,6 +51,11 @@ impl LogWriter {
     pub(super) fn with_end<T>(&self, read: impl FnOnce(&Arc<Segment>, Offset) -> T) -> T {
         let tail = self.tail.lock();
         read(&tail.active, tail.next_offset)
+    }
+
+    /// Keeps appends waiting until the result is dropped.
+    pub(super) fn lock_end(&self) -> MutexGuard<'_, Tail> {
+        self.tail.lock()
     }
 
     /// Keeps appends waiting until the result is dropped. The order of locks is not checked, so that one thread can
@@ -234,10 +242,17 @@ impl Log {
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
                     let count = self.place(&tail, batches, limits, now_ms);
                     let group = batches.get(..count).unwrap_or_default();
+                    if group.is_empty() {
+                        return Ok(0);
+                    }
                     if tail.active.written() == 0 {
                         tail.active.set_began(now_ms);
                     }
-                    return self.write(&mut tail, group, |active| producers.apply(active, group));
+                    let written = match group {
+                        [one] => tail.active.write(&[one.bytes()]),
+                        many => tail.active.write(&many.iter().map(Sealed::bytes).collect::<Vec<_>>()),
+                    };
+                    return self.publish(&mut tail, written, group, |active| producers.apply(active, group));
                 }
                 FirstBatch::Append => drop(producers),
             }
@@ -278,18 +293,42 @@ impl Log {
         count
     }
 
-    /// Writes batches that have their offsets, calls `apply`, and publishes the batches.
-    fn write(&self, tail: &mut Tail, group: &[Sealed], apply: impl FnOnce(&Segment)) -> Result<usize> {
-        let Some(last) = group.last() else { return Ok(0) };
-        let written = match group {
-            [one] => tail.active.write(&[one.bytes()]),
-            many => tail.active.write(&many.iter().map(Sealed::bytes).collect::<Vec<_>>()),
-        };
+    /// Appends batches without a producer, but writes zeros in their place. The caller leads the sync, and writes them
+    /// before it commits them. Returns `None`, and has appended nothing, unless all fit into the active segment.
+    pub(super) fn reserve(&self, tail: &mut Tail, batches: &mut [Sealed]) -> Option<()> {
+        let Some(first) = batches.first() else { return Some(()) };
+        let (limits, now_ms) = (self.roll_limits(&tail.config), self.env.clock.now_ms());
+        let len = batches.iter().map(|batch| batch.bytes().len()).sum();
+        let is_plain =
+            self.encryption.is_none() && !self.settings.gives_timestamps() && self.settings.on_disk();
+        let fits = is_plain
+            && !tail.rolling
+            && tail.active.written() > 0
+            && !tail.is_full_for(&[], first, limits, now_ms)
+            && fitting(&tail.config, batches).is_ok_and(|count| count == batches.len())
+            && self.env.quota.admit_to(self.topic(), len as u64).is_ok()
+            && self.place(tail, batches, limits, now_ms) == batches.len();
+        let (written, mut producers) =
+            (fits.then(|| tail.active.write(&[&vec![0; len]]))?, self.producers.begin_append());
+        self.publish(tail, written, batches, |active| producers.apply(active, batches)).ok().map(drop)
+    }
+
+    /// Calls `apply` and publishes batches that have their offsets, if they were written.
+    fn publish(
+        &self,
+        tail: &mut Tail,
+        written: Result<u64, WriteFailed>,
+        group: &[Sealed],
+        apply: impl FnOnce(&Segment),
+    ) -> Result<usize> {
         let position = written
             .map_err(|failed| if failed.cut_back { failed.error } else { self.fail(&failed.error) })?;
         apply(&tail.active);
         tail.fill = tail.active.publish(position, group.iter().map(Sealed::header));
-        tail.next_offset = last.header().next_offset();
+        tail.next_offset = group.last().map_or(tail.next_offset, |last| last.header().next_offset());
+        if self.env.journal.takes_frames() {
+            tail.copies.add(&tail.active, position, group);
+        }
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
@@ -323,6 +362,7 @@ impl Log {
         if let Ok(new) = &rolled {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
+            tail.forget_copies();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {
             self.flush.unsynced.remove_unfinished(&old);
@@ -409,6 +449,28 @@ impl Log {
 }
 
 impl Tail {
+    pub(super) fn active(&self) -> &Arc<Segment> {
+        &self.active
+    }
+
+    pub(super) fn next_offset(&self) -> Offset {
+        self.next_offset
+    }
+
+    pub(super) fn copies(&self) -> &Copies {
+        &self.copies
+    }
+
+    /// Frees the copies, because the file is going to be synced.
+    pub(super) fn forget_copies(&mut self) {
+        self.copies = Copies::default();
+    }
+
+    /// Frees the copies, unless a frame still needs them.
+    pub(super) fn release_copies(&mut self) {
+        self.copies.release(&self.active);
+    }
+
     /// Returns true if this batch must go to a new segment when the `pending` ones are appended before it.
     fn is_full_for(&self, pending: &[Sealed], batch: &Sealed, limits: RollLimits, now_ms: i64) -> bool {
         let next = pending.last().map_or(self.next_offset, |last| last.header().next_offset());

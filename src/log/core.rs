@@ -120,7 +120,7 @@ impl LogCore {
     /// Returns the durability of committed records below `end`. If the topic was changed to `Disk`, older
     /// records are committed but may still wait for their sync.
     pub(crate) fn durability(&self, end: Offset) -> Durability {
-        match !self.is_in_memory() && self.settings.on_disk() && self.recovery_point() >= end {
+        match !self.is_in_memory() && self.settings.on_disk() && self.is_durable(end) {
             true => Durability::Disk,
             false => Durability::PageCache,
         }
@@ -241,7 +241,12 @@ impl LogCore {
         Ok(names)
     }
 
-    /// Returns true if everything below `end` is on the device.
+    /// Returns true if everything below `end` is on the device: in the files of the log, or in the journal.
+    pub(crate) fn is_durable(&self, end: Offset) -> bool {
+        self.is_synced(end) || self.ends.journaled.load(Ordering::Acquire) >= end
+    }
+
+    /// Returns true if everything below `end` is synced in the files of the log.
     pub(crate) fn is_synced(&self, end: Offset) -> bool {
         self.recovery_point() >= end
     }

@@ -12,6 +12,8 @@ pub(super) struct Ends {
     pub(super) log_end: AtomicI64,
     pub(super) high_watermark: AtomicI64,
     pub(super) recovery_point: AtomicI64,
+    /// The end of the last entry in the journal.
+    pub(super) journaled: AtomicI64,
 }
 
 impl Ends {
@@ -22,6 +24,7 @@ impl Ends {
             log_end: AtomicI64::new(log_end),
             high_watermark: AtomicI64::new(log_end),
             recovery_point: AtomicI64::new(log_end),
+            journaled: AtomicI64::new(log_end),
         }
     }
 
@@ -39,7 +42,7 @@ impl Ends {
         self.high_watermark.load(Ordering::SeqCst)
     }
 
-    /// Returns the offset below which everything is synced.
+    /// Returns the offset below which everything is synced in its file.
     pub(super) fn recovery_point(&self) -> Offset {
         self.recovery_point.load(Ordering::Acquire)
     }

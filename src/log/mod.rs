@@ -1,8 +1,8 @@
 //! One partition: an ordered list of segments, one of them active.
 //!
 //! Invariants:
-//! - The high watermark passes a record only after it is committed: written (`PageCache`), or synced
-//!   (`Disk`).
+//! - The high watermark passes a record only after it is committed: written (`PageCache`), or synced in
+//!   its file or in the journal (`Disk`).
 //! - Records are published after they are written. Offsets are assigned and published under one lock
 //!   (`tail`).
 //! - With `tail` locked, an append checks, sets offsets, writes once and publishes. It never syncs, changes a
@@ -27,6 +27,7 @@ mod ends;
 pub(crate) mod env;
 pub(crate) mod flush;
 mod follower;
+pub(crate) mod journal;
 pub(crate) mod key_index;
 mod maxima;
 pub(crate) mod offset_files;
@@ -219,6 +220,7 @@ impl Log {
         self.wait_for_maintenance();
         // Waits for a running sync, which uses the files.
         drop(self.lead_until(None));
+        drop(self.flush.file_sync.take_turn());
         self.segments.all().iter().for_each(|segment| segment.unmap());
         // This list would keep the files open.
         self.env.flush.unsynced.forget(self);

@@ -65,7 +65,7 @@ impl Bench {
     }
 
     fn try_open(&self, config: &TopicConfig, hints: OpenHints) -> Result<Opened> {
-        let env = self.env(Mode::Writer { in_memory: false });
+        let env = self.env(Mode::Writer { in_memory: false, journal: None });
         Log::open(&env, &TopicName::new("t").unwrap(), 0, Arc::new(config.clone()), hints, Arc::default())
     }
 
@@ -1031,6 +1031,7 @@ fn a_reader_beside_a_broker_sees_a_transaction_once_it_has_ended() {
         ];
         bench.plant(0, &batches[..1]);
         let env = bench.env(Mode::Reader {
+            view: None,
             shows: ReadVisibility::Committed,
             watcher: Some(Watcher::new(&bench.storage, false)),
         });

@@ -147,8 +147,10 @@ pub(crate) struct Segment {
     youngest: AtomicI64,
     /// Set if the segment is closed and its last record was found where it should be.
     complete: AtomicBool,
-    /// The number of bytes that are known to be durable.
+    /// The number of bytes that are known to be synced in the file.
     synced: AtomicU64,
+    /// The end of the segment's last entry in the journal.
+    journaled: AtomicU64,
     ahead: Preallocation,
     /// Whether the name of the file is durable.
     entry_synced: AtomicBool,
@@ -227,6 +229,7 @@ impl Segment {
             complete: AtomicBool::new(false),
             youngest: AtomicI64::new(NOT_ASKED),
             synced: AtomicU64::new(0),
+            journaled: AtomicU64::new(0),
             ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
             pins: Arc::clone(pins),
@@ -322,6 +325,22 @@ impl Segment {
         self.synced.load(Ordering::Acquire) < self.written()
             || !self.entry_synced.load(Ordering::Acquire)
             || self.ahead.has_unsynced_cut()
+    }
+
+    /// Returns true if a sync would only have to make new bytes of the `.log` durable.
+    pub(crate) fn needs_only_data_sync(&self) -> bool {
+        self.entry_synced.load(Ordering::Acquire)
+            && !self.ahead.has_unsynced_cut()
+            && !self.aborted_is_due.load(Ordering::Acquire)
+    }
+
+    /// Returns the number of bytes that are synced in the file or in the journal.
+    pub(crate) fn durable(&self) -> u64 {
+        self.synced.load(Ordering::Acquire).max(self.journaled.load(Ordering::Acquire))
+    }
+
+    pub(crate) fn set_journaled(&self, end: u64) {
+        self.journaled.fetch_max(end, Ordering::AcqRel);
     }
 
     /// Sets the length that recovery has found. All of it counts as synced.
@@ -438,7 +457,11 @@ impl Segment {
 
     /// Makes everything durable that was written before the call: first the name, then the content.
     pub(crate) fn sync(&self) -> Result<()> {
-        let written = self.written();
+        self.sync_to(self.written())
+    }
+
+    /// Like [`Segment::sync`], but later bytes do not count as synced, because they may still change.
+    pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
         // Without these entries, readers would see records of aborted transactions.
         self.flush_aborted(true)?;

@@ -123,9 +123,9 @@ impl Segment {
         Ok(())
     }
 
-    /// Removes the bytes that are neither synced nor visible to readers. The segment must not be written again.
+    /// Removes the bytes that are neither durable nor visible to readers. The segment must not be written again.
     pub(crate) fn cut_uncommitted(&self) -> Result<()> {
-        let end = self.visible().max(self.synced.load(Ordering::Acquire));
+        let end = self.visible().max(self.durable());
         if end < self.written() { self.cut_file(self.file(Open::Write)?.as_ref(), end) } else { Ok(()) }
     }
 

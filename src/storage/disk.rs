@@ -288,6 +288,10 @@ impl Storage for RawDisk {
         sys::HAS_WINDOWS_RULES
     }
 
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        sys::fs::free_bytes(dir).ok()
+    }
+
     fn open_files(&self) -> usize {
         self.pool.open_count()
     }

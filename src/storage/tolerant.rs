@@ -339,6 +339,10 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         self.raw.check_process()
     }
 
+    fn free_bytes(&self, dir: &Path) -> Option<u64> {
+        self.raw.free_bytes(dir)
+    }
+
     fn open_files(&self) -> usize {
         self.raw.open_files()
     }

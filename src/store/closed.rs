@@ -11,6 +11,7 @@ use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
 use crate::log::VerifyReport;
+use crate::log::journal::{self, JournalView};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{EntryKind, LockGuard, Storage, write_new};
 use crate::sync::{Arc, OpenStore};
@@ -51,10 +52,24 @@ impl ClosedStore {
         self.options.clone().maintenance(Maintenance::Manual).open(&self.root)
     }
 
-    /// Takes the lock of a store that exists.
+    /// Returns the store as a replay of its journal would leave it, for a caller that writes nothing.
+    pub(crate) fn viewed(self) -> Result<ClosedStore> {
+        Ok(ClosedStore { storage: JournalView::open(self.storage, &self.root)?, ..self })
+    }
+
+    /// Takes the lock of a store that exists, and replays its journal.
     pub(crate) fn lock(&self) -> Result<Box<dyn LockGuard>> {
         self.check_exists()?;
-        super::open::lock_within(self.storage.as_ref(), &self.root.join(LOCK), self.options.lock_timeout)
+        let storage = self.storage.as_ref();
+        let lock = super::open::lock_within(storage, &self.root.join(LOCK), self.options.lock_timeout)?;
+        if self.has(journal::DIR_NAME)? {
+            let failed = journal::replay_all(storage, &self.root, self.options.flush_threads)?.failed;
+            // The entries of a partition without a directory stay for the one that a repair makes.
+            if let Some((_, error)) = failed.into_iter().find(|(_, error)| !error.is_not_found()) {
+                return Err(error);
+            }
+        }
+        Ok(lock)
     }
 
     pub(crate) fn check_exists(&self) -> Result<()> {

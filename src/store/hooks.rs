@@ -23,7 +23,9 @@ impl StoreHooks for StoreInner {
         let released = self.archivers.release_segments(&self.env);
         let deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
         // An archiver may have taken a new cut meanwhile.
-        self.archivers.release_segments(&self.env) || released || deleted
+        let freed = self.archivers.release_segments(&self.env) || released || deleted;
+        // The journal does not count for the limit of the store, so removing it only helps a full disk.
+        freed || need == Need::Now && !self.env.quota.is_tight() && self.free_journal()
     }
 
     fn check_opened_logs(&self) {

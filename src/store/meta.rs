@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::log::origin::FIRST_LINES;
 use crate::storage::{Storage, read_small, replace};
 use crate::topic::catalog::TopicId;
@@ -37,16 +37,9 @@ pub(super) fn has_version(text: &[u8]) -> bool {
 pub(crate) fn sync_above(storage: &dyn Storage, root: &Path) -> Result<()> {
     for dir in root.ancestors().skip(1) {
         match storage.sync_dir(dir) {
-            Err(error) if !is_not_ours(&error) => return Err(error),
+            Err(error) if !error.is_not_permitted() => return Err(error),
             _ => {}
         }
     }
     Ok(())
-}
-
-/// Returns `true` if the error means that this process is generally unable to sync the directory.
-fn is_not_ours(error: &Error) -> bool {
-    use std::io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem, Unsupported};
-    let ErrorKind::Io { kind, .. } = error.kind() else { return false };
-    matches!(kind, InvalidInput | PermissionDenied | ReadOnlyFilesystem | Unsupported)
 }

@@ -15,6 +15,7 @@ mod encryption;
 mod follow;
 mod groups;
 mod hooks;
+mod journal;
 mod maintenance;
 mod meta;
 #[cfg(feature = "metrics")]
@@ -42,6 +43,7 @@ use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
+use crate::log::journal::JournalView;
 use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, RecoveryEvent, Watcher};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
@@ -50,7 +52,7 @@ use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callb
 use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
-use crate::txn::{Coordinator, Ended};
+use crate::txn::{Coordinator, Ended, STATE_TOPIC};
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use maintenance::{CLOSING_TIME, Scheduler};
@@ -145,6 +147,7 @@ struct StoreInner {
     lingering: Arc<Lingering>,
     offset_files: Arc<OffsetFiles>,
     scheduler: Scheduler,
+    journal_lock: journal::JournalLock,
     attached: attached::Attachments,
     archivers: archivers::Archivers,
     report: RecoveryReport,
@@ -240,19 +243,27 @@ impl Store {
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
         // This comes first, because a forked child must take no lock.
         let counted = OpenStore::count(dir)?;
-        let storage = options.storage();
+        // The path is resolved once, because the process may change its current directory later.
+        let (disk, root) = (options.storage(), absolute(dir)?);
+        let view =
+            (read_only && options.replays_journal()).then(|| JournalView::open(Arc::clone(&disk), &root));
+        let view = view.transpose()?;
+        let storage = view.clone().map_or(disk, |view| view as _);
         let own_threads = options.maintenance == Maintenance::Threads;
         // If the program allows no threads for maintenance, none are started for other work either.
         let threads = if own_threads { options.flush_threads } else { 1 };
         let mode = match read_only {
-            true => Mode::Reader { shows: options.shows, watcher: Some(Watcher::new(&storage, own_threads)) },
-            false => Mode::Writer { in_memory: options.in_memory },
+            true => Mode::Reader {
+                shows: options.shows,
+                watcher: Some(Watcher::new(&storage, own_threads)),
+                view,
+            },
+            false => Mode::Writer { in_memory: options.in_memory, journal: options.journal_options() },
         };
         let env = Arc::new(LogEnv::new(EnvOptions {
             storage,
             clock: options.shared_clock(),
-            // The path is resolved once, because the process may change its current directory later.
-            root: absolute(dir)?,
+            root,
             keyring: options.keyring.clone(),
             mode,
             threads,
@@ -286,6 +297,7 @@ impl Store {
             lingering: Arc::default(),
             offset_files,
             scheduler,
+            journal_lock: Default::default(),
             attached: attached::Attachments::new(&options),
             archivers: Default::default(),
             report: opened.report,
@@ -303,6 +315,7 @@ impl Store {
             // On a full disk the store opens nevertheless. The files are written again later.
             let _ = shared.offset_files.write();
         }
+        shared.begin_with_journal();
         let threads = match own_threads {
             // A reader also works where no thread can be started.
             true if read_only => Threads::start(&shared, 1).ok(),
@@ -373,22 +386,7 @@ impl Store {
     /// no space to save the data that has to be cut off. Other errors are [`ErrorKind::UnknownTopic`],
     /// [`ErrorKind::UnknownPartition`], [`ErrorKind::ReadOnly`] and [`ErrorKind::Closed`].
     pub fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
-        span!("recover", topic, partition);
-        self.shared().check_writable()?;
-        let (handle, quota) = (self.shared().topics.get(topic)?, &self.shared().env.quota);
-        let bytes = || partition_bytes(&handle, partition);
-        let before = bytes();
-        let recovered = handle.recover(partition);
-        if let Ok(log) = handle.log_as_it_is(partition) {
-            // What fails is tried again.
-            let _ = self.shared().coordinator.reopened(&log);
-        }
-        quota.subtract(before);
-        quota.add(bytes());
-        let mut report = RecoveryReport::default();
-        // Groups may have read records that are lost now.
-        report.add(recovered?.into_iter().chain(self.shared().groups.moved_back(topic, partition)));
-        Ok(report.partitions.pop())
+        self.shared().recover(topic, partition)
     }
 
     /// Returns current metrics per topic and partition: how much data there is, how much was written and read
@@ -514,6 +512,30 @@ impl StoreInner {
         self.env.check_writable()
     }
 
+    fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
+        span!("recover", topic, partition);
+        self.check_writable()?;
+        let (handle, quota) = (self.topics.get(topic)?, &self.env.quota);
+        let bytes = || partition_bytes(&handle, partition);
+        let before = bytes();
+        let recovered = handle.recover(partition);
+        if let Ok(log) = handle.log_as_it_is(partition) {
+            // What fails is tried again.
+            let _ = self.coordinator.reopened(&log);
+        }
+        quota.subtract(before);
+        quota.add(bytes());
+        let mut report = RecoveryReport::default();
+        // Groups may have read records that are lost now.
+        report.add(recovered?.into_iter().chain(self.groups.moved_back(topic, partition)));
+        Ok(report.partitions.pop())
+    }
+
+    /// Opens the log of the decisions of transactions again, if a full disk has poisoned it.
+    fn recover_decisions(&self) {
+        self.coordinator.recover_if_space_lacked(|partition| self.recover(STATE_TOPIC, partition).map(drop));
+    }
+
     fn live_producers(&self) -> Vec<Arc<ProducerShared>> {
         self.producers.lock().all()
     }
@@ -545,7 +567,7 @@ impl StoreInner {
         let _ = self.env.producers.names.settle(self.env.storage.as_ref(), &self.env.root);
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
-        let marked = self.mark_as_clean(closed.is_ok() && settled);
+        let marked = self.close_journal().and_then(|()| self.mark_as_clean(closed.is_ok() && settled));
         closed?;
         match marked {
             // All records are stored. Without these files the next open recovers the store as after a crash.
@@ -559,7 +581,7 @@ impl StoreInner {
         self.offset_files.write_last()?;
         let served = self.topics.sorted().iter().all(|topic| topic.is_sound());
         // The next open must check a damaged partition again.
-        if !closed || !served || !self.may_count_as_clean() {
+        if !closed || !served || self.env.journal.exists() || !self.may_count_as_clean() {
             return Ok(());
         }
         replace(self.env.storage.as_ref(), &self.env.root.join(open::CLEAN_SHUTDOWN), open::CLEAN_MARK)

@@ -11,7 +11,7 @@ use super::checkpoint::marker::{self, Marker};
 use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
-use super::{RecoveryReport, meta};
+use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{
@@ -95,7 +95,11 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
             storage.sync_dir(root)?;
         }
     }
+    let damaged = (!env.is_read_only()).then(|| journal::replay(env, &entries)).transpose()?;
     let mut catalog = read_catalog(env, &mut report)?;
+    if let Some(damaged) = damaged {
+        journal::remove_replayed(env, &mut catalog, damaged, &mut report);
+    }
     let entries = if env.is_read_only() { list_with_catalog(env, &mut catalog)? } else { entries };
     read_names(env, &mut report)?;
     let recovery_points = read_offset_file(env, RECOVERY_POINTS, &mut report);
@@ -499,6 +503,7 @@ pub(super) fn put_partitions_away(
     entry: &CatalogEntry,
 ) -> Result<Vec<PathBuf>> {
     const FILE_NAME_MAX: usize = 255;
+    env.journal.release_topic(env, name.as_str())?;
     let storage = env.storage.as_ref();
     let entries = list_root(storage, &env.root)?;
     let mut away = Vec::new();

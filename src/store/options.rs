@@ -11,6 +11,7 @@ use crate::config::duration_setters;
 use crate::error::{ErrorKind, Result};
 use crate::group::OffsetsRetention;
 use crate::log::GroupPositions;
+use crate::log::journal::JournalOptions;
 use crate::log::key_index::RUN_ENTRIES;
 use crate::storage::{Disk, SimDisk, Storage, Tolerant};
 use crate::sync::{Arc, UserClock};
@@ -34,6 +35,7 @@ pub enum Maintenance {
 pub struct StoreOptions {
     pub(super) maintenance: Maintenance,
     pub(super) flush_threads: usize,
+    journal: Option<JournalOptions>,
     max_open_files: Option<usize>,
     max_unpacked_bytes: usize,
     file_mode: Option<u32>,
@@ -61,6 +63,7 @@ impl Default for StoreOptions {
         StoreOptions {
             maintenance: Maintenance::Threads,
             flush_threads: 16,
+            journal: Some(JournalOptions::default()),
             max_open_files: None,
             max_unpacked_bytes: 0,
             file_mode: None,
@@ -125,6 +128,18 @@ impl StoreOptions {
     #[must_use]
     pub fn flush_threads(mut self, threads: usize) -> Self {
         self.flush_threads = threads.max(1);
+        self
+    }
+
+    /// Whether a commit over several partitions may use a journal, so that it needs one sync instead of one for each
+    /// partition. Default `true`. The guarantees are the same without it.
+    ///
+    /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
+    /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
+    /// to [acks](crate::guide::acks) says more.
+    #[must_use]
+    pub fn journal(mut self, on: bool) -> Self {
+        self.journal = on.then(JournalOptions::default);
         self
     }
 
@@ -319,6 +334,16 @@ impl StoreOptions {
         self
     }
 
+    /// Makes the store begin with a journal whose files have this length, so that a small test uses it and fills it.
+    /// Without `replays` the journal is ignored after a crash, which a test of crashes must notice.
+    #[cfg(any(test, feature = "testing"))]
+    #[doc(hidden)]
+    #[must_use]
+    pub fn eager_journal(mut self, file_bytes: usize, replays: bool) -> Self {
+        self.journal = Some(JournalOptions { file_bytes, is_eager: true, replays });
+        self
+    }
+
     /// Uses a simulated disk instead of the real one.
     #[cfg(any(test, feature = "testing"))]
     #[must_use]
@@ -420,6 +445,14 @@ impl StoreOptions {
                 Arc::new(disk.with_mode(self.file_mode))
             }
         }
+    }
+
+    pub(super) fn journal_options(&self) -> Option<JournalOptions> {
+        self.journal.filter(|_| !self.in_memory)
+    }
+
+    pub(super) fn replays_journal(&self) -> bool {
+        self.journal.is_none_or(|journal| journal.replays)
     }
 
     pub(super) fn open_files(&self) -> usize {

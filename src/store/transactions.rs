@@ -72,7 +72,7 @@ impl Producer {
         callback::check_outside("Producer::begin")?;
         self.check_open()?;
         let store = Store::of(self.store_handle());
-        store.shared().env.prepare_room(STATES_BYTES);
+        store.shared().prepare_for_states();
         let session = match self.take_session()? {
             Some(session) => session,
             None => store.make_session(self)?,
@@ -260,7 +260,7 @@ impl Transaction {
     fn begin_commit(&mut self) -> Result<Session> {
         self.store.env.check_process()?;
         let session = self.session.take().ok_or(ErrorKind::Closed)?;
-        self.store.env.prepare_room(STATES_BYTES);
+        self.store.prepare_for_states();
         session.slot.begin_commit()?;
         Ok(session)
     }
@@ -320,6 +320,14 @@ impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.session.as_ref().map(|session| &session.slot.id);
         f.debug_struct("Transaction").field("transactional_id", &id).finish_non_exhaustive()
+    }
+}
+
+impl StoreInner {
+    /// Called before the state of a transaction is written, with no lock held.
+    fn prepare_for_states(&self) {
+        self.env.prepare_room(STATES_BYTES);
+        self.recover_decisions();
     }
 }
 

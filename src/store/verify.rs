@@ -7,6 +7,7 @@ use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs}
 use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
+use crate::log::journal::{self, JournalView};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_epochs,
     read_offsets,
@@ -54,7 +55,8 @@ impl StoreOptions {
     /// # Errors
     /// Returns the errors of [`Store::verify`].
     pub fn verify(self, dir: impl AsRef<Path>) -> Result<VerifyReport> {
-        verify_store(self.storage().as_ref(), &super::absolute(dir.as_ref())?, &|_| ())
+        let root = super::absolute(dir.as_ref())?;
+        verify_store(JournalView::open(self.storage(), &root)?.as_ref(), &root, &|_| ())
     }
 }
 
@@ -145,6 +147,11 @@ impl Root<'_> {
         if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);
         }
+        if topics.as_ref().is_some_and(Catalog::has_journal) && self.lacks_journal()? {
+            let why =
+                "it is missing, so records that were committed just before the crash may be missing too";
+            self.report.damage(&root.join(journal::DIR_NAME), 0, why);
+        }
         let mut offsets = |name: &str| -> Result<Offsets> {
             let path = root.join(name);
             Ok(readable(read_offsets(storage, &path), &path, self.report)?.unwrap_or_default())
@@ -160,6 +167,15 @@ impl Root<'_> {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
         Ok(RootFiles { clean, marker, catalog: topics, recovery_points, log_starts })
+    }
+
+    /// Returns true if the catalog names a journal that does not exist. A writer changes the catalog before it removes
+    /// the journal, and after it has made one.
+    fn lacks_journal(&self) -> Result<bool> {
+        let is_missing = || -> Result<bool> {
+            Ok(self.storage.list(self.root)?.iter().all(|entry| entry.name != journal::DIR_NAME))
+        };
+        Ok(is_missing()? && Catalog::read(self.storage, self.root)?.has_journal() && is_missing()?)
     }
 
     /// `entry` is set if this crate created the topic.

@@ -22,6 +22,8 @@ pub(crate) enum Rank {
     SubjectKeys,
     /// Whether transactions may be decided now: `txn::rounds`.
     Decisions,
+    /// The journal of a store, while it is made, emptied or removed: `store::journal`.
+    Journal,
     /// The topics of a store, while one of them is made, changed or deleted.
     Catalog,
     /// The groups of a store, by name.
@@ -34,6 +36,8 @@ pub(crate) enum Rank {
     LaterTopics,
     /// A partition, while it is opened or closed: `topic::Slot`.
     Partition,
+    /// The frames of the journal, while they are removed: `log::journal::turnover`.
+    Turnover,
     /// The transactional ids of a store: `txn`.
     TransactionalIds,
     /// The transaction of one such id: `txn::slot`. A thread that drains a queue takes it, and may do so while it
@@ -59,6 +63,8 @@ pub(crate) enum Rank {
     Follow,
     /// The batches of a producer for a partition: `producer::queue`.
     PartitionQueue,
+    /// The next frame of the journal, until it is published: `log::journal::commit`.
+    Frame,
     /// The right to encrypt the next records of a log: `log::encryption`.
     Encryption,
     /// The end of a log, while something is appended: `log::Tail`.

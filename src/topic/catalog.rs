@@ -14,6 +14,8 @@
 //! [`Ledger`]). The line contains the new state of the topic, or its name and `gone`. Closing the store
 //! replaces such a file, so that older versions can read it.
 //!
+//! While the store has a journal, the first line says so. Versions that do not know the journal then refuse the store.
+//!
 //! Whether a topic is encrypted or append-only must not depend on one file. So a store with such a topic has the same
 //! lines in `logstead-settings`. This copy is written second. It is used if the first file is missing or damaged, or
 //! lacks a change that is never taken back.
@@ -31,6 +33,7 @@ pub(crate) const FILE_NAME: &str = "logstead-topics";
 
 pub(crate) const COPY_NAME: &str = "logstead-settings";
 const VERSION_LINE: &str = "logstead-topics 1";
+const JOURNAL_LINE: &str = "logstead-topics 1, with logstead-journal";
 
 /// Follows the name of a topic that was removed from the catalog.
 const GONE: &str = "gone";
@@ -158,6 +161,7 @@ pub(crate) struct Catalog {
     file: Ledger,
     copy: SecondFile,
     pub(crate) topics: Entries,
+    has_journal: bool,
     /// The file that could not be used, and the reason. The other one was used instead.
     pub(crate) damage: Option<(&'static str, String)>,
 }
@@ -175,7 +179,7 @@ struct SecondFile {
 impl Catalog {
     pub(crate) fn empty(root: &Path) -> Self {
         let (file, copy, topics) = Default::default();
-        Catalog { root: root.to_owned(), file, copy, topics, damage: None }
+        Catalog { root: root.to_owned(), file, copy, topics, has_journal: false, damage: None }
     }
 
     /// Reads the catalog of a store. Without its files it is empty. The file of a later version is not
@@ -183,7 +187,7 @@ impl Catalog {
     pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<Self> {
         let mut catalog = Catalog::empty(root);
         // The copy is read first. Otherwise a writer in another process could make the first file look older.
-        let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME) {
+        let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME, &mut false) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
                 catalog.copy.ids = Some(SortedMap::new());
@@ -191,7 +195,7 @@ impl Catalog {
             }
             copy => copy?,
         };
-        let first = read_entries(&mut catalog.file, storage, root, FILE_NAME);
+        let first = read_entries(&mut catalog.file, storage, root, FILE_NAME, &mut catalog.has_journal);
         let Some(mut copy) = copy else {
             catalog.topics = first?.unwrap_or_default();
             catalog.copy.is_behind = catalog.copy.ids.is_some() || catalog.needs_copy();
@@ -265,6 +269,19 @@ impl Catalog {
         if self.file.has_changes() { self.write(storage) } else { self.repair(storage) }
     }
 
+    /// Returns true if the file may say that the store has a journal.
+    pub(crate) fn has_journal(&self) -> bool {
+        self.has_journal
+    }
+
+    /// Writes down whether the store has a journal.
+    pub(crate) fn set_has_journal(&mut self, storage: &dyn Storage, has_journal: bool) -> Result<()> {
+        if std::mem::replace(&mut self.has_journal, has_journal) == has_journal {
+            return Ok(());
+        }
+        self.write_first(storage).inspect_err(|_| self.has_journal = true)
+    }
+
     fn needs_copy(&self) -> bool {
         self.topics.values().any(CatalogEntry::needs_copy)
     }
@@ -280,6 +297,7 @@ impl Catalog {
 
     fn write_first(&mut self, storage: &dyn Storage) -> Result<()> {
         let text = self.text();
+        let text = if self.has_journal { text.replacen(VERSION_LINE, JOURNAL_LINE, 1) } else { text };
         self.file.replace(storage, &self.root.join(FILE_NAME), text)?;
         self.damage = None;
         Ok(())
@@ -331,8 +349,10 @@ fn read_entries(
     storage: &dyn Storage,
     root: &Path,
     name: &str,
+    has_journal: &mut bool,
 ) -> Result<Option<Entries>> {
     let Some(text) = file.read(storage, &root.join(name))? else { return Ok(None) };
+    *has_journal = text.starts_with(JOURNAL_LINE);
     let mut entries = Entries::new();
     parse(&text, &mut entries).map_err(|line| {
         let why = format!(
@@ -381,7 +401,7 @@ fn write_line(text: &mut String, name: &TopicName, entry: Option<&CatalogEntry>)
 pub(crate) fn parse<'t>(text: &'t str, topics: &mut Entries) -> Result<(), &'t str> {
     let mut lines = text.lines();
     let version = lines.next().unwrap_or_default();
-    if version != VERSION_LINE {
+    if ![VERSION_LINE, JOURNAL_LINE].contains(&version) {
         return Err(version);
     }
     for line in lines {

@@ -95,12 +95,14 @@ impl Coordinator {
             sort_by(&mut files, |a, b| a.name.cmp(&b.name));
             Ok(files)
         };
-        let before = files()?;
+        let now = files()?;
         if let Some((known, decided)) = &self.followed.0.lock().last
-            && *known == before
+            && *known == now
         {
             return Ok(Some(Arc::clone(decided)));
         }
+        self.env.read_journal()?;
+        let before = files()?;
         let (topic, mut last) = (TopicName::new(STATE_TOPIC)?, DecisionCache::default());
         for log in logs {
             last.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;

@@ -229,6 +229,15 @@ impl Coordinator {
         ended.and(self.recover_again(RecoveryScope::In(log)))
     }
 
+    /// Calls `recover` with the partition of the decisions, if a full disk has poisoned it.
+    pub(crate) fn recover_if_space_lacked(&self, recover: impl FnOnce(i32) -> Result<()>) {
+        let lacked_space = &self.states.lacked_space;
+        if lacked_space.load(Ordering::SeqCst) && lacked_space.swap(false, Ordering::SeqCst) {
+            // Only a topic that this crate has made is journaled, and it has one partition.
+            lacked_space.fetch_or(recover(0).is_err(), Ordering::SeqCst);
+        }
+    }
+
     /// Aborts the open transaction of this id. Returns false if there is none here.
     pub(crate) fn abort(&self, id: &str) -> Result<bool> {
         let slot = self.ids.lock().slot(id).cloned();

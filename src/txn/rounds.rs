@@ -2,8 +2,10 @@
 //! of the round ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile the next
 //! round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
 //!
+//! If the journal can take all records of the round, they and the decisions need only one frame.
+//!
 //! Invariants:
-//! - A decision is written after everything that the transaction has written is synced, whatever the durability of
+//! - A decision is written after everything that the transaction has written is durable, whatever the durability of
 //!   its topics. Markers are written after the decision is synced.
 //! - Each transaction of a round gets an outcome, even if the leader panics.
 //! - From the first decision of a round until its markers are written, `decisions` is locked for reading. So a thread
@@ -18,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
 use crate::record::ControlType;
 use crate::sorted::SortedMap;
-use crate::sync::{Arc, Condvar, Mutex};
+use crate::sync::{Arc, Condvar, Mutex, Ordering};
 use crate::types::Offset;
 
 #[derive(Default)]
@@ -49,6 +51,8 @@ struct Commit {
 enum Progress {
     Syncing,
     Synced,
+    /// Decisions may have been written to this log, and the next round still waits.
+    InJournal(Arc<Log>),
     /// Decisions may have been written to this log.
     Deciding(Arc<Log>),
 }
@@ -105,7 +109,15 @@ impl Coordinator {
     /// Gives each transaction of the round its outcome. A partition that cannot be synced fails only the transactions
     /// that have written to it.
     fn lead(&self, round: &[Arc<Commit>], progress: &mut Progress) {
-        let data = SyncRequest::durable(round.iter().flat_map(|commit| &commit.logs).cloned());
+        let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
+        logs.sort_unstable_by_key(|log| log.instance());
+        logs.dedup_by_key(|log| log.instance());
+        if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
+            return;
+        }
+        // The sync of the decisions.
+        self.env.journal.note_extra_syncs(&self.env, 1);
+        let data = SyncRequest::durable(logs);
         self.env.sync_together(&data, None);
         *progress = Progress::Synced;
         self.rounds.let_next_begin();
@@ -126,17 +138,51 @@ impl Coordinator {
     fn end_after_panic(&self, round: &[Arc<Commit>], progress: Progress) {
         let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
         let open = round.iter().filter(|commit| commit.outcome.lock().is_none());
-        if matches!(progress, Progress::Syncing) {
+        if matches!(progress, Progress::Syncing | Progress::InJournal(_)) {
             self.rounds.let_next_begin();
         }
         match progress {
             Progress::Syncing | Progress::Synced => open.for_each(|commit| commit.fail(error.clone())),
-            Progress::Deciding(states) => {
+            Progress::InJournal(states) | Progress::Deciding(states) => {
                 // The next recovery of this log finds out which decisions it has.
                 let error = states.poison(&error);
                 open.for_each(|commit| commit.doubt(&states, Offset::MAX, &error));
             }
         }
+    }
+
+    /// Commits the whole round with one frame. Returns `None`, and has decided nothing, if that is not possible.
+    fn decide_in_journal(
+        &self,
+        round: &[Arc<Commit>],
+        logs: &[Arc<Log>],
+        progress: &mut Progress,
+    ) -> Option<()> {
+        let (states, commits) = (self.states.log().ok()?, Vec::from_iter(round));
+        let _undisturbed = self.decisions.read();
+        let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
+        *progress = Progress::InJournal(Arc::clone(&states));
+        let Some(decided) = self.env.commit_in_journal_with(logs, &states, &mut batches) else {
+            *progress = Progress::Syncing;
+            return None;
+        };
+        *progress = Progress::Deciding(Arc::clone(&states));
+        self.rounds.let_next_begin();
+        match decided {
+            Ok(()) => mark(&self.env, &commits),
+            Err(error) => {
+                // On some file systems, writing over existing bytes needs space.
+                self.states.lacked_space.fetch_or(error.is_full(), Ordering::SeqCst);
+                commits.iter().for_each(|commit| commit.doubt(&states, Offset::MAX, &error));
+                self.states.retry_later();
+            }
+        }
+        Some(())
+    }
+
+    fn decisions_of<'c>(&self, commits: &[&'c Arc<Commit>]) -> Vec<(&'c str, StateValue)> {
+        let now_ms = self.env.clock.now_ms();
+        commits.iter().map(|commit| (commit.slot.id.as_str(), commit.slot.decision(now_ms))).collect()
     }
 
     fn decide(&self, commits: &[&Arc<Commit>], progress: &mut Progress) {
@@ -145,9 +191,7 @@ impl Coordinator {
             Err(error) => return commits.iter().for_each(|commit| commit.fail(error.clone())),
         };
         let _undisturbed = self.decisions.read();
-        let now_ms = self.env.clock.now_ms();
-        let decisions: Vec<(&str, StateValue)> =
-            commits.iter().map(|commit| (commit.slot.id.as_str(), commit.slot.decision(now_ms))).collect();
+        let decisions = self.decisions_of(commits);
         *progress = Progress::Deciding(Arc::clone(&states));
         let written = self.states.write(&states, &decisions);
         let (decided, others) = commits.split_at(written.count);

@@ -586,7 +586,7 @@ impl SlotState {
 
 impl TxnPartition {
     fn is_synced(&self) -> bool {
-        self.marker.is_some_and(|end| self.log.is_synced(end))
+        self.marker.is_some_and(|end| self.log.is_durable(end))
     }
 
     /// Returns true if the log failed or was closed before the marker was synced.

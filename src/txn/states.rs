@@ -10,7 +10,7 @@ use crate::log::{Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;
-use crate::sync::Arc;
+use crate::sync::{Arc, AtomicBool};
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 
@@ -28,6 +28,8 @@ const TOMBSTONES_MAX: usize = 256;
 pub(crate) struct States {
     pub(super) env: Arc<LogEnv>,
     pub(super) topics: Arc<Topics>,
+    /// A full disk has poisoned the log. No sync has failed, so the store opens it again by itself.
+    pub(super) lacked_space: AtomicBool,
 }
 
 /// The last record of each transactional id.
@@ -61,7 +63,7 @@ pub(super) struct StatesWritten {
 
 impl States {
     pub(super) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>) -> Self {
-        States { env: Arc::clone(env), topics: Arc::clone(topics) }
+        States { env: Arc::clone(env), topics: Arc::clone(topics), lacked_space: AtomicBool::new(false) }
     }
 
     /// Wakes the maintenance when it is time to repeat something that has failed.
@@ -135,12 +137,16 @@ impl States {
         Ok(known)
     }
 
+    /// Returns a batch for each of these states.
+    pub(super) fn seal(&self, states: &[(&str, StateValue)]) -> Result<Vec<Sealed>> {
+        let now_ms = self.env.clock.now_ms();
+        states.iter().map(|(id, state)| batch(id, state, now_ms)).collect()
+    }
+
     /// Appends the new states of some ids. Waits where a sync has to come first, or where space has to be freed.
     pub(super) fn write(&self, log: &Arc<Log>, states: &[(&str, StateValue)]) -> StatesWritten {
         let mut written = StatesWritten { count: 0, end: log.log_end(), outcome: Ok(()) };
-        let now_ms = self.env.clock.now_ms();
-        let sealed = states.iter().map(|(id, state)| batch(id, state, now_ms)).collect::<Result<Vec<_>>>();
-        let mut batches = match sealed {
+        let mut batches = match self.seal(states) {
             Ok(batches) => batches,
             Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };

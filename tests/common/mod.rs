@@ -94,9 +94,19 @@ pub(crate) fn prove(seed: u64, bytes: &[u8]) -> u64 {
     u64::from_le_bytes(body[..8].try_into().unwrap())
 }
 
+/// The default settings. With `LOGSTEAD_JOURNAL=on` a store has a small journal from the start. With `ignored` it also
+/// ignores that journal after a crash, so tests of crashes must fail.
+pub(crate) fn options() -> StoreOptions {
+    match std::env::var("LOGSTEAD_JOURNAL").as_deref() {
+        Ok(mode @ ("on" | "ignored")) => Store::options().eager_journal(24 * 1024, mode == "on"),
+        Ok(other) => panic!("LOGSTEAD_JOURNAL must be `on` or `ignored`, not {other:?}"),
+        Err(_) => Store::options(),
+    }
+}
+
 /// A store without background threads, with a clock that only the test moves.
 pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
-    let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
+    let options = options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
     options.keyring(logstead::encryption::Key::from_bytes([7; 32]))
 }
 

@@ -6,7 +6,8 @@ one of them is missing.
 
 Power cut: the writer's file system is in an image file on a tmpfs. The script stops the writer, because copying the
 image of a running one is not atomic, and copies the image without a sync. It mounts the copy, so that ext4 replays
-its journal, and checks that the store in it has all acknowledged records.
+its journal, and checks that the store in it has all acknowledged records. A second series does that with
+commits over several partitions, which go through logstead's journal. It also cuts the power while the copy is recovered.
 
 Failed sync: the image file is fully allocated. The script punches a hole where the log will grow, and shrinks the
 tmpfs so that the hole cannot be filled. Writing data to the device then fails, while journal and metadata still work.
@@ -63,9 +64,9 @@ class Bench:
         sh(f"rm -rf --one-file-system {self.dir}", check=False)
 
 
-def start(store, ack, sizes="any"):
+def start(store, ack, sizes="any", kind=""):
     env = dict(os.environ, LOGSTEAD_CUT_DIR=store, LOGSTEAD_CUT_ACK=ack, LOGSTEAD_CUT_SIZES=sizes)
-    command = [WRITER, "power_cut::writer", "--exact", "--ignored", "--nocapture", "--test-threads=1"]
+    command = [WRITER, f"power_cut::{kind}writer", "--exact", "--ignored", "--nocapture", "--test-threads=1"]
     return subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
 
 
@@ -74,14 +75,18 @@ def acked(ack):
         return int.from_bytes(file.read(8), "little")
 
 
-def check(store, count, sizes="any", lying=False):
-    """The checker's own words; it panics at anything that is missing, doubled, or was never sent."""
+def start_check(store, count, sizes="any", lying=False, kind=""):
     env = dict(os.environ, LOGSTEAD_CUT_DIR=store, LOGSTEAD_CUT_ACKED=str(count), LOGSTEAD_CUT_SIZES=sizes, RUST_BACKTRACE="0")
     if lying:
         env["LOGSTEAD_CUT_LYING"] = "1"
-    command = [WRITER, "power_cut::checker", "--exact", "--ignored", "--nocapture", "--test-threads=1"]
-    done = subprocess.run(command, env=env, capture_output=True, text=True)
-    return "" if done.returncode == 0 else done.stdout + done.stderr
+    command = [WRITER, f"power_cut::{kind}checker", "--exact", "--ignored", "--nocapture", "--test-threads=1"]
+    return subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+
+
+def verdict(checker):
+    """The checker's own words; it panics at anything that is missing, doubled, or was never sent."""
+    words = checker.communicate()[0]
+    return "" if checker.returncode == 0 else words or f"exit code {checker.returncode}"
 
 
 def new_ack(bench):
@@ -99,25 +104,48 @@ def until(what, seconds, holds):
         time.sleep(0.001)
 
 
-def power_cuts():
+def stop(process):
+    process.send_signal(signal.SIGSTOP)
+    is_stopped = lambda: open(f"/proc/{process.pid}/stat").read().rsplit(") ", 1)[1][0] == "T"
+    until("a stop", 5, lambda: process.poll() is not None or is_stopped())
+
+
+def cut_replay(bench, tmpfs, checker, count, rand):
+    """Cuts the power once more, shortly after the checker has begun to recover the copy."""
+    said = []
+    while (line := checker.stdout.readline()) and "REPLAYING" not in line:
+        said.append(line)
+    if not line:
+        return "".join(said)
+    time.sleep(rand.random() * 0.01)
+    stop(checker)
+    sh(f"cp --sparse=always {tmpfs}/copy {tmpfs}/second")
+    checker.send_signal(signal.SIGCONT)
+    second = bench.mount("second", f"-o loop {tmpfs}/second")
+    words = verdict(start_check(f"{second}/store", count, kind="journal_"))
+    bench.unmount(second)
+    return words
+
+
+def power_cuts(kind):
     rand, bad, last = random.Random(SEED), 0, 0
     with Bench() as bench:
-        tmpfs = bench.mount("tmpfs", "-t tmpfs -o size=300m tmpfs")
+        tmpfs = bench.mount("tmpfs", "-t tmpfs -o size=400m tmpfs")
         sh(f"truncate -s 96m {tmpfs}/img && mkfs.ext4 -q -F -b {BLOCK} -J size=4 {tmpfs}/img")
         live, ack = bench.mount("live", f"-o loop {tmpfs}/img"), new_ack(bench)
-        writer = start(f"{live}/store", ack)
+        writer = start(f"{live}/store", ack, kind=kind)
         for cut in range(CUTS):
             goal = last + rand.randrange(1, 60)
             until("the writer", 20, lambda: acked(ack) >= goal or writer.poll() is not None)
             if writer.poll() is not None:
                 raise RuntimeError(f"the writer ended: {writer.stderr.read()}")
             time.sleep(rand.random() * 0.004)
-            writer.send_signal(signal.SIGSTOP)
-            until("a stop", 5, lambda: open(f"/proc/{writer.pid}/stat").read().rsplit(") ", 1)[1][0] == "T")
+            stop(writer)
             last = acked(ack)
             sh(f"cp --sparse=always {tmpfs}/img {tmpfs}/copy")
             copy = bench.mount("copy", f"-o loop {tmpfs}/copy")
-            words = check(f"{copy}/store", last)
+            checker = start_check(f"{copy}/store", last, kind=kind)
+            words = (cut_replay(bench, tmpfs, checker, last, rand) if kind else "") + verdict(checker)
             if words:
                 bad += 1
                 print(f"cut {cut}, {last} acknowledged: {words}")
@@ -125,7 +153,7 @@ def power_cuts():
             writer.send_signal(signal.SIGCONT)
         writer.kill()
         writer.wait()
-    print(f"{CUTS} power cuts, {bad} violations, {last} records acknowledged")
+    print(f"{CUTS} power cuts{' with the journal' if kind else ''}, {bad} violations, {last} records acknowledged")
     return bad
 
 
@@ -162,7 +190,7 @@ def failed_sync(layout, lying):
             sh(f"umount {live}; fsck.ext4 -fy {image} >/dev/null || [ $? -lt 4 ]; mount -o loop {image} {live}")
         with open("/proc/sys/vm/drop_caches", "w") as file:
             file.write("3")
-        found = check(store, count, sizes, lying)
+        found = verdict(start_check(store, count, sizes, lying))
         if not told:
             print(f"the writer was not told: {words}")
         if found:
@@ -176,7 +204,7 @@ def main():
     if subprocess.run("command -v mkfs.ext4 filefrag && losetup -f", shell=True, capture_output=True).returncode:
         skip("no mkfs.ext4, filefrag or loop device here")
     print(f"replay with LOGSTEAD_SEED={SEED}")
-    bad = power_cuts()
+    bad = power_cuts("") + power_cuts("journal_")
     layouts, failures = ["-J size=4", "-O ^has_journal"], 0
     for i in range(FAILURES + 1):
         lying = i == FAILURES

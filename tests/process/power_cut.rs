@@ -4,7 +4,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use logstead::{Acks, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, ErrorKind, IsolationLevel, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{Random, append_one, check, value};
 
@@ -115,4 +115,62 @@ fn checker() {
         append_one(&store, topic, end, b"on");
     }
     store.close().unwrap();
+}
+
+const WIDE: i32 = 4;
+
+/// Small files, so that the journal turns over often.
+const JOURNAL_FILE_BYTES: usize = 64 << 10;
+
+/// Writes each record to all partitions of a topic until it is killed, in turn with a flush and in a transaction.
+#[test]
+#[ignore = "power_cut.py runs it"]
+fn journal_writer() {
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let ack = std::fs::OpenOptions::new().write(true).open(std::env::var_os(ACK).unwrap()).unwrap();
+    let store = Store::options().eager_journal(JOURNAL_FILE_BYTES, true).open(dir).unwrap();
+    let config = TopicConfig::default().partitions(WIDE as u32).segment_bytes(256 << 10);
+    let (topic, producer) = (store.create_topic("wide", config).unwrap(), store.producer().unwrap());
+    for seq in 0..RECORDS / 8 {
+        let value = record(seq);
+        let records = (0..WIDE).map(|partition| Record::to(&topic).partition(partition).value(&value));
+        if seq % 2 == 0 {
+            producer.send_all(records).unwrap();
+        } else {
+            let txn = producer.begin().unwrap();
+            records.for_each(|record| drop(txn.send(record).unwrap()));
+            txn.commit().unwrap();
+        }
+        ack.write_all_at(&(seq + 1).to_le_bytes(), 0).unwrap();
+    }
+}
+
+/// Checks what a reader finds, and then what recovery finds: all acknowledged records, and no part of a transaction.
+#[test]
+#[ignore = "power_cut.py runs it"]
+fn journal_checker() {
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let acked: u64 = std::env::var(ACKED).unwrap().parse().unwrap();
+    let check = |store: Store| {
+        let counts = (0..WIDE).map(|partition| {
+            let partition = store.topic("wide").unwrap().partition(partition).unwrap();
+            let mut count = 0;
+            for records in partition.isolation_level(IsolationLevel::ReadCommitted).scan(0) {
+                for found in &records.unwrap() {
+                    assert_eq!(found.value(), Some(record(count).as_slice()), "record {count}");
+                    count += 1;
+                }
+            }
+            count
+        });
+        let counts: Vec<u64> = counts.collect();
+        let is_whole = counts.iter().all(|count| count / 2 == counts[0] / 2);
+        assert!(is_whole && counts.iter().all(|count| *count >= acked), "{counts:?} of {acked}");
+        store.close().unwrap();
+    };
+    let report = Store::verify(&dir).unwrap();
+    assert!(report.is_sound(), "{report}");
+    check(Store::open_read_only(&dir).unwrap());
+    println!("REPLAYING");
+    check(Store::open(&dir).unwrap());
 }

@@ -22,7 +22,7 @@ fn open_as(disk: &SimDisk, read_only: bool) -> Store {
 }
 
 fn is_sound(disk: &SimDisk) -> bool {
-    Store::options().disk(disk).verify(DIR).unwrap().is_sound()
+    crate::common::options().disk(disk).verify(DIR).unwrap().is_sound()
 }
 
 fn files(disk: &SimDisk, end: &str) -> Vec<PathBuf> {
@@ -265,7 +265,7 @@ fn a_lost_segment_is_noticed_between_compacted_ones_and_after_an_erasure() {
                         events.erase(["late"])
                     });
                     if store.checkpoint("/copy").is_ok() {
-                        let copy = Store::options().disk(&disk).open_read_only("/copy").unwrap();
+                        let copy = crate::common::options().disk(&disk).open_read_only("/copy").unwrap();
                         assert_right_or_named(&committed(&copy), &right, &format!("copy of {case}"));
                     }
                     store.close().unwrap();
@@ -322,11 +322,17 @@ fn a_topic_stays_encrypted_and_append_only_without_either_file_of_the_catalog() 
             assert_eq!(settings(&store), right);
             assert_eq!(scan(&committed(&store)).0, [(0, "secret".to_owned())]);
         }
-        assert_eq!(disk.read_file(path).unwrap(), good);
+        assert_eq!(topics_in(&disk.read_file(path).unwrap()), topics_in(&good));
     }
 
     ["t", "ledger"].iter().for_each(|name| store.delete_topic(name).unwrap());
     assert!(disk.read_file(&copy).is_err(), "no topic needs it any more");
+}
+
+/// Returns the lines of a catalog without the first and the last, which depend on whether it names a journal.
+fn topics_in(catalog: &[u8]) -> Vec<&str> {
+    let lines: Vec<&str> = std::str::from_utf8(catalog).unwrap().lines().collect();
+    lines[1..lines.len() - 1].to_vec()
 }
 
 #[test]
@@ -356,8 +362,8 @@ fn no_crash_makes_the_two_files_of_the_catalog_look_damaged() {
         let store = open(&state);
         assert!(store.recovery_report().unreadable_files.is_empty(), "{}", store.recovery_report());
         assert_eq!(
-            state.read_file("/s/logstead-settings").unwrap(),
-            state.read_file("/s/logstead-topics").unwrap()
+            topics_in(&state.read_file("/s/logstead-settings").unwrap()),
+            topics_in(&state.read_file("/s/logstead-topics").unwrap())
         );
     }
 }

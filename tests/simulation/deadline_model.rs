@@ -231,7 +231,8 @@ impl World {
     fn short_run(&mut self) {
         let mut writes = self.random.below(3);
         loop {
-            let store = Store::options().clock(self.clock.clone()).disk(&self.disk).open(DIR).unwrap();
+            let store =
+                crate::common::options().clock(self.clock.clone()).disk(&self.disk).open(DIR).unwrap();
             let producer = store.producer().unwrap();
             (0..std::mem::take(&mut writes)).for_each(|_| self.write(&store, &producer));
             let closing = Instant::now();

@@ -490,7 +490,8 @@ fn send_refuses_a_record_that_can_never_be_stored_and_the_name_continues() {
 #[test]
 fn after_a_lost_record_a_named_producer_is_stopped_until_it_is_opened_again() {
     let (disk, clock) = (crash_disk(1), ManualClock::new(1_700_000_000_000));
-    let store = manual(&clock).disk(&disk).open(DIR).unwrap();
+    // The space of a journal would save the record.
+    let store = manual(&clock).journal(false).disk(&disk).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
     let open =
         || store.producer_with(producer_config(Acks::All).batch_size(0).producer_name("import")).unwrap();

@@ -591,7 +591,7 @@ fn what_a_failed_write_has_left_does_not_come_back_in_a_closed_segment() {
                 before + 1
             );
             store.close().unwrap();
-            assert!(Store::options().disk(&disk).verify(DIR).unwrap().is_sound(), "crash {crash}");
+            assert!(crate::common::options().disk(&disk).verify(DIR).unwrap().is_sound(), "crash {crash}");
         }
     }
 }

@@ -45,6 +45,11 @@ fn directories() {
 }
 
 #[test]
+fn journals() {
+    each_seed("journal", logstead::fuzzing::journal);
+}
+
+#[test]
 fn producers() {
     each_seed("producers", logstead::fuzzing::producers);
 }

@@ -24,6 +24,7 @@ mod exactly_once;
 mod faults;
 mod fuzz_seeds;
 mod group_model;
+mod journal;
 mod lost_files;
 mod model;
 mod reading_model;

@@ -417,7 +417,7 @@ fn topic_of(t: usize) -> &'static str {
 }
 
 fn options(threads: bool, clock: &ManualClock) -> StoreOptions {
-    if threads { Store::options() } else { manual(clock) }
+    if threads { crate::common::options() } else { manual(clock) }
 }
 
 fn hands(store: &Store, threads: bool) -> (Producer, Consumer) {

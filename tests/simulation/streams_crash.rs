@@ -83,7 +83,7 @@ fn left(store: &Store) -> String {
 fn run(seed: u64, interruptions: &[u64]) -> (Outcome, u64) {
     let mut random = Random(seed);
     let mut disk = crash_disk(seed);
-    let mut store = Store::options().disk(&disk).open(DIR).unwrap();
+    let mut store = crate::common::options().disk(&disk).open(DIR).unwrap();
     for topic in ["left", "right", "counts", "pairs"] {
         store.create_topic(topic, TopicConfig::keep_all().partitions(2)).unwrap();
     }
@@ -104,7 +104,7 @@ fn run(seed: u64, interruptions: &[u64]) -> (Outcome, u64) {
         let next = if random.one_in(2) { disk.kill() } else { disk.crash(random.next()) };
         // What the application still does on the old disk does not matter any more.
         running.stop().unwrap();
-        (store, disk) = (Store::options().disk(&next).open(DIR).unwrap(), next);
+        (store, disk) = (crate::common::options().disk(&next).open(DIR).unwrap(), next);
     }
     let before = disk.op_count();
     let running = start(&store);

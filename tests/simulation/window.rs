@@ -99,7 +99,7 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
     let seed = seed();
     let disk = crash_disk(seed);
     disk.set_sync_time(Duration::from_millis(100));
-    let store = Store::options().disk(&disk).maintenance(Maintenance::Threads).open("/s").unwrap();
+    let store = crate::common::options().disk(&disk).maintenance(Maintenance::Threads).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let partition = topic.partition(0).unwrap();
     let running = AtomicUsize::new(0);
@@ -129,7 +129,7 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
     check_prefixes(&partition);
     store.close().unwrap();
     for (committed, disk) in cuts {
-        let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
+        let store = crate::common::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
         let report = store.recovery_report();
         let mut events = report.partitions.iter().flat_map(|partition| &partition.events);
         assert!(!events.any(|event| matches!(event, RecoveryEvent::Rot { .. })), "{report}");
@@ -142,7 +142,7 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
 #[test]
 fn an_append_that_waits_for_no_commit_leaves_the_sync_to_whoever_waits() {
     let disk = SimDisk::in_memory();
-    let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
+    let store = crate::common::options().disk(&disk).maintenance(Maintenance::Manual).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
     let partition = topic.partition(0).unwrap();
     let syncs = || store.stats().topic("t").unwrap().partitions[0].figures.syncs.count();

@@ -91,6 +91,7 @@ pub fn contenders<'f>(figure: &str, figures: &'f Figures) -> Vec<&'f str> {
 const LOGS: &[Cell] = &[Best(0), Best(1), Ratio("SQLite"), Ratio(PLAIN_FILE)];
 const EVENTS: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core")];
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
+const COMMITS: &[Cell] = &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
 #[rustfmt::skip]
@@ -110,6 +111,16 @@ pub const TABLES: &[Table] = &[
         row("opening 64 MB", "open-closed", "ms", LOGS),
         row("the same after a kill", "open-killed", "ms", LOGS),
         row("size of a record on disk", "bytes-on-disk", "B", LOGS),
+    ] },
+    Table { name: "commits", headings: &["SQLite", "fjall", "raft-engine", "without the journal"], rows: &[
+        row("send 100 records with keys and flush, 1 partition", "commits-flush-1", "/s", COMMITS),
+        row("the same, 4 partitions", "commits-flush-4", "/s", COMMITS),
+        row("the same, 16 partitions", "commits-flush-16", "/s", COMMITS),
+        row("its delay, 99.9 %", "commits-delay-99.9", "ms", COMMITS),
+        row("the same, 64 partitions", "commits-flush-64", "/s", COMMITS),
+        row("a transaction with one record in each of two topics", "commits-two-topics", "/s", COMMITS),
+        row("poll 1 record, send it, commit the offset, in a transaction", "commits-copy-1", "/s", COMMITS),
+        row("the same with 100 records into 16 partitions", "commits-copy-100", "/s", COMMITS),
     ] },
     Table { name: "delays", headings: &["SQLite", "fjall", "plain file"], rows: &[
         row("no sync, median", "delay-relaxed-median", "µs", DELAYS),
@@ -157,8 +168,7 @@ pub const TABLES: &[Table] = &[
         row("the same, 1 KiB", "cipher-send-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("encrypted scan", "cipher-scan-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("the same, 1 KiB", "cipher-scan-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
-        row("transactions over two topics, 1 thread", "transactions", "/s", &[Text("SQLite"), Ratio("SQLite")]),
-        row("the same with 16 commits in flight", "transactions", "/s",
+        row("transactions over two topics, 16 commits in flight", "transactions", "/s",
             &[Text("SQLite"), Ratio("SQLite")]).of("logstead-async"),
     ] },
 ];

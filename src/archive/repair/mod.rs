@@ -177,7 +177,7 @@ impl Repair {
     pub fn plan(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         store.check_exists()?;
-        self.run(&store, false)
+        self.run(&store.viewed()?, false)
     }
 
     /// Repairs the store. Try each backup that you have before you [accept a loss](Repair::accept_loss).

@@ -417,6 +417,7 @@ impl<'p> CompactionPass<'p> {
         let Some(first) = old.first() else { return Err(Stopped::Overtaken) };
         let end = self.closed.next_base(group.end - 1);
         let swap = Swap { base: first.base(), end, bytes: made.bytes, sum: made.sum };
+        log.env.journal.release_segments(log, end)?;
         let _names = log.file_names.lock();
         log.check_writable()?;
         if !log.segments.hold(old) {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::flush::multi_log::{SyncRequest, SyncRounds};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Watcher;
+use super::journal::{Journal, JournalOptions, JournalView};
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
@@ -49,6 +50,7 @@ pub(crate) struct LogEnv {
     /// The threads that work for a caller. Maintenance has other threads, so that it cannot delay a caller.
     pub(crate) pool: ThreadPool,
     pub(crate) flush: FlushScheduler,
+    pub(crate) journal: Journal,
     pub(crate) cleaner: CleanerQueue,
     pub(crate) quota: Quota,
     pub(crate) producers: ProducerRegistry,
@@ -69,12 +71,16 @@ pub(crate) enum Mode {
     Writer {
         /// The store does not outlive the process.
         in_memory: bool,
+        /// `None` if the store makes no journal.
+        journal: Option<JournalOptions>,
     },
     Reader {
         /// Which records are returned.
         shows: ReadVisibility,
         /// Finds new records for waiting readers. Logs that nobody waits for have none.
         watcher: Option<Arc<Watcher>>,
+        /// The disk of the store, which has to be told when the writer has ended.
+        view: Option<Arc<JournalView>>,
     },
 }
 
@@ -124,7 +130,12 @@ impl LogEnv {
         let EnvOptions { storage, clock, root, keyring, mode, max_open_files, index_memory, .. } = options;
         let (names, expiration_ms) = (options.producer_names, options.producer_id_expiration_ms);
         let checked_clock = CheckedClock::default();
+        let journal = Journal::new(match mode {
+            Mode::Writer { journal, .. } => journal,
+            Mode::Reader { .. } => None,
+        });
         LogEnv {
+            journal,
             storage,
             root,
             keyring,
@@ -152,7 +163,7 @@ impl LogEnv {
             clock: Arc::clone(&self.clock),
             root: self.root.clone(),
             keyring: self.keyring.clone(),
-            mode: Mode::Reader { shows, watcher: None },
+            mode: Mode::Reader { shows, watcher: None, view: None },
             threads: 1,
             max_open_files: self.flush.max_open_files,
             producer_names: Arc::clone(&self.producers.names),
@@ -183,7 +194,7 @@ impl LogEnv {
     }
 
     pub(super) fn is_in_memory(&self) -> bool {
-        matches!(self.mode, Mode::Writer { in_memory: true })
+        matches!(self.mode, Mode::Writer { in_memory: true, .. })
     }
 
     /// Returns true if this is a read-only store that returns these records.
@@ -195,6 +206,14 @@ impl LogEnv {
         match &self.mode {
             Mode::Writer { .. } => None,
             Mode::Reader { watcher, .. } => watcher.as_ref(),
+        }
+    }
+
+    /// In a read-only store whose writer has ended: from now on the files have what its journal has.
+    pub(crate) fn read_journal(&self) -> Result<()> {
+        match &self.mode {
+            Mode::Reader { view: Some(view), .. } => view.load(),
+            _ => Ok(()),
         }
     }
 
@@ -290,7 +309,7 @@ impl LogEnv {
 
     /// Waits until the records are synced or have failed. Returns false if the time was up first.
     pub(crate) fn sync_together(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
-        self.flush.rounds.sync(&self.pool, request, deadline)
+        self.flush.rounds.sync(request, deadline)
     }
 
     pub(super) fn max_open_files(&self) -> usize {

@@ -90,6 +90,14 @@ impl Committed {
             .then_some(committed)
     }
 
+    /// Returns true if a file with these bytes names an earlier end, or has lost its end in a crash. One that was
+    /// cleared belongs to a `PageCache` topic, which has no such end.
+    pub(in crate::log) fn is_later_than(&self, bytes: &[u8]) -> bool {
+        let Some(slot) = bytes.first_chunk::<{ Self::BYTES }>() else { return true };
+        *slot != [0; Self::BYTES]
+            && Committed::decode(slot).is_none_or(|told| told.end_offset < self.end_offset)
+    }
+
     /// Reads the committed end from a partition's directory. Returns `None` if the file proves nothing.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Committed>> {
         match storage.open(&dir.join(FILE_NAME), Open::Read) {

@@ -16,7 +16,7 @@ use crate::types::Offset;
 
 /// Whether a thread leads a sync, and who waits for it.
 #[derive(Debug, Default)]
-pub(super) struct SyncLeader {
+pub(in crate::log) struct SyncLeader {
     leading: AtomicBool,
     /// How often a thread has become the leader.
     leads: AtomicU64,
@@ -35,6 +35,20 @@ impl SyncLeader {
         let leads = !self.leading.swap(true, Ordering::SeqCst);
         self.leads.fetch_add(leads.into(), Ordering::Relaxed);
         leads
+    }
+
+    /// Waits until this thread is the leader. It stays that until the result is dropped.
+    pub(in crate::log) fn take_turn(&self) -> impl Sized + '_ {
+        struct Turn<'t>(&'t SyncLeader);
+        impl Drop for Turn<'_> {
+            fn drop(&mut self) {
+                self.0.end_lead();
+            }
+        }
+        while !self.try_lead() {
+            self.wait(None);
+        }
+        Turn(self)
     }
 
     fn end_lead(&self) {
@@ -181,17 +195,20 @@ impl Log {
             return Err(failure.clone());
         }
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
-            self.writer.with_end(|active, next_offset| {
-                if active_too || !self.settings.on_disk() {
-                    self.flush.unsynced.cover_bytes();
-                }
-                (Arc::clone(active), active.written(), next_offset)
-            })
+            let mut tail = self.writer.lock_end();
+            if active_too || !self.settings.on_disk() {
+                self.flush.unsynced.cover_bytes();
+            }
+            tail.forget_copies();
+            (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
         });
         let also = (active_too && active.is_dirty()).then_some(&active);
         let work = also.is_some() || covered.sealed.iter().any(|segment| segment.is_dirty());
         let began = work.then(Instant::now);
-        if let Err(error) = covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync()) {
+        let one_at_a_time = self.flush.file_sync.take_turn();
+        let sync = || covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync());
+        if let Err(error) = self.sync_files(sync) {
+            drop(one_at_a_time);
             if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
                 return Err(self.sync_failed(&error));
             }
@@ -213,6 +230,7 @@ impl Log {
             self.flush.unsynced.remove_unfinished(segment);
         }
         also.into_iter().for_each(|active| drop(active.flush_index(false)));
+        drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
         if commits {
@@ -239,11 +257,25 @@ impl Log {
         Ok((active, position, end))
     }
 
+    /// Calls `sync`, unless the log has failed. If the sync fails, so does the log, and this returns the error of the
+    /// sync. The caller has its turn of `file_sync`.
+    pub(in crate::log) fn sync_files(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
+        if let Some(failure) = self.failure() {
+            return Err(failure.clone());
+        }
+        sync().inspect_err(|error| {
+            // Without a descriptor, the sync has not begun.
+            if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
+                self.fail(error);
+            }
+        })
+    }
+
     /// Poisons the log, and cuts off what is not committed. On some versions of Linux, reading a block fails after
     /// writing it has failed, and then the log could not be opened again. Recovery must not cut such a block, because
     /// it does not know exactly where the committed records end.
     #[cold]
-    fn sync_failed(&self, error: &Error) -> Error {
+    pub(in crate::log) fn sync_failed(&self, error: &Error) -> Error {
         let poisoned = self.fail(error);
         // After other errors, the files may belong to another program.
         if matches!(error.kind(), ErrorKind::Io { .. }) {

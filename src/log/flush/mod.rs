@@ -3,7 +3,7 @@
 pub(crate) mod committed_file;
 pub(super) mod completions;
 mod gather;
-mod group_commit;
+pub(super) mod group_commit;
 pub(super) mod multi_log;
 pub(super) mod unsynced;
 
@@ -17,6 +17,9 @@ use unsynced::Unsynced;
 #[derive(Debug, Default)]
 pub(super) struct LogFlush {
     leader: SyncLeader,
+    /// The right to sync the files, which the leader and a turnover of the journal take in turn. Of two syncs at the
+    /// same time, only one would hear of a failed write.
+    pub(super) file_sync: SyncLeader,
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,

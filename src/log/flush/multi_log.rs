@@ -1,6 +1,6 @@
-//! Rounds of syncs for threads that wait for several logs: one thread syncs the logs of all who wait, each log
-//! once, and several at the same time. Threads that come meanwhile wait for the next round. So many threads that
-//! write to the same partitions need about as many syncs as one.
+//! Rounds of syncs for threads that wait for several logs: one thread syncs the logs of all who wait, each log once,
+//! through the journal or several at the same time. Threads that come meanwhile wait for the next round. So many
+//! threads that write to the same partitions need about as many syncs as one.
 //!
 //! A thread that waits for one log needs no round, because the log lets one thread sync for all
 //! ([`Log::wait_committed`]).
@@ -11,7 +11,7 @@ use super::gather::gather;
 use crate::error::{Error, Result};
 use crate::log::Log;
 use crate::sorted::SortedMap;
-use crate::sync::{Arc, Condvar, Mutex, OnceLock, ThreadPool};
+use crate::sync::{Arc, Condvar, Mutex, OnceLock};
 use crate::types::Offset;
 
 #[derive(Debug, Default)]
@@ -86,7 +86,7 @@ impl SyncRequest {
 impl SyncTarget {
     fn is_reached(&self) -> bool {
         match self.durable {
-            true => self.log.is_synced(self.end) && self.log.failure().is_none(),
+            true => self.log.is_durable(self.end) && self.log.failure().is_none(),
             false => self.log.high_watermark() >= self.end,
         }
     }
@@ -98,7 +98,7 @@ impl SyncTarget {
         match self.log.failure() {
             Some(failure) if self.durable => Err(failure.clone()),
             // Records that were written before the topic required a sync are committed without one.
-            _ if self.durable && !self.log.is_synced(self.end) => self.log.sync_all(),
+            _ if self.durable && !self.log.is_durable(self.end) => self.log.sync_all(),
             _ => Ok(()),
         }
     }
@@ -112,12 +112,7 @@ impl SyncTarget {
 impl SyncRounds {
     /// Waits until the request is met or has failed, and syncs for other threads too if no other thread does.
     /// Returns false if the time was up first.
-    pub(in crate::log) fn sync(
-        &self,
-        pool: &ThreadPool,
-        request: &Arc<SyncRequest>,
-        deadline: Option<Instant>,
-    ) -> bool {
+    pub(in crate::log) fn sync(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
         if request.is_over() {
             return true;
         }
@@ -146,7 +141,7 @@ impl SyncRounds {
         gather(last_round, || self.queue.lock().waiting.len() >= expected);
         let requests = std::mem::take(&mut self.queue.lock().waiting);
         let round = Round { rounds: self, leader: request, requests, began: Instant::now() };
-        let failed = Arc::new(sync_all_of(pool, &round.requests));
+        let failed = Arc::new(sync_all_of(&round.requests));
         for request in &round.requests {
             // If the request was met already, this is ignored.
             let _ = request.failed.set(Arc::clone(&failed));
@@ -181,17 +176,23 @@ impl Drop for Round<'_> {
     }
 }
 
-/// Syncs the logs of these requests, each log once.
-fn sync_all_of(pool: &ThreadPool, round: &[Arc<SyncRequest>]) -> SyncErrors {
+/// Syncs the logs of these requests, each log once: with one frame as far as possible, and the others in their files.
+fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
     let mut parts: SortedMap<u64, SyncTarget> = SortedMap::new();
     for part in round.iter().flat_map(|request| &request.parts).filter(|part| !part.is_reached()) {
         let known = parts.entry(part.log.instance()).or_insert_with(|| part.clone());
         known.include(part);
     }
+    let Some(env) = parts.values().next().map(|part| Arc::clone(&part.log.env)) else {
+        return SyncErrors::new();
+    };
+    env.journal.note_extra_syncs(&env, parts.len() - 1);
+    env.commit_in_journal(&parts.values().map(|part| Arc::clone(&part.log)).collect::<Vec<_>>());
+    let left = parts.into_values().filter(|part| !part.is_reached()).collect();
     let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);
     // The errors are collected by log.
-    let _ = pool.for_each(parts.into_values().collect(), move |part: &SyncTarget| {
+    let _ = env.pool.for_each(left, move |part: &SyncTarget| {
         part.reach().inspect_err(|error| drop(errors.lock().insert(part.log.instance(), error.clone())))
     });
     std::mem::take(&mut *failed.lock())

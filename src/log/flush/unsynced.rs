@@ -75,7 +75,7 @@ impl Unsynced {
         self.sealed_len.store(sealed.len(), Ordering::SeqCst);
     }
 
-    pub(super) fn sealed_len(&self) -> usize {
+    pub(in crate::log) fn sealed_len(&self) -> usize {
         self.sealed_len.load(Ordering::SeqCst)
     }
 
@@ -118,8 +118,14 @@ impl Unsynced {
         self.in_sync_bytes.store(self.bytes.swap(0, Ordering::Relaxed), Ordering::Relaxed);
     }
 
+    /// Like [`Unsynced::begin`], for a frame of the journal. The tail must be locked, and no sealed segment may wait.
+    pub(in crate::log) fn cover_active(&self) -> Covered {
+        self.cover_bytes();
+        Covered { since_ms: self.since_ms.swap(0, Ordering::SeqCst), sealed: Vec::new() }
+    }
+
     /// Undoes [`Unsynced::begin`] if the sync was not possible, so that the next one covers the same data.
-    pub(super) fn put_back(&self, covered: Covered) {
+    pub(in crate::log) fn put_back(&self, covered: Covered) {
         {
             let mut sealed = self.sealed.lock();
             sealed.splice(0..0, covered.sealed);
@@ -132,7 +138,7 @@ impl Unsynced {
     }
 
     /// Notes that the sync has ended and `logstead-committed` is updated, so its bytes no longer count. Returns them.
-    pub(super) fn end(&self) -> u64 {
+    pub(in crate::log) fn end(&self) -> u64 {
         self.in_sync_bytes.swap(0, Ordering::Release)
     }
 }
@@ -208,6 +214,11 @@ impl Log {
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_later).is_ok() {
             self.env.flush.timer.wake_by(now, now + wait);
         }
+    }
+
+    /// Returns true if a sync is due even if no caller waits for it.
+    pub(crate) fn is_sync_due(&self) -> bool {
+        self.sync_due_at().is_some_and(|due| due <= self.env.clock.monotonic())
     }
 
     /// Returns the time of the monotonic clock at which a sync is due even if no caller waits for it.

@@ -109,6 +109,11 @@ impl Storage for SimDisk {
         inner.state.lossy || written_ms <= inner.state.restart_ms && inner.state.restart_ms > 0
     }
 
+    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
+        let inner = self.0.lock();
+        inner.capacity.map(|capacity| capacity.saturating_sub(inner.state.used()))
+    }
+
     fn has_windows_rules(&self) -> bool {
         self.0.lock().state.has_windows_rules
     }

@@ -45,6 +45,9 @@ pub struct MaintenanceReport {
 enum Job {
     Drain(Arc<ProducerShared>),
     Sync(Arc<Log>),
+    /// Syncs that the journal can do together.
+    SyncTogether(Vec<Arc<Log>>),
+    Journal,
     OffsetFiles,
     ExpireProducers,
     Groups,
@@ -63,6 +66,8 @@ impl Job {
             Job::ExpireProducers => 2,
             Job::Groups => 1,
             Job::Transactions => 4,
+            Job::SyncTogether(_) => 5,
+            Job::Journal => 6,
             #[cfg(feature = "metrics")]
             Job::Export => 3,
         }
@@ -72,10 +77,18 @@ impl Job {
         match self {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
             Job::Sync(log) => log.sync_due()?,
+            Job::SyncTogether(logs) => {
+                store.env.commit_in_journal(logs);
+                each(logs.iter().filter(|log| log.is_sync_due()).map(Log::sync_due))?;
+            }
+            Job::Journal => store.maintain_journal()?,
             Job::OffsetFiles => store.offset_files.write()?,
             Job::ExpireProducers => store.scheduler.expire_producers(store),
             Job::Groups => store.groups.tick()?,
-            Job::Transactions => store.coordinator.tick()?,
+            Job::Transactions => {
+                store.recover_decisions();
+                store.coordinator.tick()?;
+            }
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
         }
@@ -172,7 +185,13 @@ impl Scheduler {
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, at(store.groups.due(now)));
         add(Job::Transactions, at(store.coordinator.due(now)));
-        logs.into_iter().for_each(|log| add(Job::Sync(log), Some(now)));
+        let (together, alone): (Vec<_>, Vec<_>) =
+            logs.iter().cloned().partition(|log| store.env.journal.can_take(log));
+        let alone = if together.len() < 2 { logs } else { alone };
+        alone.into_iter().for_each(|log| add(Job::Sync(log), Some(now)));
+        let together_due = (together.len() >= 2).then_some(now);
+        add(Job::SyncTogether(together), together_due);
+        add(Job::Journal, store.journal_due());
         // The timer is not woken for this, because it does no harm if it happens late.
         let expiration = *self.expired_at.lock() + EXPIRATION_INTERVAL;
         add(Job::ExpireProducers, (expiration <= now).then_some(now));

@@ -79,6 +79,12 @@ pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
     uninterrupted(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
 }
 
+/// Returns how many bytes a user without privileges can still write to the file system of a directory.
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    let found = uninterrupted(|| rustix::fs::statvfs(dir))?;
+    Ok(found.f_bavail.saturating_mul(found.f_frsize))
+}
+
 /// Creates a private directory.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     uninterrupted(|| rustix::fs::mkdir(dir, Mode::RWXU))

@@ -12,7 +12,7 @@ use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_ATTRIBUTE_DIRECTORY, FILE_ATTRIBUTE_REPARSE_POINT, FILE_BASIC_INFO,
     FILE_FLAG_BACKUP_SEMANTICS, FILE_FLAG_OPEN_REPARSE_POINT, FILE_INFO_BY_HANDLE_CLASS, FILE_SHARE_DELETE,
     FILE_SHARE_READ, FILE_SHARE_WRITE, FILE_STANDARD_INFO, FileBasicInfo, FileStandardInfo,
-    GetFileInformationByHandle, GetFileInformationByHandleEx, ReOpenFile,
+    GetDiskFreeSpaceExW, GetFileInformationByHandle, GetFileInformationByHandleEx, ReOpenFile,
 };
 
 use crate::sys::{FileInfo, OpenMode};
@@ -104,6 +104,18 @@ pub(crate) fn info_of_name(path: &Path) -> io::Result<FileInfo> {
 pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     // The listing itself has no ids, and old sizes of files that are open.
     info_of_name(&entry.path())
+}
+
+/// Returns how many bytes this user can still write to the volume of a directory.
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    use std::os::windows::ffi::OsStrExt;
+    let name: Vec<u16> = dir.as_os_str().encode_wide().chain([0]).collect();
+    let (mut free, unwanted) = (0, std::ptr::null_mut());
+    // SAFETY: the name ends with a zero, the first pointer leads to a number, and the others may be null.
+    match unsafe { GetDiskFreeSpaceExW(name.as_ptr(), &raw mut free, unwanted, unwanted) } {
+        0 => Err(io::Error::last_os_error()),
+        _ => Ok(free),
+    }
 }
 
 pub(crate) fn size_and_names(file: &File) -> io::Result<(u64, u64)> {

@@ -18,7 +18,7 @@ pub(crate) const DATA: &str = "/data";
 pub(crate) const DAY: Duration = Duration::from_secs(86_400);
 
 pub(crate) fn directory(disk: &SimDisk) -> Directory {
-    Directory::with_options("/archive", Store::options().disk(disk))
+    Directory::with_options("/archive", crate::common::options().disk(disk))
 }
 
 /// An archiver that works only when the test asks it to, and has time for a slow machine.
@@ -44,7 +44,7 @@ impl Site {
     }
 
     pub(crate) fn options(&self) -> StoreOptions {
-        Store::options().maintenance(Maintenance::Manual).clock(self.clock.clone()).disk(&self.disk)
+        crate::common::options().maintenance(Maintenance::Manual).clock(self.clock.clone()).disk(&self.disk)
     }
 
     /// Opens the store, which has the topic `t` with small segments.

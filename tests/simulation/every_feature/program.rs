@@ -41,7 +41,10 @@ pub(super) fn disk_of(files: &Files) -> SimDisk {
 }
 
 pub(super) fn options(disk: &SimDisk) -> StoreOptions {
-    Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(NOW_MS as u64)).disk(disk)
+    crate::common::options()
+        .maintenance(Maintenance::Manual)
+        .clock(ManualClock::new(NOW_MS as u64))
+        .disk(disk)
 }
 
 /// A store, and the store with a key for each of its customers.

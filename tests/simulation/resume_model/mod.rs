@@ -139,7 +139,7 @@ struct World {
 
 fn options(disk: &SimDisk, clock: &ManualClock, random: &mut Random) -> StoreOptions {
     let maintenance = if random.one_in(2) { Maintenance::Manual } else { Maintenance::Threads };
-    Store::options().disk(disk).clock(clock.clone()).maintenance(maintenance)
+    crate::common::options().disk(disk).clock(clock.clone()).maintenance(maintenance)
 }
 
 impl World {
@@ -269,8 +269,11 @@ fn schedule(seed: u64, history: &Arc<Mutex<Vec<String>>>) -> usize {
     let (partitions, exactly_once) = (1 + random.below(4) as u32, !random.one_in(3));
     history.lock().unwrap().push(format!("{partitions} partitions, exactly once: {exactly_once}"));
 
-    let reference =
-        Store::options().disk(&SimDisk::new(seed)).maintenance(Maintenance::Manual).open("/data").unwrap();
+    let reference = crate::common::options()
+        .disk(&SimDisk::new(seed))
+        .maintenance(Maintenance::Manual)
+        .open("/data")
+        .unwrap();
     create_topics(&reference, partitions);
     let inputs = input(&mut random, &reference);
     inputs.iter().for_each(|input| append(&reference, input));

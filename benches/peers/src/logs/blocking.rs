@@ -431,7 +431,7 @@ impl Peer for OkayWal {
 // ───────── raft-engine
 
 /// An entry type without generated message code: eight bytes of index, then the payload.
-struct Entries;
+pub struct Entries;
 
 impl ::raft_engine::MessageExt for Entries {
     type Entry = protobuf::well_known_types::BytesValue;
@@ -449,19 +449,23 @@ struct RaftEngine {
 /// The region for relaxed appends. Each thread with durable appends has its own, as intended for regions.
 const REGION: u64 = 1;
 
-pub fn raft_engine(dir: &Path, _mode: Mode) -> Box<dyn Peer> {
+pub fn open_raft_engine(dir: &Path) -> ::raft_engine::Engine {
     let config = ::raft_engine::Config {
         dir: dir.join("raft").to_str().unwrap().to_owned(),
         // The payloads are random, so compression would only take time.
         batch_compression_threshold: ::raft_engine::ReadableSize(0),
         ..Default::default()
     };
-    let engine = ::raft_engine::Engine::open(config).unwrap();
+    ::raft_engine::Engine::open(config).unwrap()
+}
+
+pub fn raft_engine(dir: &Path, _mode: Mode) -> Box<dyn Peer> {
+    let engine = open_raft_engine(dir);
     let next = AtomicU64::new(engine.last_index(REGION).map_or(0, |last| last + 1));
     Box::new(RaftEngine { engine, next })
 }
 
-fn entry(index: u64, value: &[u8]) -> protobuf::well_known_types::BytesValue {
+pub fn entry(index: u64, value: &[u8]) -> protobuf::well_known_types::BytesValue {
     let mut entry = protobuf::well_known_types::BytesValue::new();
     let mut bytes = Vec::with_capacity(8 + value.len());
     bytes.extend_from_slice(&index.to_le_bytes());

@@ -1,6 +1,6 @@
 //! Workloads for logs, and for key-value stores that are used as logs.
 
-mod blocking;
+pub mod blocking;
 #[cfg(feature = "krabka-log")]
 mod krabka;
 mod kv;

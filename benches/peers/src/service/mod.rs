@@ -3,6 +3,7 @@
 mod aborts;
 mod cipher;
 mod cold;
+mod commits;
 mod count;
 mod delay;
 mod events;
@@ -23,6 +24,7 @@ pub const GROUPS: &[Group] = &[
     cold::GROUP,
     aborts::GROUP,
     delay::GROUP,
+    commits::GROUP,
     transactions::GROUP,
     cipher::GROUP,
     events::DURABLE,

@@ -1,0 +1,264 @@
+//! Makes the new batches of several logs durable with one frame.
+//!
+//! A commit leads the sync of each of its logs. It waits for no leader while it leads another log, because that leader
+//! may be waiting for this one. A log that cannot take part is left to the caller, which syncs its file.
+
+use std::time::Instant;
+
+use super::format::{Entry, FIRST_FRAME, FrameBuilder};
+use super::{FRAME_AGE, Journal, Journaled, Member, Place};
+use crate::error::{Result, each};
+use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::log::flush::group_commit::LeaderGuard;
+use crate::log::flush::unsynced::Covered;
+use crate::log::{Log, LogEnv};
+use crate::record::Sealed;
+use crate::segment::Segment;
+use crate::storage::Open;
+use crate::sync::{Arc, MutexGuard, Ordering, callback};
+use crate::types::Offset;
+
+/// A frame and its logs. If it is dropped before it is published, their batches wait for a sync as before.
+struct Commit<'c> {
+    env: &'c LogEnv,
+    frame: MutexGuard<'c, FrameBuilder>,
+    place: Place,
+    parts: Vec<Part<'c>>,
+}
+
+/// A log whose batches are in the frame.
+struct Part<'c> {
+    log: &'c Arc<Log>,
+    end: Journaled,
+    covered: Covered,
+    lead: LeaderGuard<'c>,
+}
+
+impl LogEnv {
+    /// Commits what was written to these logs, as far as the journal can take it.
+    pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
+        if logs.len() < 2 || !self.journal.takes_frames() {
+            return;
+        }
+        let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
+        let Some(mut commit) = Commit::begin(self) else { return };
+        for log in logs {
+            log.try_lead().and_then(|lead| commit.add(log, lead, &mut []));
+        }
+        // For one log, the sync of its own file is as fast.
+        if commit.parts.len() >= 2
+            && let Some(began) = commit.write()
+        {
+            commit.publish(began);
+        }
+    }
+
+    /// Appends `last` to `log`, and makes it durable together with all that was written to `others`. No crash leaves
+    /// `last` without these. Returns `None`, and has appended nothing, if the journal cannot take all of it.
+    ///
+    /// The system may write a page at any time. So `last` gets its place in the file as zeros, and is written there
+    /// when the frame is durable. After an error `log` is poisoned, and its recovery shows whether it has `last`.
+    pub(crate) fn commit_in_journal_with(
+        &self,
+        others: &[Arc<Log>],
+        log: &Arc<Log>,
+        last: &mut [Sealed],
+    ) -> Option<Result<()>> {
+        let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
+        log.producers.prepare_to_write().ok()?;
+        let lead = log.lead_until(None)?;
+        let mut commit = Commit::begin(self)?;
+        for other in others {
+            other.check_writable().ok()?;
+            if !other.is_durable(other.log_end()) {
+                commit.add(other, other.try_lead()?, &mut [])?;
+            }
+        }
+        let added = commit.add(log, lead, last);
+        log.notify_appended(added.is_some());
+        let (segment, position) = added?;
+        let fill = || {
+            let parts: Vec<&[u8]> = last.iter().map(Sealed::bytes).collect();
+            segment.file(Open::Write)?.write_all_at(&parts, position)
+        };
+        Some(commit.finish_with(fill))
+    }
+}
+
+impl<'c> Commit<'c> {
+    fn begin(env: &'c LogEnv) -> Option<Commit<'c>> {
+        let mut frame = env.journal.frame.lock();
+        frame.clear();
+        Some(Commit { env, place: env.journal.place()?, frame, parts: Vec::new() })
+    }
+
+    /// Adds what is not durable in a log, and `last` after it. Returns the segment and the position of `last`, or
+    /// `None` if the log cannot take part.
+    fn add(
+        &mut self,
+        log: &'c Arc<Log>,
+        lead: LeaderGuard<'c>,
+        last: &mut [Sealed],
+    ) -> Option<(Arc<Segment>, u64)> {
+        let (topic, partition) = (log.topic(), log.partition());
+        let mut tail = log.writer.lock_end();
+        let (segment, next_offset) = (Arc::clone(tail.active()), tail.next_offset());
+        let (position, bytes) = tail.copies().not_durable(&segment)?;
+        let entry = Entry { topic, partition, base: segment.base(), position, next_offset, bytes };
+        let last_len: usize =
+            last.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
+        if !can_be_journaled(log, &segment, self.place.device)
+            || self.frame.len_with(entry.encoded_len() + last_len) > self.place.room
+        {
+            return None;
+        }
+        self.frame.push(&entry);
+        let last_at = entry.end();
+        let mut entry =
+            Entry { topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
+        // If this fails, the frame is not used.
+        log.reserve(&mut tail, last)?;
+        for batch in &*last {
+            let next_offset = batch.header().next_offset();
+            entry = Entry { position: entry.end(), next_offset, bytes: batch.bytes(), ..entry };
+            self.frame.push(&entry);
+        }
+        let end =
+            Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
+        self.parts.push(Part { log, end, covered: log.flush.unsynced.cover_active(), lead });
+        Some((segment, last_at))
+    }
+
+    /// Writes and syncs the frame. Returns when that began, or `None` if it has failed.
+    fn write(&mut self) -> Option<Instant> {
+        let began = Instant::now();
+        let ends = self.parts.iter().map(|part| (part.log, &part.end));
+        self.env.journal.write(self.env, &mut self.frame, ends).then_some(began)
+    }
+
+    /// Commits the logs in their order, after the frame has become durable.
+    fn publish(&mut self, began: Instant) {
+        let took = began.elapsed();
+        for Part { log, end, lead, .. } in self.parts.drain(..) {
+            log.flush.times.add(took);
+            publish_journaled(log, &end.segment, end.position, end.offset);
+            drop(lead);
+        }
+    }
+
+    /// Commits the logs. `fill` writes the end of the last one, when all else is durable.
+    fn finish_with(mut self, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+        let written = self.write();
+        let Some(last) = self.parts.pop() else { return Ok(()) };
+        let done = match written {
+            Some(began) => {
+                // Readers in other processes must know all records before they see the end of the last log.
+                self.publish(began);
+                fill().map(|()| {
+                    last.log.flush.times.add(began.elapsed());
+                    publish_journaled(last.log, &last.end.segment, last.end.position, last.end.offset);
+                })
+            }
+            None => {
+                last.log.flush.unsynced.put_back(last.covered);
+                let others = each(self.parts.drain(..).map(|Part { log, covered, lead: _lead, .. }| {
+                    log.flush.unsynced.put_back(covered);
+                    log.sync(true).map(drop)
+                }));
+                others.and_then(|()| fill()).and_then(|()| last.log.sync(true).map(drop))
+            }
+        };
+        done.inspect_err(|error| drop(last.log.sync_failed(error)))
+    }
+}
+
+impl Drop for Commit<'_> {
+    fn drop(&mut self) {
+        for part in self.parts.drain(..) {
+            part.log.flush.unsynced.put_back(part.covered);
+            // Its sync may have become due while nobody could see that.
+            self.env.flush.timer.wake();
+        }
+    }
+}
+
+impl Journal {
+    /// Returns true if the journal can probably take what a log has not made durable yet.
+    pub(crate) fn can_take(&self, log: &Log) -> bool {
+        let (Some(device), Some(active)) = (self.device_if_free(), log.segments.last()) else {
+            return false;
+        };
+        let not_durable = active.written().saturating_sub(active.durable());
+        not_durable <= JOURNAL_ENTRY_BYTES_MAX && can_be_journaled(log, &active, device)
+    }
+
+    /// Writes and syncs a frame that has its [`Place`], and whose entries have these ends. Returns false if that fails.
+    fn write<'l>(
+        &self,
+        env: &LogEnv,
+        frame: &mut FrameBuilder,
+        ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
+    ) -> bool {
+        let now = env.clock.monotonic();
+        let (file, mark, at, has_switched) = {
+            let files = &mut self.state.lock().files;
+            let is_full =
+                self.options.is_some_and(|options| files[0].end + frame.len_with(0) > options.file_bytes);
+            if is_full {
+                files.swap(0, 1);
+            }
+            (Arc::clone(&files[0].file), files[0].mark, files[0].end, is_full)
+        };
+        let bytes = frame.finish(mark);
+        let is_durable = file.write_at(bytes, at as u64).and_then(|()| file.sync_data()).is_ok();
+        let mut state = self.state.lock();
+        state.used_at = now;
+        let current = &mut state.files[0];
+        if at == FIRST_FRAME {
+            current.began_at = now;
+        }
+        current.end += if is_durable { bytes.len() } else { 0 };
+        for (log, end) in ends {
+            let new = || Member { log: Arc::clone(log), first_base: end.segment.base(), end: None };
+            let member = current.logs.entry(log.instance()).or_insert_with(new);
+            member.end = is_durable.then(|| end.clone()).or(member.end.take());
+        }
+        if !is_durable {
+            self.give_up(&mut state, now);
+        }
+        drop(state);
+        if has_switched || !is_durable {
+            env.flush.timer.wake();
+        } else if at == FIRST_FRAME {
+            env.flush.timer.wake_by(now, now + FRAME_AGE);
+        }
+        is_durable
+    }
+}
+
+/// Returns true if the bytes of the active segment are all that a sync would have to make durable, and a failure of
+/// their device is also one of the journal. The log of a broker is never journaled.
+fn can_be_journaled(log: &Log, active: &Segment, device: u64) -> bool {
+    log.contiguous
+        && log.is_in_use()
+        && log.flush.unsynced.sealed_len() == 0
+        && active.needs_only_data_sync()
+        && active.file(Open::Write).is_ok_and(|file| file.id().0 == device)
+}
+
+/// Does what a sync does after it has made the log durable up to here.
+fn publish_journaled(log: &Log, segment: &Segment, position: u64, end: Offset) {
+    let commits = log.settings.on_disk();
+    segment.set_journaled(position);
+    if commits {
+        log.flush.committed_file.write(segment, position, end);
+    }
+    // Set after the file was written, for the same reason as the recovery point.
+    log.ends.journaled.fetch_max(end, Ordering::AcqRel);
+    log.flush.unsynced.end();
+    if commits {
+        segment.show(position);
+        log.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
+        log.waiters.notify();
+    }
+}

@@ -1,0 +1,56 @@
+//! Copies of the last batches of a log, for the next frame. They are not read from the page cache, because a page
+//! whose write-back has failed can return older bytes.
+
+use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::record::Sealed;
+use crate::segment::Segment;
+
+/// Bytes of the active segment without a gap.
+#[derive(Debug, Default)]
+pub(in crate::log) struct Copies {
+    position: u64,
+    bytes: Vec<u8>,
+}
+
+impl Copies {
+    fn end(&self) -> u64 {
+        self.position + self.bytes.len() as u64
+    }
+
+    /// Returns how many of the bytes come before `position`, if they reach up to there.
+    fn count_before(&self, position: u64) -> Option<usize> {
+        usize::try_from(position.checked_sub(self.position)?).ok().filter(|count| *count <= self.bytes.len())
+    }
+
+    /// Adds the last batches of the segment, which begin at `position`, unless too much of it is not durable.
+    pub(in crate::log) fn add(&mut self, active: &Segment, position: u64, batches: &[Sealed]) {
+        let durable = active.durable();
+        if active.written().saturating_sub(durable) > JOURNAL_ENTRY_BYTES_MAX {
+            return;
+        }
+        if self.end() != position {
+            self.position = position;
+            self.bytes.clear();
+        } else if let Some(count) = self.count_before(durable) {
+            self.position = durable;
+            self.bytes.drain(..count);
+        }
+        batches.iter().for_each(|batch| self.bytes.extend_from_slice(batch.bytes()));
+    }
+
+    /// Returns the position and the bytes of all that is not durable in the segment, if it is here.
+    pub(in crate::log) fn not_durable(&self, active: &Segment) -> Option<(u64, &[u8])> {
+        match active.durable() {
+            all if all == active.written() => Some((all, &[])),
+            from if self.end() == active.written() => Some((from, &self.bytes[self.count_before(from)?..])),
+            _ => None,
+        }
+    }
+
+    /// Frees the memory, unless a frame still needs the bytes.
+    pub(in crate::log) fn release(&mut self, active: &Segment) {
+        if self.end() <= active.durable() {
+            *self = Copies::default();
+        }
+    }
+}

@@ -1,0 +1,287 @@
+//! The bytes of a file of the journal. All numbers are big-endian, and all checksums are CRC-32.
+//!
+//! ```text
+//! header, at 0      "logstead-journal", version (4), mark (8), checksum (4)
+//! frame             mark (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
+//! entry             length of the topic (1), topic, partition (4), base of the segment (8), position (4),
+//!                   next offset (8), length (4), bytes
+//! ```
+//! The first frame begins at 4096, and each further one at the next multiple of 512. The rest of the file is zeros.
+//! The mark is a random number, so a record cannot contain anything that looks like a frame.
+
+use std::ops::Range;
+
+use crate::limits::SEGMENT_BYTES_MAX;
+use crate::types::{Offset, TopicName};
+
+const NAME: &[u8; 16] = b"logstead-journal";
+const VERSION: u32 = 1;
+
+/// The header has a block of its own, so it is never written again.
+pub(super) const FIRST_FRAME: usize = 4096;
+
+const ALIGNMENT: usize = 512;
+const FRAME_HEADER_BYTES: usize = 20;
+
+/// The size of an entry without its topic and its bytes.
+const ENTRY_FIELDS_BYTES: usize = 29;
+
+/// The random number with which the frames of a file begin.
+pub(super) type Mark = [u8; 8];
+
+/// The beginning of a frame, by which it can be recognized.
+pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
+
+/// What the beginning of a file says.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Header {
+    Valid(Mark),
+    Damaged,
+    /// A later version has written it.
+    Unknown,
+}
+
+impl Header {
+    pub(super) fn encode(mark: Mark) -> Vec<u8> {
+        let mut bytes = [NAME.as_slice(), &VERSION.to_be_bytes(), &mark].concat();
+        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+        bytes
+    }
+
+    pub(super) fn decode(file: &[u8]) -> Header {
+        let decode = || {
+            let mut rest = Reader(file);
+            let (name, version, mark) = (rest.array()?, rest.array().map(u32::from_be_bytes)?, rest.array()?);
+            let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
+            let is_whole = name == *NAME && rest.array()? == sum.to_be_bytes();
+            is_whole.then_some(if version == VERSION { Header::Valid(mark) } else { Header::Unknown })
+        };
+        decode().unwrap_or(Header::Damaged)
+    }
+}
+
+/// Whole batches, and their place in the `.log` file of a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Entry<'b> {
+    pub(super) topic: &'b str,
+    pub(super) partition: i32,
+    pub(super) base: Offset,
+    pub(super) position: u64,
+    /// The offset after the last batch.
+    pub(super) next_offset: Offset,
+    pub(super) bytes: &'b [u8],
+}
+
+impl<'b> Entry<'b> {
+    /// Returns the position after the bytes.
+    pub(super) fn end(&self) -> u64 {
+        self.position + self.bytes.len() as u64
+    }
+
+    /// Returns the name of the partition's directory.
+    pub(super) fn dir_name(&self) -> String {
+        format!("{}-{}", self.topic, self.partition)
+    }
+
+    pub(super) fn encoded_len(&self) -> usize {
+        ENTRY_FIELDS_BYTES + self.topic.len() + self.bytes.len()
+    }
+
+    fn decode(rest: &mut Reader<'b>) -> Option<Entry<'b>> {
+        let [topic_len] = rest.array()?;
+        let topic = std::str::from_utf8(rest.take(topic_len.into())?).ok()?;
+        let partition = i32::from_be_bytes(rest.array()?);
+        let base = Offset::from_be_bytes(rest.array()?);
+        let position = u32::from_be_bytes(rest.array()?).into();
+        let next_offset = Offset::from_be_bytes(rest.array()?);
+        let len = usize::try_from(u32::from_be_bytes(rest.array()?)).ok()?;
+        let entry = Entry { topic, partition, base, position, next_offset, bytes: rest.take(len)? };
+        let is_valid =
+            partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
+        // The name becomes a part of a path.
+        (is_valid && TopicName::new(topic).is_ok()).then_some(entry)
+    }
+}
+
+/// A frame that is being put together.
+#[derive(Debug, Default)]
+pub(super) struct FrameBuilder(Vec<u8>);
+
+impl FrameBuilder {
+    pub(super) fn clear(&mut self) {
+        self.0.clear();
+        self.0.resize(FRAME_HEADER_BYTES, 0);
+    }
+
+    /// Returns how many bytes the frame needs in a file, if entries of this size are added.
+    pub(super) fn len_with(&self, more: usize) -> usize {
+        (self.0.len() + more).next_multiple_of(ALIGNMENT)
+    }
+
+    pub(super) fn push(&mut self, entry: &Entry<'_>) {
+        // The limits of names and segments keep these numbers in their fields.
+        self.0.push(entry.topic.len() as u8);
+        self.0.extend_from_slice(entry.topic.as_bytes());
+        self.0.extend(entry.partition.to_be_bytes());
+        self.0.extend(entry.base.to_be_bytes());
+        self.0.extend((entry.position as u32).to_be_bytes());
+        self.0.extend(entry.next_offset.to_be_bytes());
+        self.0.extend((entry.bytes.len() as u32).to_be_bytes());
+        self.0.extend_from_slice(entry.bytes);
+    }
+
+    /// Adds any bytes in the place of entries.
+    #[cfg(feature = "testing")]
+    pub(super) fn push_encoded(&mut self, bytes: &[u8]) {
+        self.0.extend_from_slice(bytes);
+    }
+
+    /// Returns the frame, with zeros up to the place of the next one.
+    pub(super) fn finish(&mut self, mark: Mark) -> &[u8] {
+        let (header, entries) = self.0.split_at_mut(FRAME_HEADER_BYTES);
+        header[..8].copy_from_slice(&mark);
+        header[8..12].copy_from_slice(&(entries.len() as u32).to_be_bytes());
+        header[12..16].copy_from_slice(&crc32fast::hash(entries).to_be_bytes());
+        let sum = crc32fast::hash(&header[..16]);
+        header[16..].copy_from_slice(&sum.to_be_bytes());
+        self.0.resize(self.len_with(0), 0);
+        &self.0
+    }
+}
+
+/// A whole frame.
+#[derive(Clone, Debug)]
+pub(super) struct Frame<'b> {
+    /// Its place in the file.
+    pub(super) range: Range<usize>,
+    pub(super) header: FrameHeader,
+    pub(super) entries: Vec<Entry<'b>>,
+}
+
+/// Returns the whole frames of a file, including those after a damaged one.
+pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
+    let (mut frames, mut at) = (Vec::new(), FIRST_FRAME);
+    while let Some((header, rest)) = file.get(at..).and_then(<[u8]>::split_first_chunk) {
+        let Some((bytes, sum)) = entries_after(header, rest, mark) else {
+            at += ALIGNMENT;
+            continue;
+        };
+        let range = at..at + FRAME_HEADER_BYTES + bytes.len();
+        at = range.end.next_multiple_of(ALIGNMENT);
+        if let Some(entries) = (crc32fast::hash(bytes) == sum).then(|| decode_entries(bytes)).flatten() {
+            frames.push(Frame { range, header: *header, entries });
+        }
+    }
+    frames
+}
+
+/// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.
+fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
+    let mut fields = Reader(header.strip_prefix(&mark)?);
+    let [len, sum, own_sum] = [fields.array()?, fields.array()?, fields.array()?].map(u32::from_be_bytes);
+    let bytes = rest.get(..usize::try_from(len).ok()?)?;
+    (own_sum == crc32fast::hash(&header[..16])).then_some((bytes, sum))
+}
+
+fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {
+    let (mut rest, mut entries) = (Reader(bytes), Vec::new());
+    while !rest.0.is_empty() {
+        entries.push(Entry::decode(&mut rest)?);
+    }
+    Some(entries)
+}
+
+/// Sorts entries by partition, segment and position.
+pub(super) fn sort(entries: &mut [Entry<'_>]) {
+    entries.sort_unstable_by_key(|entry| {
+        (entry.topic, entry.partition, entry.base, entry.position, entry.end())
+    });
+}
+
+/// Splits sorted entries into those of each partition.
+pub(super) fn by_partition<'e, 'b>(entries: &'e [Entry<'b>]) -> impl Iterator<Item = &'e [Entry<'b>]> {
+    entries.chunk_by(|one, next| (one.topic, one.partition) == (next.topic, next.partition))
+}
+
+/// Splits the sorted entries of a partition into those of each segment.
+pub(super) fn by_segment<'e, 'b>(entries: &'e [Entry<'b>]) -> impl Iterator<Item = &'e [Entry<'b>]> {
+    entries.chunk_by(|one, next| one.base == next.base)
+}
+
+struct Reader<'b>(&'b [u8]);
+
+impl<'b> Reader<'b> {
+    fn take(&mut self, len: usize) -> Option<&'b [u8]> {
+        self.0.split_off(..len)
+    }
+
+    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+        self.take(N)?.try_into().ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MARK: Mark = *b"12345678";
+
+    fn entry(position: u64, bytes: &[u8]) -> Entry<'_> {
+        Entry { topic: "orders", partition: 3, base: 40, position, next_offset: 47, bytes }
+    }
+
+    fn file(frames: &[&[Entry<'_>]]) -> Vec<u8> {
+        let (mut file, mut frame) = (Header::encode(MARK), FrameBuilder::default());
+        file.resize(FIRST_FRAME, 0);
+        for entries in frames {
+            frame.clear();
+            entries.iter().for_each(|entry| frame.push(entry));
+            file.extend_from_slice(frame.finish(MARK));
+        }
+        file
+    }
+
+    fn read(file: &[u8]) -> Vec<Vec<Entry<'_>>> {
+        frames(file, MARK).into_iter().map(|frame| frame.entries).collect()
+    }
+
+    #[test]
+    fn a_changed_byte_removes_its_frame_and_no_other() {
+        let all = [vec![entry(0, &[1; 700]), entry(9, b"")], vec![entry(700, b"ab")], vec![entry(702, b"c")]];
+        let file = file(&all.each_ref().map(Vec::as_slice));
+        assert_eq!((Header::decode(&file), read(&file)), (Header::Valid(MARK), all.to_vec()));
+        for (number, frame) in frames(&file, MARK).iter().enumerate() {
+            let mut others = all.to_vec();
+            others.remove(number);
+            for at in frame.range.clone() {
+                let mut damaged = file.clone();
+                damaged[at] ^= 0x10;
+                assert_eq!(read(&damaged), others, "byte {at}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_frame_whose_entry_leads_out_of_the_store_or_the_segment_is_ignored() {
+        let valid = entry(0, b"x");
+        for wrong in [
+            Entry { topic: "../x", ..valid },
+            Entry { partition: -1, ..valid },
+            Entry { base: -1, ..valid },
+            Entry { next_offset: 39, ..valid },
+            Entry { position: SEGMENT_BYTES_MAX, ..valid },
+        ] {
+            assert!(read(&file(&[&[valid, wrong]])).is_empty(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn the_header_of_a_later_version_is_told_from_a_damaged_one() {
+        let mut header = Header::encode(MARK);
+        header[19] = 2;
+        assert_eq!(Header::decode(&header), Header::Damaged);
+        let sum = crc32fast::hash(&header[..28]);
+        header[28..].copy_from_slice(&sum.to_be_bytes());
+        assert_eq!(Header::decode(&header), Header::Unknown);
+    }
+}

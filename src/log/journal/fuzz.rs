@@ -1,0 +1,43 @@
+//! Reads and replays journals of arbitrary bytes, for the fuzz target.
+
+use std::path::Path;
+
+use super::format::{self, Entry, FIRST_FRAME, FrameBuilder, Header};
+use super::{JournalView, files, replay_all};
+use crate::segment::name;
+use crate::storage::{SimDisk, Storage, read_small};
+use crate::sync::Arc;
+
+/// Takes the input for the frames of a journal, and then for the entries of a frame with a valid checksum. Nothing may
+/// panic, and a view must show what a replay writes.
+pub(crate) fn journal(data: &[u8]) {
+    const MARK: format::Mark = *b"MARKMARK";
+    let mut start = Header::encode(MARK);
+    start.resize(FIRST_FRAME, 0);
+    let _ = Header::decode(data);
+    check(&[&start, data].concat());
+    let mut frame = FrameBuilder::default();
+    frame.clear();
+    frame.push_encoded(data);
+    check(&[&start, frame.finish(MARK)].concat());
+}
+
+fn check(journal: &[u8]) {
+    let (disk, root) = (SimDisk::new(1), Path::new("/s"));
+    let segment = root.join("t-0").join(name::log(0));
+    disk.write_file(&segment, b"what the segment has").expect("planted");
+    disk.write_file(&files::paths(root)[0], journal).expect("planted");
+    let content = files::Content::read(&disk, root, |_| Ok(())).expect("read");
+    let entries = content.entries();
+    if entries.iter().any(|entry| entry.end() > 1 << 20) {
+        // The simulated disk would need memory for the gap.
+        return;
+    }
+    let view: Arc<dyn Storage> = JournalView::open(Arc::new(disk.clone()), root).expect("viewed");
+    let viewed = read_small(view.as_ref(), &segment).expect("read");
+    replay_all(&disk, root, 1).expect("replayed");
+    let overlaps = |pair: &[Entry<'_>]| pair[0].end() > pair[1].position;
+    if !entries.windows(2).any(overlaps) && entries.iter().all(|entry| !entry.bytes.is_empty()) {
+        assert_eq!(viewed, disk.read_file(&segment).ok());
+    }
+}

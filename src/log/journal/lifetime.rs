@@ -1,0 +1,83 @@
+//! Decides that a store needs a journal, makes it, and removes it.
+
+use std::time::Duration;
+
+use super::format::FIRST_FRAME;
+use super::{IDLE_TIME, Journal, JournalFile, Phase, files};
+use crate::error::Result;
+use crate::log::LogEnv;
+use crate::sorted::SortedMap;
+
+/// A store gets a journal when it would have saved this many syncs within [`COUNTING_TIME`].
+const SYNCS_TO_SAVE: usize = 250;
+const COUNTING_TIME: Duration = Duration::from_secs(5);
+
+/// The journal takes at most this part of the free space, and of the limit of the store.
+const SPACE_SHARE: u64 = 16;
+
+impl Journal {
+    /// Notes that a commit has needed this many syncs more than with a journal.
+    pub(crate) fn note_extra_syncs(&self, env: &LogEnv, syncs: usize) {
+        let Some(options) = self.options.filter(|_| syncs > 0 && !self.takes_frames()) else { return };
+        let now = env.clock.monotonic();
+        let mut state = self.state.lock();
+        let Phase::Absent { saved, since } = state.phase else { return };
+        // One commit counts for at most a tenth, so a few commits over many partitions are not enough.
+        let syncs = syncs.min(SYNCS_TO_SAVE / 10);
+        state.phase = match saved + syncs {
+            _ if options.is_eager => Phase::Wanted,
+            _ if now.saturating_sub(since) > COUNTING_TIME => Phase::Absent { saved: syncs, since: now },
+            saved if saved >= SYNCS_TO_SAVE && now >= state.not_before => Phase::Wanted,
+            saved => Phase::Absent { saved, since },
+        };
+        let is_wanted = state.phase == Phase::Wanted;
+        drop(state);
+        if is_wanted {
+            env.flush.timer.wake();
+        }
+    }
+
+    /// Creates the files, calls `announce`, and takes frames from then on. If there is too little space, or if a step
+    /// fails, the store goes on without a journal.
+    pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
+        let Some(options) = self.options else { return };
+        let (now, needed) = (env.clock.monotonic(), 2 * options.file_bytes as u64 * SPACE_SHARE);
+        let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
+        let has_space = limits.into_iter().flatten().all(|bytes| bytes >= needed);
+        let created = has_space.then(|| {
+            // Tests compare the files of two runs.
+            let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
+            let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes, mark)?;
+            announce().map(|()| (files, mark))
+        });
+        let mut state = self.state.lock();
+        match created {
+            Some(Ok((files, mark))) => {
+                let new = |(number, file)| JournalFile {
+                    number,
+                    file,
+                    mark,
+                    end: FIRST_FRAME,
+                    began_at: now,
+                    logs: SortedMap::new(),
+                };
+                state.files = files.into_iter().enumerate().map(new).collect();
+                state.used_at = now;
+                self.set_phase(&mut state, Phase::Open);
+            }
+            Some(Err(_)) => self.give_up(&mut state, now),
+            None => (state.phase, state.not_before) = (Phase::default(), now + IDLE_TIME),
+        }
+    }
+
+    /// Empties the journal, calls `announce`, and removes the directory. It stays if it has to keep entries.
+    pub(crate) fn remove(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) -> Result<()> {
+        if !self.exists() || !self.stop(env)? {
+            return Ok(());
+        }
+        announce()?;
+        files::remove(env.storage.as_ref(), &env.root)?;
+        self.state.lock().phase = Phase::default();
+        Ok(())
+    }
+}

@@ -1,0 +1,264 @@
+//! The journal: a commit over several logs writes their new batches once more, as one frame, and syncs only that. The
+//! files of the logs are synced later, when the journal turns over. After a crash, [`replay`] completes them.
+//!
+//! Frames go to one of two files, while the other one is emptied. An entry says that a file has some bytes at some
+//! position, and that stays true as long as the entry exists. So frames need no order, and none can be outdated.
+//!
+//! Invariants:
+//! - A frame is removed only when all its bytes are synced in their own files. It is overwritten with zeros, so the
+//!   journal keeps no deleted or erased record.
+//! - Before a segment is replaced, a log is opened again, or a topic is deleted, their entries are removed durably.
+//! - The high watermark moves when a frame or the file is synced. The recovery point moves only with the file.
+//! - One frame is written at a time, and published before the next one begins.
+//! - After a failed write or sync the journal takes no more frames, and the files are synced instead. This process
+//!   never uses the failed frame.
+//! - The entries of a partition whose file cannot be synced stay until it is opened again.
+
+mod commit;
+mod copies;
+mod files;
+mod format;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
+mod lifetime;
+mod replay;
+mod turnover;
+mod view;
+
+use std::time::Duration;
+
+use super::Log;
+use crate::error::Error;
+use crate::segment::Segment;
+use crate::sorted::SortedMap;
+use crate::storage::File;
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::types::Offset;
+use format::{FIRST_FRAME, FrameBuilder, Mark};
+
+pub(super) use copies::Copies;
+pub(crate) use files::DIR_NAME;
+pub(crate) use replay::replay_all;
+pub(crate) use view::JournalView;
+
+/// A file is emptied at the latest when its first frame has this age.
+const FRAME_AGE: Duration = Duration::from_secs(5);
+
+/// The journal is removed after this time without a frame. After an error, a new one is made no earlier than this.
+const IDLE_TIME: Duration = Duration::from_secs(60);
+
+/// How long to wait before a failed turnover or removal is tried again.
+const RETRY: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct JournalOptions {
+    /// The length of each file.
+    pub(crate) file_bytes: usize,
+    /// The store makes a journal whenever it could use one, and also when it is opened. For tests.
+    pub(crate) is_eager: bool,
+    /// Recovery and readers use the journal. Tests turn this off to show that they would notice.
+    pub(crate) replays: bool,
+}
+
+impl Default for JournalOptions {
+    fn default() -> Self {
+        JournalOptions { file_bytes: 8 << 20, is_eager: false, replays: true }
+    }
+}
+
+/// What the store has to do for its journal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JournalWork {
+    Create,
+    TurnOver,
+    Remove,
+}
+
+#[derive(Debug)]
+pub(crate) struct Journal {
+    /// `None` if the store makes no journal.
+    options: Option<JournalOptions>,
+    /// Whether the phase is [`Phase::Open`].
+    is_open: AtomicBool,
+    /// Locked while frames are removed.
+    turnover: Mutex<()>,
+    /// Locked from the beginning of a frame until it is published.
+    frame: Mutex<FrameBuilder>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    phase: Phase,
+    /// The files that may have frames, the one for new frames first.
+    files: Vec<JournalFile>,
+    /// The partitions whose entries are kept, because their files could not be synced.
+    kept: Vec<(String, i32)>,
+    /// The logs that a turnover has poisoned, and whose users do not know it yet.
+    poisoned: Vec<(Arc<Log>, Error)>,
+    /// When the last frame was written. All times are those of the monotonic clock.
+    used_at: Duration,
+    /// When work that has failed is tried again.
+    retry_at: Duration,
+    /// The earliest time for a new journal, after an error or with too little space.
+    not_before: Duration,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// There is no journal. It would have saved some syncs since some time.
+    Absent {
+        saved: usize,
+        since: Duration,
+    },
+    Wanted,
+    Open,
+    /// It takes no frames, and is removed when it has no entries.
+    Closing,
+}
+
+impl Default for Phase {
+    fn default() -> Self {
+        Phase::Absent { saved: 0, since: Duration::ZERO }
+    }
+}
+
+#[derive(Debug)]
+struct JournalFile {
+    /// Which of the two it is.
+    number: usize,
+    file: Arc<dyn File>,
+    mark: Mark,
+    /// The end of the last durable frame.
+    end: usize,
+    /// When the first frame was written.
+    began_at: Duration,
+    /// The logs with entries, by their instance.
+    logs: SortedMap<u64, Member>,
+}
+
+/// A log that has entries in a file.
+#[derive(Clone, Debug)]
+struct Member {
+    log: Arc<Log>,
+    /// The base of the first segment with an entry.
+    first_base: Offset,
+    /// The end of the last entry. `None` if there is only one in a frame that has failed.
+    end: Option<Journaled>,
+}
+
+/// The end of an entry.
+#[derive(Clone, Debug)]
+struct Journaled {
+    segment: Arc<Segment>,
+    position: u64,
+    offset: Offset,
+}
+
+/// Where the next frame can go.
+#[derive(Clone, Copy, Debug)]
+struct Place {
+    /// Its largest size.
+    room: usize,
+    device: u64,
+}
+
+impl Journal {
+    pub(super) fn new(options: Option<JournalOptions>) -> Journal {
+        Journal {
+            options,
+            is_open: AtomicBool::new(false),
+            turnover: Mutex::ranked(Rank::Turnover, ()),
+            frame: Mutex::ranked(Rank::Frame, FrameBuilder::default()),
+            state: Mutex::default(),
+        }
+    }
+
+    #[inline]
+    pub(crate) fn takes_frames(&self) -> bool {
+        self.is_open.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_eager(&self) -> bool {
+        self.options.is_some_and(|options| options.is_eager)
+    }
+
+    pub(crate) fn replays(&self) -> bool {
+        self.options.is_none_or(|options| options.replays)
+    }
+
+    fn set_phase(&self, state: &mut State, phase: Phase) {
+        state.phase = phase;
+        self.is_open.store(phase == Phase::Open, Ordering::Relaxed);
+    }
+
+    /// Takes no more frames, because of an error.
+    fn give_up(&self, state: &mut State, now: Duration) {
+        self.set_phase(state, Phase::Closing);
+        state.not_before = now + IDLE_TIME;
+    }
+
+    // ───────── frames
+
+    fn place(&self) -> Option<Place> {
+        let state = self.state.lock();
+        let (Phase::Open, [current, other]) = (state.phase, state.files.as_slice()) else { return None };
+        let used = if other.logs.is_empty() { FIRST_FRAME } else { current.end };
+        Some(Place { room: self.options?.file_bytes.saturating_sub(used), device: current.file.id().0 })
+    }
+
+    /// Returns the device of the journal, if it has room for more than a few frames.
+    fn device_if_free(&self) -> Option<u64> {
+        let (place, file_bytes) = (self.place()?, self.options?.file_bytes);
+        (place.room >= file_bytes / 4).then_some(place.device)
+    }
+
+    // ───────── when it exists
+
+    /// Returns the next work, and when it is due.
+    pub(crate) fn next_work(&self) -> Option<(JournalWork, Duration)> {
+        let state = self.state.lock();
+        let (work, due) = match (state.phase, state.files.as_slice()) {
+            // The work ends with `report_poisoned`.
+            _ if !state.poisoned.is_empty() => return Some((JournalWork::Remove, Duration::ZERO)),
+            (Phase::Wanted, _) => return Some((JournalWork::Create, Duration::ZERO)),
+            (Phase::Open, [_, other]) if !other.logs.is_empty() => (JournalWork::TurnOver, Duration::ZERO),
+            (Phase::Open, [current, _]) if !current.logs.is_empty() => {
+                (JournalWork::TurnOver, current.began_at + FRAME_AGE)
+            }
+            (Phase::Open, _) => (JournalWork::Remove, state.used_at + IDLE_TIME),
+            (Phase::Closing, files) if !files.is_empty() || state.kept.is_empty() => {
+                (JournalWork::Remove, Duration::ZERO)
+            }
+            (Phase::Closing | Phase::Absent { .. }, _) => return None,
+        };
+        Some((work, due.max(state.retry_at)))
+    }
+
+    /// Notes that work has failed, so that it is not repeated at once.
+    pub(crate) fn postpone(&self, now: Duration) {
+        self.state.lock().retry_at = now + RETRY;
+    }
+
+    /// Returns true if the directory of the journal may exist.
+    pub(crate) fn exists(&self) -> bool {
+        matches!(self.state.lock().phase, Phase::Open | Phase::Closing)
+    }
+
+    /// Takes over the journal of an earlier process after its replay. It still has the entries of these partitions.
+    pub(crate) fn take_over(&self, kept: Vec<(String, i32)>) {
+        let mut state = self.state.lock();
+        (state.phase, state.kept) = (Phase::Closing, kept);
+    }
+
+    /// Lets go of the logs of a store that is closed.
+    pub(crate) fn forget_logs(&self) {
+        let forgotten = {
+            let mut state = self.state.lock();
+            let phase = if state.phase == Phase::Open { Phase::Closing } else { state.phase };
+            self.set_phase(&mut state, phase);
+            (std::mem::take(&mut state.files), std::mem::take(&mut state.poisoned))
+        };
+        drop(forgotten);
+    }
+}

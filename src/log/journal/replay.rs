@@ -1,0 +1,126 @@
+//! Writes the entries of the journal to the files of their partitions. This can be interrupted and repeated.
+
+use std::path::{Path, PathBuf};
+
+use super::files::{self, Content};
+use super::format::{self, Entry, FIRST_FRAME};
+use crate::error::{Error, Result};
+use crate::log::flush::committed_file::{self, Committed};
+use crate::segment::name;
+use crate::storage::{self, File, Open, Storage, cut, detach};
+use crate::sync::{Mutex, in_parallel};
+
+/// The result of [`replay_all`].
+#[derive(Debug, Default)]
+pub(crate) struct Replayed {
+    /// The files of the journal that are missing or damaged.
+    pub(crate) damaged: Vec<PathBuf>,
+    /// The partitions that could not be written, and why. The journal still has their entries.
+    pub(crate) failed: Vec<((String, i32), Error)>,
+}
+
+/// Replays the journal that an earlier process has left, and removes the entries from it. The store must be locked.
+pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
+    // A frame must not be used before it is durable, because a later replay has to find it again.
+    let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
+    let entries = content.entries();
+    let partitions: Vec<_> = format::by_partition(&entries).collect();
+    let write_all = || {
+        let failed = Mutex::new(Vec::new());
+        let _ = in_parallel(threads, &partitions, |entries| {
+            let written = write_partition(storage, root, entries, content.modified_ms);
+            written.inspect_err(|error| failed.lock().push((*entries, error.clone())))
+        });
+        std::mem::take(&mut *failed.lock())
+    };
+    let mut failed = write_all();
+    if failed.iter().any(|(_, error)| error.is_full()) {
+        release_zeros(storage, root, &content);
+        failed = write_all();
+    }
+    let kept: Vec<Entry<'_>> = failed.iter().flat_map(|(entries, _)| *entries).copied().collect();
+    files::keep_only(storage, root, &kept)?;
+    let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
+    let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
+    Ok(Replayed { damaged: content.damaged.clone(), failed })
+}
+
+/// Frees the space after the last frame of each file, as far as that is possible.
+fn release_zeros(storage: &dyn Storage, root: &Path, content: &Content) {
+    for (path, frames) in files::paths(root).iter().zip(content.frames()) {
+        let _ = cut(storage, path, frames.last().map_or(FIRST_FRAME, |last| last.range.end) as u64);
+    }
+}
+
+/// Returns the listed `.log` of a segment if entries belong into it. Retention may have removed it. A segment with a
+/// digest was compacted, so only a journal that was copied at another time has entries for it.
+pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Option<&'l storage::Entry> {
+    let find = |name: String| listed.iter().find(|file| file.name == name);
+    find(name::log(entry.base)).filter(|_| find(name::digest(entry.base)).is_none())
+}
+
+/// Returns the end of the last of the sorted entries of a partition, if `logstead-committed` is behind it.
+pub(super) fn later_end(storage: &dyn Storage, dir: &Path, entries: &[Entry<'_>]) -> Option<Committed> {
+    let (last, told) = (entries.last()?, committed_file::read_settled(storage, dir).ok()??);
+    let position = u32::try_from(last.end()).ok()?;
+    let end = Committed { segment_base: last.base, position, end_offset: last.next_offset };
+    end.is_later_than(&told).then_some(end)
+}
+
+/// Writes the sorted entries of one partition, durably. `journal_ms` is when the journal was last written.
+pub(super) fn write_partition(
+    storage: &dyn Storage,
+    root: &Path,
+    entries: &[Entry<'_>],
+    journal_ms: i64,
+) -> Result<()> {
+    let Some(first) = entries.first() else { return Ok(()) };
+    let dir = root.join(first.dir_name());
+    let listed = storage.list(&dir)?;
+    for entries in format::by_segment(entries) {
+        let Some(found) = target(&listed, &entries[0]) else { continue };
+        let path = dir.join(&found.name);
+        if found.links > 1 {
+            detach(storage, &path, found.len)?;
+        }
+        write_segment(storage, &path, entries, journal_ms)?;
+    }
+    // With this end, recovery reports the records of a damaged frame as lost. It is only a hint.
+    if let Some(end) = later_end(storage, &dir, entries) {
+        let _ = storage.open(&dir.join(committed_file::FILE_NAME), Open::Write).and_then(|file| {
+            keeping_time(storage, file.as_ref(), journal_ms, || file.write_hint(&end.encode(), 0))
+        });
+    }
+    Ok(())
+}
+
+fn write_segment(storage: &dyn Storage, path: &Path, entries: &[Entry<'_>], journal_ms: i64) -> Result<()> {
+    let file = storage.open(path, Open::Write)?;
+    // After a failed write-back, the cache can have pages that the device lacks.
+    file.sync_data()?;
+    file.drop_cache()?;
+    keeping_time(storage, file.as_ref(), journal_ms, || {
+        entries.chunk_by(|one, next| one.end() == next.position).try_for_each(|run| {
+            file.write_all_at(&run.iter().map(|entry| entry.bytes).collect::<Vec<_>>(), run[0].position)
+        })
+    })?;
+    file.sync_data()
+}
+
+/// Writes to a file without changing its time, by which recovery and readers tell whether the machine has restarted.
+fn keeping_time(
+    storage: &dyn Storage,
+    file: &dyn File,
+    journal_ms: i64,
+    write: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    let modified_ms = match file.modified_ms()? {
+        // An interrupted replay has changed it.
+        ms if storage.has_restarted_since(journal_ms) && !storage.has_restarted_since(ms) => journal_ms,
+        ms => ms,
+    };
+    write()?;
+    // Only the owner of a file may do this. Without it, recovery may take the effect of a crash for damage.
+    let _ = file.set_modified_ms(modified_ms);
+    Ok(())
+}

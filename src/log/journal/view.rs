@@ -1,0 +1,420 @@
+//! The files of a store as a replay of its journal would leave them, for those who must not write.
+//!
+//! After a crash, segments can lack bytes that the journal has, and `logstead-committed` can name an earlier end than
+//! the journal. The view lays these bytes over the files.
+//!
+//! Invariants:
+//! - Only bytes of durable frames are used.
+//! - A file gets its bytes only if one of their frames still existed after the file was opened. So they are never laid
+//!   over a later file with the same name.
+
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::files::{self, Content, DIR_NAME};
+use super::format::{self, Entry, FrameHeader};
+use super::replay::{later_end, target};
+use crate::error::Result;
+use crate::log::flush::committed_file::{self, Committed};
+use crate::segment::name::LOG_SUFFIX;
+use crate::sorted::SortedMap;
+use crate::storage::{self, File, LOCK_FILE, LockGuard, Map, Open, SendTarget, Storage, Watch};
+use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+
+/// A disk on which the partitions of one store have what its journal has.
+#[derive(Debug)]
+pub(crate) struct JournalView {
+    disk: Arc<dyn Storage>,
+    root: PathBuf,
+    patches: Arc<Patches>,
+}
+
+/// The patches by the paths of their files.
+#[derive(Debug, Default)]
+struct Patches {
+    /// Usually there are none, and then no lock is taken.
+    exist: AtomicBool,
+    by_path: Mutex<SortedMap<PathBuf, Arc<Patch>>>,
+}
+
+/// What a file lacks.
+#[derive(Debug)]
+struct Patch {
+    /// See [`File::id`].
+    file: (u64, u64),
+    /// A frame with entries of the file's segment.
+    witness: Witness,
+    lack: Lack,
+}
+
+#[derive(Debug)]
+enum Lack {
+    /// Bytes of a segment, by position.
+    Batches(Vec<(u64, Vec<u8>)>),
+    /// The end for `logstead-committed`.
+    End(Committed),
+}
+
+/// A frame: the number of its file, its position, and its header.
+#[derive(Clone, Copy, Debug)]
+struct Witness(usize, u64, FrameHeader);
+
+impl JournalView {
+    pub(crate) fn open(disk: Arc<dyn Storage>, root: &Path) -> Result<Arc<JournalView>> {
+        let view = JournalView { disk, root: root.to_owned(), patches: Arc::default() };
+        view.load()?;
+        Ok(Arc::new(view))
+    }
+
+    /// Compares the journal with the files again, because a writer has ended.
+    pub(crate) fn load(&self) -> Result<()> {
+        let disk = self.disk.as_ref();
+        let may_have_writer = || disk.may_be_locked(&self.root.join(LOCK_FILE));
+        // An error about the root is returned by the caller's next step.
+        let Ok(listed) = disk.list(&self.root) else { return Ok(()) };
+        let is_there = |name: &str| listed.iter().any(|entry| entry.name == name);
+        if !is_there(DIR_NAME) {
+            return Ok(());
+        }
+        let had_writer = may_have_writer();
+        if had_writer && is_there(LOCK_FILE) && !self.may_be_outlived() {
+            // The files of a running writer are complete.
+            return Ok(());
+        }
+        let content = Content::read(disk, &self.root, |file| match file.sync_data() {
+            // A writer that was killed may not have synced its last frame. On a read-only disk, all frames are durable.
+            Err(error) if !error.is_not_permitted() => Err(error),
+            _ => file.drop_cache(),
+        })?;
+        let (entries, witnesses) = (content.entries(), witnesses(&content));
+        let mut patches = SortedMap::new();
+        for entries in format::by_partition(&entries) {
+            match self.compare(entries, &witnesses, &mut patches) {
+                // Whoever reads the partition gets the error, or finds that it is gone.
+                Err(error) if error.is_moved() || error.is_unreadable() => {}
+                compared => compared?,
+            }
+        }
+        if had_writer || may_have_writer() {
+            // A writer publishes the ends itself, and its last frame may still fail.
+            patches.retain(|_, patch| matches!(patch.lack, Lack::Batches(_)));
+        }
+        self.patches.exist.store(!patches.is_empty(), Ordering::SeqCst);
+        *self.patches.by_path.lock() = patches;
+        Ok(())
+    }
+
+    /// Returns true if the machine may have restarted since the journal was written.
+    fn may_be_outlived(&self) -> bool {
+        let files = self.disk.list(&self.root.join(DIR_NAME)).unwrap_or_default();
+        files.iter().all(|file| self.disk.has_restarted_since(file.modified_ms))
+    }
+
+    /// Adds what the files of one partition lack.
+    fn compare(
+        &self,
+        entries: &[Entry<'_>],
+        witnesses: &Witnesses<'_>,
+        patches: &mut SortedMap<PathBuf, Arc<Patch>>,
+    ) -> Result<()> {
+        let dir = self.root.join(entries[0].dir_name());
+        let listed = self.disk.list(&dir)?;
+        let mut add = |name: &str, file, last: &Entry<'_>, lack| {
+            let witness = witnesses[&(last.topic, last.partition, last.base)];
+            patches.insert(dir.join(name), Arc::new(Patch { file, witness, lack }));
+        };
+        for entries in format::by_segment(entries) {
+            let Some(found) = target(&listed, &entries[0]) else { continue };
+            let file = self.disk.open(&dir.join(&found.name), Open::Read)?;
+            // After a failed write-back, the cache can have pages that the device lacks.
+            file.drop_cache()?;
+            let mut missing = Vec::new();
+            for entry in entries {
+                let mut there = vec![0; entry.bytes.len()];
+                if file.read_at(&mut there, entry.position)? < there.len() || there != entry.bytes {
+                    missing.push((entry.position, entry.bytes.to_vec()));
+                }
+            }
+            if !missing.is_empty() {
+                add(&found.name, file.id(), &entries[0], Lack::Batches(missing));
+            }
+        }
+        let slot = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
+        if let Some((slot, end)) = slot.zip(later_end(self.disk.as_ref(), &dir, entries)) {
+            add(&slot.name, slot.file, &entries[entries.len() - 1], Lack::End(end));
+        }
+        Ok(())
+    }
+
+    /// Returns the patch of a file that was just opened or listed. Forgets it if a writer has emptied the journal.
+    fn patch(&self, path: &Path, file: (u64, u64)) -> Result<Option<Arc<Patch>>> {
+        let Some(patch) = self.patches.of(path, file) else { return Ok(None) };
+        let (Witness(number, position, header), mut there) = (patch.witness, FrameHeader::default());
+        let journal = self.disk.open(&files::paths(&self.root)[number], Open::Read);
+        match journal.and_then(|journal| journal.read_at(&mut there, position)) {
+            Err(error) if !error.is_moved() => Err(error),
+            _ if there == header => Ok(Some(patch)),
+            _ => {
+                // The writer may have moved the entries of a partition that it could not write.
+                self.patches.by_path.lock().remove(path);
+                self.load()?;
+                Ok(self.patches.of(path, file))
+            }
+        }
+    }
+}
+
+/// A frame for each segment that has entries, by topic, partition and base.
+type Witnesses<'b> = SortedMap<(&'b str, i32, i64), Witness>;
+
+fn witnesses(content: &Content) -> Witnesses<'_> {
+    let mut witnesses = Witnesses::new();
+    for (number, frames) in content.frames().iter().enumerate() {
+        for frame in frames {
+            for entry in &frame.entries {
+                let witness = Witness(number, frame.range.start as u64, frame.header);
+                witnesses.insert((entry.topic, entry.partition, entry.base), witness);
+            }
+        }
+    }
+    witnesses
+}
+
+impl Patches {
+    fn of(&self, path: &Path, file: (u64, u64)) -> Option<Arc<Patch>> {
+        if !self.exist.load(Ordering::SeqCst) {
+            return None;
+        }
+        self.by_path.lock().get(path).filter(|patch| patch.file == file).cloned()
+    }
+}
+
+impl Patch {
+    /// Returns the length of the file with this patch.
+    fn len(&self, len: u64) -> u64 {
+        match &self.lack {
+            Lack::Batches(all) => all.iter().map(|(at, bytes)| at + bytes.len() as u64).fold(len, u64::max),
+            Lack::End(_) => len.max(Committed::BYTES as u64),
+        }
+    }
+}
+
+/// Copies the part of `bytes`, which begin at `at`, that lies in `into`, which begins at `position`.
+fn lay_over(into: &mut [u8], position: u64, bytes: &[u8], at: u64) {
+    let skip = |count: u64| usize::try_from(count).unwrap_or(usize::MAX);
+    let into = into.get_mut(skip(at.saturating_sub(position))..).unwrap_or_default();
+    let bytes = bytes.get(skip(position.saturating_sub(at))..).unwrap_or_default();
+    let len = into.len().min(bytes.len());
+    into[..len].copy_from_slice(&bytes[..len]);
+}
+
+impl Storage for JournalView {
+    fn list(&self, dir: &Path) -> Result<Vec<storage::Entry>> {
+        let mut entries = self.disk.list(dir)?;
+        for entry in entries.iter_mut().filter(|_| self.patches.exist.load(Ordering::SeqCst)) {
+            if let Some(patch) = self.patches.of(&dir.join(&entry.name), entry.file) {
+                // If a writer has replayed the journal meanwhile, the length that was listed can be too old.
+                entry.len = match self.patch(&dir.join(&entry.name), entry.file)? {
+                    Some(_) => patch.len(entry.len),
+                    None => self.disk.open(&dir.join(&entry.name), Open::Read)?.len()?,
+                };
+            }
+        }
+        Ok(entries)
+    }
+
+    fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
+        let file = self.disk.open(path, how)?;
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let is_of_log = name.ends_with(LOG_SUFFIX) || name == committed_file::FILE_NAME;
+        if how != Open::Read || !is_of_log || !path.starts_with(&self.root) {
+            return Ok(file);
+        }
+        self.patch(path, file.id())?;
+        Ok(Arc::new(ViewedFile { file, path: path.to_owned(), patches: Arc::clone(&self.patches) }))
+    }
+
+    fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
+        let is_patched = self.patches.exist.load(Ordering::SeqCst)
+            && self.patch(from, self.disk.open(from, Open::Read)?.id())?.is_some();
+        if is_patched { Ok(false) } else { self.disk.hard_link(from, to) }
+    }
+
+    fn create_dir(&self, dir: &Path) -> Result<()> {
+        self.disk.create_dir(dir)
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
+        self.disk.rename(from, to)
+    }
+
+    fn canonical(&self, path: &Path) -> Result<PathBuf> {
+        self.disk.canonical(path)
+    }
+
+    fn remove_file(&self, path: &Path) -> Result<()> {
+        self.disk.remove_file(path)
+    }
+
+    fn remove_dir(&self, dir: &Path) -> Result<()> {
+        self.disk.remove_dir(dir)
+    }
+
+    fn empty_trash(&self) -> u64 {
+        self.disk.empty_trash()
+    }
+
+    fn sync_dir(&self, dir: &Path) -> Result<()> {
+        self.disk.sync_dir(dir)
+    }
+
+    fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
+        self.disk.lock(path)
+    }
+
+    fn may_be_locked(&self, path: &Path) -> bool {
+        self.disk.may_be_locked(path)
+    }
+
+    fn has_restarted_since(&self, written_ms: i64) -> bool {
+        self.disk.has_restarted_since(written_ms)
+    }
+
+    fn has_windows_rules(&self) -> bool {
+        self.disk.has_windows_rules()
+    }
+
+    fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
+        self.disk.foreign_owner(dir)
+    }
+
+    fn use_for_copy(&self, dir: &Path) {
+        self.disk.use_for_copy(dir);
+    }
+
+    fn check_process(&self) -> Result<()> {
+        self.disk.check_process()
+    }
+
+    fn open_files(&self) -> usize {
+        self.disk.open_files()
+    }
+
+    fn max_open_files(&self) -> usize {
+        self.disk.max_open_files()
+    }
+
+    fn watch(&self) -> Box<dyn Watch> {
+        self.disk.watch()
+    }
+}
+
+/// A file that is open for reading. It can get a patch at any time, when its writer is killed.
+#[derive(Debug)]
+struct ViewedFile {
+    file: Arc<dyn File>,
+    path: PathBuf,
+    patches: Arc<Patches>,
+}
+
+impl ViewedFile {
+    fn patch(&self) -> Option<Arc<Patch>> {
+        self.patches.of(&self.path, self.file.id())
+    }
+}
+
+impl File for ViewedFile {
+    fn len(&self) -> Result<u64> {
+        let patch = self.patch();
+        self.file.len().map(|len| patch.map_or(len, |patch| patch.len(len)))
+    }
+
+    fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
+        let Some(patch) = self.patch() else { return self.file.read_at(into, position) };
+        let read = self.file.read_at(into, position)?;
+        match &patch.lack {
+            Lack::Batches(all) => {
+                let wanted = position..position.saturating_add(into.len() as u64);
+                let end = patch.len(0).clamp(position + read as u64, wanted.end);
+                let into = &mut into[..(end - position) as usize];
+                into[read..].fill(0);
+                let first = all.partition_point(|(at, bytes)| at + bytes.len() as u64 <= position);
+                for (at, bytes) in all[first..].iter().take_while(|(at, _)| *at < wanted.end) {
+                    lay_over(into, position, bytes, *at);
+                }
+                Ok(into.len())
+            }
+            Lack::End(end)
+                if position == 0 && into.len() >= Committed::BYTES && end.is_later_than(&into[..read]) =>
+            {
+                lay_over(into, 0, &end.encode(), 0);
+                Ok(read.max(Committed::BYTES))
+            }
+            Lack::End(_) => Ok(read),
+        }
+    }
+
+    fn send(&self, range: Range<u64>, to: &dyn SendTarget) -> u64 {
+        if self.patch().is_some() { 0 } else { self.file.send(range, to) }
+    }
+
+    fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>> {
+        if self.patch().is_some() { Ok(None) } else { self.file.map(there, len) }
+    }
+
+    fn id(&self) -> (u64, u64) {
+        self.file.id()
+    }
+
+    fn stay_open(&self) -> Result<()> {
+        self.file.stay_open()
+    }
+
+    fn check_name(&self) -> Result<()> {
+        self.file.check_name()
+    }
+
+    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
+        self.file.write_at(bytes, position)
+    }
+
+    fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
+        self.file.write_all_at(parts, position)
+    }
+
+    fn set_len(&self, len: u64) -> Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync_data(&self) -> Result<()> {
+        self.file.sync_data()
+    }
+
+    fn drop_cache(&self) -> Result<()> {
+        self.file.drop_cache()
+    }
+
+    fn read_ahead(&self, range: Range<u64>) {
+        self.file.read_ahead(range);
+    }
+
+    fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {
+        self.file.uncached(range)
+    }
+
+    fn release(&self, range: Range<u64>) {
+        self.file.release(range);
+    }
+
+    fn modified_ms(&self) -> Result<i64> {
+        self.file.modified_ms()
+    }
+
+    fn set_modified_ms(&self, ms: i64) -> Result<()> {
+        self.file.set_modified_ms(ms)
+    }
+
+    fn is_mapped(&self) -> bool {
+        self.file.is_mapped()
+    }
+}

@@ -1,0 +1,124 @@
+//! Makes and removes the journal of a store, and replays the one that a crash has left.
+//!
+//! While the journal can have entries, the catalog says so. An earlier version then refuses the store, whose partitions
+//! may be incomplete, and this one notices a journal that is lost.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::{RecoveryReport, StoreInner};
+use crate::error::Result;
+use crate::log::LogEnv;
+use crate::log::journal::{DIR_NAME, JournalWork, replay_all};
+use crate::storage::Entry;
+use crate::sync::{Mutex, Rank};
+use crate::topic::catalog::Catalog;
+
+/// Locked while the journal is made, emptied or removed.
+pub(super) struct JournalLock(Mutex<()>);
+
+impl Default for JournalLock {
+    fn default() -> Self {
+        JournalLock(Mutex::ranked(Rank::Journal, ()))
+    }
+}
+
+/// Replays the journal if the store, which is locked and has these files, has one. Returns its files that are missing
+/// or damaged. A partition that cannot be written returns the error when it is opened.
+pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
+    if !entries.iter().any(|entry| entry.name == DIR_NAME) {
+        return Ok(vec![env.root.join(DIR_NAME)]);
+    }
+    let replayed = match env.journal.replays() {
+        true => replay_all(env.storage.as_ref(), &env.root, env.pool.threads_max())?,
+        false => Default::default(),
+    };
+    env.journal.take_over(replayed.failed.into_iter().map(|(partition, _)| partition).collect());
+    Ok(replayed.damaged)
+}
+
+/// Removes a journal that was replayed. `damaged` is the result of [`replay`].
+pub(super) fn remove_replayed(
+    env: &LogEnv,
+    catalog: &mut Catalog,
+    damaged: Vec<PathBuf>,
+    report: &mut RecoveryReport,
+) {
+    if catalog.has_journal() {
+        report.unreadable_files.extend(damaged);
+        if !env.journal.exists() {
+            env.journal.take_over(Vec::new());
+        }
+    }
+    // On a full disk the store opens nevertheless. Maintenance tries again.
+    let _ = env.journal.remove(env, || catalog.set_has_journal(env.storage.as_ref(), false));
+}
+
+impl StoreInner {
+    /// Returns when [`StoreInner::maintain_journal`] is due, or `None` if there is no work or a thread does it.
+    pub(super) fn journal_due(&self) -> Option<Duration> {
+        let _idle = self.journal_lock.0.try_lock()?;
+        self.env.journal.next_work().map(|(_, due)| due)
+    }
+
+    /// Does the work for the journal that is due.
+    pub(super) fn maintain_journal(&self) -> Result<()> {
+        let (env, now) = (&*self.env, self.env.clock.monotonic());
+        let done = self.with_journal(|| match env.journal.next_work().filter(|(_, due)| *due <= now) {
+            Some((JournalWork::Create, _)) => {
+                self.create_journal();
+                Ok(())
+            }
+            Some((JournalWork::TurnOver, _)) => env.journal.turn_over(env),
+            Some((JournalWork::Remove, _)) => self.remove_journal(),
+            None => Ok(()),
+        });
+        done.inspect_err(|_| env.journal.postpone(now))
+    }
+
+    /// Makes a journal at once, if the settings of a test ask for that.
+    pub(super) fn begin_with_journal(&self) {
+        if self.env.journal.is_eager() && !self.env.journal.exists() {
+            self.with_journal(|| self.create_journal());
+        }
+    }
+
+    /// Removes the journal, because space is needed. Returns true if there was one.
+    pub(super) fn free_journal(&self) -> bool {
+        self.env.journal.takes_frames() && self.with_journal(|| self.remove_journal()).is_ok()
+    }
+
+    /// Removes the journal after the logs were closed. It stays if one of them could not be synced.
+    pub(super) fn close_journal(&self) -> Result<()> {
+        let removed = self.with_journal(|| self.remove_journal());
+        self.env.journal.forget_logs();
+        removed
+    }
+
+    fn with_journal<T>(&self, work: impl FnOnce() -> T) -> T {
+        let done = {
+            let _frozen = self.env.freeze_clock();
+            let _lock = self.journal_lock.0.lock();
+            work()
+        };
+        // What is due next could not be seen meanwhile.
+        self.env.flush.timer.wake();
+        self.env.journal.report_poisoned();
+        done
+    }
+
+    fn create_journal(&self) {
+        // After `close` has removed the journal, no other one is made.
+        if self.check_open().is_ok() {
+            self.env.journal.create(&self.env, || self.announce_journal(true));
+        }
+    }
+
+    fn remove_journal(&self) -> Result<()> {
+        self.env.journal.remove(&self.env, || self.announce_journal(false))
+    }
+
+    fn announce_journal(&self, exists: bool) -> Result<()> {
+        self.catalog.lock().set_has_journal(self.env.storage.as_ref(), exists)
+    }
+}

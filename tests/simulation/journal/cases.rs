@@ -1,0 +1,403 @@
+//! When a store has a journal, what it saves, and what happens to it after errors and damage.
+
+use std::time::Duration;
+
+use logstead::archive::Repair;
+use logstead::{
+    CleanupPolicy, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, Producer, Record, Result,
+    SimDisk, Store, StoreOptions, TopicConfig,
+};
+
+use super::{DIR, JOURNAL, has_journal, numbers};
+use crate::common::{crash_disk, sample, seed};
+
+const FILE_BYTES: usize = 32 * 1024;
+const PARTITIONS: i32 = 4;
+
+/// A store with the topic `t`.
+struct Site {
+    clock: ManualClock,
+    disk: SimDisk,
+    store: Store,
+    producer: Producer,
+    written: usize,
+}
+
+fn plain() -> StoreOptions {
+    Store::options().maintenance(Maintenance::Manual)
+}
+
+fn eager() -> StoreOptions {
+    plain().eager_journal(FILE_BYTES, true)
+}
+
+/// Returns the disk after a power cut that has lost all that was not synced.
+fn after_power_cut(disk: &SimDisk) -> SimDisk {
+    disk.crash_points().last().unwrap().states(1, 1).next().unwrap()
+}
+
+fn contains(disk: &SimDisk, text: &str) -> bool {
+    let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|part| part == text.as_bytes());
+    disk.files().iter().any(|file| has(disk.read_file(file).unwrap()))
+}
+
+fn assert_has_all(store: &Store, count: usize) {
+    for partition in 0..PARTITIONS {
+        assert_eq!(numbers(store, "t", partition).unwrap(), Vec::from_iter(0..count), "{partition}");
+    }
+}
+
+impl Site {
+    fn new(options: StoreOptions) -> Site {
+        let (clock, disk) = (ManualClock::new(1_700_000_000_000), crash_disk(seed()));
+        let store = options.clock(clock.clone()).disk(&disk).open(DIR).unwrap();
+        store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
+        Site { clock, disk, producer: store.producer().unwrap(), store, written: 0 }
+    }
+
+    /// Returns a store whose last writes are only in the journal.
+    fn journaled() -> Site {
+        let mut site = Site::new(eager());
+        site.flush().unwrap();
+        site.transact().unwrap();
+        assert_eq!(site.syncs_of(|site| site.flush()), 1);
+        assert_eq!(site.syncs_of(|site| site.transact()), 1);
+        site
+    }
+
+    fn records<'v>(value: &'v str) -> impl Iterator<Item = Record<'v>> {
+        (0..PARTITIONS).map(move |partition| Record::to("t").partition(partition).value(value))
+    }
+
+    fn flush(&mut self) -> Result<()> {
+        self.written += 1;
+        Site::records(&(self.written - 1).to_string())
+            .try_for_each(|record| self.producer.send(record).map(drop))?;
+        self.producer.flush()
+    }
+
+    fn transact(&mut self) -> Result<()> {
+        self.written += 1;
+        let txn = self.producer.begin()?;
+        Site::records(&(self.written - 1).to_string()).try_for_each(|record| txn.send(record).map(drop))?;
+        txn.commit()
+    }
+
+    fn syncs_of(&mut self, work: impl FnOnce(&mut Site) -> Result<()>) -> u64 {
+        let before = self.disk.counts().syncs;
+        work(self).unwrap();
+        self.disk.counts().syncs - before
+    }
+
+    fn wait(&self, millis: u64) {
+        self.clock.advance(Duration::from_millis(millis));
+        self.store.maintain().unwrap();
+    }
+
+    /// Flushes so often within a second that the store wants a journal.
+    fn be_busy(&mut self) {
+        (0..100).for_each(|_| self.flush().unwrap());
+        self.wait(1);
+    }
+}
+
+#[test]
+fn a_store_has_a_journal_only_while_commits_over_several_partitions_are_frequent() {
+    let mut site = Site::new(plain());
+    for _ in 0..100 {
+        site.flush().unwrap();
+        site.wait(1_000);
+    }
+    for _ in 0..300 {
+        site.producer.send(Record::to("t").partition(0).value("0")).unwrap().wait().unwrap();
+    }
+    site.wait(1);
+    assert!(!has_journal(&site.disk));
+    site.be_busy();
+    assert_eq!(site.syncs_of(|site| site.flush()), 1);
+    // The store says when it needs maintenance, and nothing else happens.
+    let mut waited = Duration::ZERO;
+    while has_journal(&site.disk) {
+        let due = site.store.maintain().unwrap().next_due.unwrap();
+        waited += if has_journal(&site.disk) { due } else { Duration::ZERO };
+        assert!(waited <= Duration::from_secs(60));
+        site.clock.advance(due);
+    }
+    site.be_busy();
+    assert!(has_journal(&site.disk));
+    site.store.close().unwrap();
+    assert!(!has_journal(&site.disk) && !contains(&site.disk, "logstead-journal"));
+}
+
+#[test]
+fn a_store_makes_no_journal_if_it_is_turned_off_or_space_is_short() {
+    for (options, capacity) in [
+        (plain().journal(false), None),
+        (plain().max_store_bytes(100 << 20), None),
+        (plain(), Some(100 << 20)),
+    ] {
+        let mut site = Site::new(options);
+        site.disk.set_capacity(capacity);
+        site.be_busy();
+        assert!(!has_journal(&site.disk));
+        assert_eq!(site.syncs_of(|site| site.flush()), PARTITIONS as u64);
+    }
+}
+
+#[test]
+fn the_journal_gives_its_space_to_records_when_the_disk_is_full() {
+    let mut site = Site::journaled();
+    site.disk.set_capacity(Some(crate::common::used(&site.disk)));
+    site.producer
+        .send(Record::to("t").partition(0).value(&format!("9 {:10000}", "")))
+        .unwrap()
+        .wait()
+        .unwrap();
+    assert!(!has_journal(&site.disk));
+    site.flush().unwrap();
+}
+
+#[test]
+fn syncs_that_nobody_waits_for_share_a_frame() {
+    let mut site = Site::journaled();
+    site.clock.advance(Duration::from_millis(20));
+    // The markers of the last transaction.
+    assert_eq!(site.syncs_of(|site| site.store.maintain().map(drop)), 1);
+}
+
+#[test]
+fn frames_leave_the_journal_within_five_seconds() {
+    let site = Site::journaled();
+    site.wait(20);
+    site.wait(5_000);
+    let disk = after_power_cut(&site.disk);
+    for file in disk.files().iter().filter(|file| file.starts_with(JOURNAL)) {
+        assert!(disk.read_file(file).unwrap()[4096..].iter().all(|byte| *byte == 0), "{file:?}");
+    }
+    assert_has_all(&plain().eager_journal(FILE_BYTES, false).disk(&disk).open(DIR).unwrap(), site.written);
+}
+
+#[test]
+fn a_compaction_and_the_deletion_of_a_topic_leave_no_copy_of_a_record_in_the_journal() {
+    let site = Site::journaled();
+    site.store.create_topic("kept", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    site.store.create_topic("gone", TopicConfig::default()).unwrap();
+    for values in [["first", "first"], ["old secret", "other secret"], ["new", "last"]] {
+        for (topic, value) in ["kept", "gone"].into_iter().zip(values) {
+            site.producer.send(Record::to(topic).key("k").value(value)).unwrap();
+        }
+        site.producer.flush().unwrap();
+    }
+    site.store.compact_now("kept").unwrap();
+    assert!(!contains(&site.disk, "old secret") && !contains(&after_power_cut(&site.disk), "old secret"));
+    for topic in ["kept", "gone"] {
+        site.producer.send(Record::to(topic).key("k").value(&format!("{topic} secret"))).unwrap();
+    }
+    site.producer.flush().unwrap();
+    site.store.delete_topic("gone").unwrap();
+    assert!(!contains(&site.disk, "gone secret") && !contains(&site.disk, "other secret"));
+}
+
+#[test]
+fn the_journal_has_no_plain_text_of_an_encrypted_topic() {
+    let mut site = Site::new(eager().keyring(logstead::encryption::Key::from_bytes([7; 32])));
+    site.store.create_topic("vault", TopicConfig::default().partitions(2).encrypted()).unwrap();
+    let flush = |site: &mut Site| {
+        let records = (0..2).map(|partition| Record::to("vault").partition(partition).value("a secret"));
+        site.producer.send_all(records).map(drop)
+    };
+    flush(&mut site).unwrap();
+    assert_eq!(site.syncs_of(flush), 1);
+    assert!(!contains(&site.disk, "a secret"));
+}
+
+#[test]
+fn a_failure_of_the_journal_fails_no_commit() {
+    for is_atomic in [false, true] {
+        let mut site = Site::journaled();
+        site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+        if is_atomic {
+            site.transact().unwrap()
+        } else {
+            site.flush().unwrap()
+        }
+        assert_has_all(&eager().disk(&after_power_cut(&site.disk)).open(DIR).unwrap(), site.written);
+        site.wait(1);
+        assert!(!has_journal(&site.disk));
+        site.flush().unwrap();
+        assert_has_all(&site.store, site.written);
+    }
+}
+
+#[test]
+fn partitions_whose_later_sync_fails_get_their_records_from_the_journal() {
+    let mut site = Site::journaled();
+    site.flush().unwrap();
+    site.wait(20);
+    (1..=2).for_each(|nth| site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, false));
+    site.clock.advance(Duration::from_secs(5));
+    let _ = site.store.maintain();
+    let is_poisoned = |partition: &i32| {
+        let sent = site
+            .producer
+            .send(Record::to("t").partition(*partition).value("99"))
+            .and_then(|sent| sent.wait());
+        sent.is_err_and(|error| matches!(error.kind(), ErrorKind::Poisoned { .. }))
+    };
+    let lost = after_power_cut(&site.disk);
+    let poisoned: Vec<i32> = (0..PARTITIONS).filter(is_poisoned).collect();
+    assert!(!poisoned.is_empty() && poisoned.len() <= 2, "{poisoned:?}");
+    assert_has_all(&eager().disk(&lost).open(DIR).unwrap(), site.written);
+    for partition in poisoned {
+        assert!(has_journal(&site.disk));
+        assert_eq!(site.store.recover("t", partition).unwrap(), None);
+        assert_eq!(numbers(&site.store, "t", partition).unwrap(), Vec::from_iter(0..site.written));
+    }
+}
+
+#[test]
+fn a_partition_that_replay_cannot_write_keeps_its_records_and_does_not_stop_the_others() {
+    let site = Site::journaled();
+    let disk = after_power_cut(&site.disk);
+    let segment = format!("{DIR}/t-2/{:020}.log", 0);
+    disk.hold(&segment, u32::MAX).unwrap();
+    let store = eager().disk(&disk).open(DIR).unwrap();
+    assert_eq!(numbers(&store, "t", 1).unwrap().len(), site.written);
+    assert!(numbers(&store, "t", 2).unwrap_err().to_string().contains("t-2"));
+    let _ = store.close();
+    disk.hold(&segment, 0).unwrap();
+    assert_has_all(&eager().disk(&after_power_cut(&disk)).open(DIR).unwrap(), site.written);
+}
+
+#[test]
+fn a_store_opens_on_a_disk_that_has_no_room_beside_its_journal() {
+    let site = Site::journaled();
+    let disk = after_power_cut(&site.disk);
+    disk.set_capacity(Some(crate::common::used(&disk)));
+    assert_has_all(&plain().disk(&disk).open(DIR).unwrap(), site.written);
+}
+
+#[test]
+fn a_replay_can_be_interrupted_anywhere() {
+    let site = Site::journaled();
+    let disk = after_power_cut(&site.disk);
+    disk.record_states(true);
+    let _store = plain().journal(false).disk(&disk).open(DIR).unwrap();
+    assert!(!has_journal(&disk));
+    for point in sample(disk.crash_points(), 4) {
+        for disk in point.states(3, seed()).chain([point.killed(1)]) {
+            assert_has_all(&plain().disk(&disk).open_read_only(DIR).unwrap(), site.written);
+            assert_has_all(&plain().disk(&disk).open(DIR).unwrap(), site.written);
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_was_opened_before_the_replay_goes_on_with_the_writer() {
+    let site = Site::journaled();
+    let (disk, clock) = (after_power_cut(&site.disk), site.clock.clone());
+    let reader = plain().clock(clock.clone()).disk(&disk).open_read_only(DIR).unwrap();
+    assert_has_all(&reader, site.written);
+    let store = eager().clock(clock.clone()).disk(&disk).open(DIR).unwrap();
+    let mut site = Site { clock, disk, producer: store.producer().unwrap(), store, written: site.written };
+    site.flush().unwrap();
+    assert_has_all(&reader, site.written);
+    site.store.delete_topic("t").unwrap();
+    site.store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
+    site.written = 0;
+    site.flush().unwrap();
+    assert_has_all(&reader, 1);
+}
+
+#[test]
+fn a_damaged_frame_is_reported_as_a_loss_and_later_frames_are_used() {
+    let mut site = Site::new(eager());
+    (0..4).for_each(|_| site.flush().unwrap());
+    let disk = after_power_cut(&site.disk);
+    disk.write_file(format!("{DIR}/t-0/logstead-committed"), b"").unwrap();
+    // A byte of the first frame.
+    disk.rot(format!("{JOURNAL}/frames-0"), 4096 + 100, 1).unwrap();
+    assert!(!plain().disk(&disk).verify(DIR).unwrap().is_sound());
+    let store = plain().disk(&disk).open(DIR).unwrap();
+    assert!(store.recovery_report().to_string().contains("committed records are damaged"));
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    assert!(partition.get(0).unwrap_err().is_corrupt());
+    assert_eq!(partition.get(3).unwrap().unwrap().record().value(), Some(&b"3"[..]));
+}
+
+#[test]
+fn a_lost_journal_is_reported() {
+    let site = Site::journaled();
+    let (lost, copy) = (after_power_cut(&site.disk), SimDisk::new(1));
+    for file in lost.files().iter().filter(|file| !file.starts_with(JOURNAL)) {
+        copy.write_file(file, lost.read_file(file).unwrap()).unwrap();
+    }
+    let report = plain().disk(&copy).verify(DIR).unwrap();
+    assert!(report.to_string().contains("logstead-journal"), "{report}");
+    let store = plain().disk(&copy).open(DIR).unwrap();
+    assert_eq!(store.recovery_report().unreadable_files, [std::path::absolute(JOURNAL).unwrap()]);
+    store.close().unwrap();
+    assert!(plain().disk(&copy).open(DIR).unwrap().recovery_report().unreadable_files.is_empty());
+}
+
+#[test]
+fn a_repair_finds_nothing_to_do_after_a_power_cut() {
+    let site = Site::journaled();
+    let disk = after_power_cut(&site.disk);
+    let repair = Repair::default().accept_loss(true).options(plain().disk(&disk));
+    assert_eq!(repair.plan(DIR).unwrap(), Default::default());
+    assert_eq!(repair.execute(DIR).unwrap(), Default::default());
+    assert_has_all(&plain().disk(&disk).open(DIR).unwrap(), site.written);
+}
+
+#[test]
+fn earlier_versions_find_a_line_that_they_refuse_whenever_the_journal_has_a_frame() {
+    let site = Site::journaled();
+    let catalog = after_power_cut(&site.disk).read_file(format!("{DIR}/logstead-topics")).unwrap();
+    assert!(!catalog.starts_with(b"logstead-topics 1\n"));
+    site.store.checkpoint("/copy").unwrap();
+    assert!(site.disk.read_file("/copy/logstead-topics").unwrap().starts_with(b"logstead-topics 1\n"));
+}
+
+#[test]
+fn many_threads_that_commit_while_the_journal_turns_over_lose_nothing() {
+    const THREADS: usize = 4;
+    const EACH: usize = 60;
+    let disk = crash_disk(seed());
+    disk.set_sync_time(Duration::from_micros(200));
+    let store = Store::options().eager_journal(FILE_BYTES / 2, true).disk(&disk).open(DIR).unwrap();
+    let config = TopicConfig::keep_all().partitions(PARTITIONS as u32).segment_bytes(4_000);
+    store.create_topic("t", config).unwrap();
+    let commit = |producer: &Producer, number: usize| {
+        let value = number.to_string();
+        if number.is_multiple_of(3) {
+            return producer.send_all(Site::records(&value)).map(drop);
+        }
+        let txn = producer.begin()?;
+        Site::records(&value).try_for_each(|record| txn.send(record).map(drop))?;
+        txn.commit()
+    };
+    let cuts: Vec<(usize, SimDisk)> = std::thread::scope(|scope| {
+        let work = |thread: usize| {
+            let producer = store.producer().unwrap();
+            let mut cuts = Vec::new();
+            for number in thread * EACH..(thread + 1) * EACH {
+                commit(&producer, number).unwrap();
+                cuts.extend((number % 20 == 19).then(|| (number, disk.crash(number as u64))));
+            }
+            cuts
+        };
+        let threads: Vec<_> = (0..THREADS).map(|thread| scope.spawn(move || work(thread))).collect();
+        threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
+    });
+    for (last, disk) in cuts {
+        let store = plain().disk(&disk).open(DIR).unwrap();
+        let all = Vec::from_iter((0..PARTITIONS).map(|partition| numbers(&store, "t", partition).unwrap()));
+        for number in 0..THREADS * EACH {
+            let count = all.iter().filter(|numbers| numbers.contains(&number)).count();
+            let is_acknowledged = (last - last % EACH..=last).contains(&number);
+            let may_be_partial = number.is_multiple_of(3) || count == 0;
+            assert!(count == all.len() || may_be_partial && !is_acknowledged, "{number} after {last}");
+        }
+    }
+}
