@@ -91,7 +91,8 @@ pub fn contenders<'f>(figure: &str, figures: &'f Figures) -> Vec<&'f str> {
 const LOGS: &[Cell] = &[Best(0), Best(1), Ratio("SQLite"), Ratio(PLAIN_FILE)];
 const EVENTS: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core")];
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
-const COMMITS: &[Cell] = &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
+const COMMITS: &[Cell] =
+    &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
 #[rustfmt::skip]

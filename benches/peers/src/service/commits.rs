@@ -121,7 +121,9 @@ fn logstead(dir: &Path, work: Work, journal: bool) -> Commit {
     let (input, output) = (create("in", 1), create("out", work.size().1));
     send(&producer, &input, 0..work.inputs());
     if let Work::Flush(..) = work {
-        return Box::new(move |commit| send(&producer, &output, work.records(commit).map(|(number, _)| number)));
+        return Box::new(move |commit| {
+            send(&producer, &output, work.records(commit).map(|(number, _)| number))
+        });
     }
     let config = ConsumerConfig::default().max_poll_records(work.size().0 as usize);
     let mut consumer = store.group("g").from_beginning().consumer_with(config).unwrap();
@@ -155,7 +157,9 @@ fn sqlite(dir: &Path, work: Work) -> Commit {
         CREATE TABLE position (next); INSERT INTO position VALUES (0)";
     let mut db = super::sqlite(dir, true, SCHEMA);
     let txn = db.transaction().unwrap();
-    (0..work.inputs()).for_each(|_| drop(txn.execute("INSERT INTO input VALUES (?1)", [VALUE]).unwrap()));
+    for _ in 0..work.inputs() {
+        txn.execute("INSERT INTO input VALUES (?1)", [VALUE]).unwrap();
+    }
     txn.commit().unwrap();
     Box::new(move |commit| {
         let txn = db.transaction().unwrap();
@@ -165,7 +169,10 @@ fn sqlite(dir: &Path, work: Work) -> Commit {
             let mut select = txn.prepare_cached("SELECT v FROM input WHERE rowid > ?1 LIMIT ?2").unwrap();
             let rows = select.query_map([first as i64, count as i64], |row| row.get::<_, Vec<u8>>(0));
             values.extend(rows.unwrap().map(Result::unwrap));
-            txn.prepare_cached("UPDATE position SET next = ?1").unwrap().execute([(first + count) as i64]).unwrap();
+            txn.prepare_cached("UPDATE position SET next = ?1")
+                .unwrap()
+                .execute([(first + count) as i64])
+                .unwrap();
         }
         for (at, (number, partition)) in work.records(commit).enumerate() {
             let sql = match (work, partition) {
@@ -181,8 +188,8 @@ fn sqlite(dir: &Path, work: Work) -> Commit {
 
 fn fjall(dir: &Path, work: Work) -> Commit {
     let db = fjall::Database::builder(dir).open().unwrap();
-    let [input, output, positions] =
-        ["in", "out", "positions"].map(|name| db.keyspace(name, fjall::KeyspaceCreateOptions::default).unwrap());
+    let [input, output, positions] = ["in", "out", "positions"]
+        .map(|name| db.keyspace(name, fjall::KeyspaceCreateOptions::default).unwrap());
     (0..work.inputs()).for_each(|number| input.insert(number.to_be_bytes(), VALUE).unwrap());
     Box::new(move |commit| {
         let (mut batch, mut values) = (db.batch().durability(Some(fjall::PersistMode::SyncData)), Vec::new());
@@ -219,7 +226,8 @@ fn raft_engine(dir: &Path, work: Work) -> Commit {
         }
         let mut regions: Vec<Vec<BytesValue>> = vec![Vec::new(); ends.len()];
         for (at, (_, partition)) in work.records(commit).enumerate() {
-            let (value, end) = (values.get(at).map_or(VALUE, |read| &read.value[8..]), &mut ends[partition as usize]);
+            let (value, end) =
+                (values.get(at).map_or(VALUE, |read| &read.value[8..]), &mut ends[partition as usize]);
             regions[partition as usize].push(entry(*end, value));
             *end += 1;
         }
