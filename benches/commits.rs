@@ -1,5 +1,5 @@
-//! Durable commits of one thread that touch several partitions, with records of 100 random bytes. The baseline is the
-//! same store without the journal. The comparison with other stores has the same rows.
+//! Durable commits of one thread that touch several partitions, with the journal and records of 100 random bytes. The
+//! baseline is the same store without it. The comparison with other stores has the same rows.
 //!
 //! - `flush-N`: sends 100 records with keys to N partitions, and flushes.
 //! - `two-topics`: a transaction with one record in each of two topics.

@@ -63,7 +63,7 @@ impl Default for StoreOptions {
         StoreOptions {
             maintenance: Maintenance::Threads,
             flush_threads: 16,
-            journal: Some(JournalOptions::default()),
+            journal: None,
             max_open_files: None,
             max_unpacked_bytes: 0,
             file_mode: None,
@@ -132,11 +132,11 @@ impl StoreOptions {
     }
 
     /// Whether a commit over several partitions may use a journal, so that it needs one sync instead of one for each
-    /// partition. Default `true`. The guarantees are the same without it.
+    /// partition. Default `false`.
     ///
     /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
-    /// to [acks](crate::guide::acks) says more.
+    /// to [acks](crate::guide::acks) says what else changes.
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
         self.journal = on.then(JournalOptions::default);

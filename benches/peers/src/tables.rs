@@ -169,7 +169,8 @@ pub const TABLES: &[Table] = &[
         row("the same, 1 KiB", "cipher-send-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("encrypted scan", "cipher-scan-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("the same, 1 KiB", "cipher-scan-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
-        row("transactions over two topics, 16 commits in flight", "transactions", "/s",
+        row("transactions over two topics, 1 thread", "transactions", "/s", &[Text("SQLite"), Ratio("SQLite")]),
+        row("the same with 16 commits in flight", "transactions", "/s",
             &[Text("SQLite"), Ratio("SQLite")]).of("logstead-async"),
     ] },
 ];

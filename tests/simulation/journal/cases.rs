@@ -24,7 +24,7 @@ struct Site {
 }
 
 fn plain() -> StoreOptions {
-    Store::options().maintenance(Maintenance::Manual)
+    Store::options().journal(true).maintenance(Maintenance::Manual)
 }
 
 fn eager() -> StoreOptions {
