@@ -341,7 +341,8 @@ impl RootRepair<'_> {
                 self.report.note(root.join(catalog::FILE_NAME), 0, how);
                 // The topic may have got partitions since.
                 let found = dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
-                let config = entry.config.clone().partitions(found.max(entry.config.partitions));
+                let mut config = entry.config.clone();
+                config.partitions = found.max(config.partitions);
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
                 is_changed = true;
             }
