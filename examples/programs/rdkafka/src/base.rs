@@ -1,4 +1,4 @@
-//! What all parts of a client share: its settings, its store, its topics, its log and its fatal error.
+//! The shared state of a client: settings, store, topics, logging and the fatal error.
 
 use std::collections::HashMap;
 use std::io::Write;

@@ -51,7 +51,7 @@ pub(crate) struct Committed {
 
 pub(crate) type CommitCallback = Box<dyn FnOnce(Code, &[Entry]) + Send>;
 
-/// Who a consumer is in its group. Programs pass this to transactions, also as bytes.
+/// Identifies a member of a group. Programs pass it to transactions, and can serialize it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Membership {
     pub(crate) group: String,
@@ -429,7 +429,7 @@ impl Consumer {
         }
     }
 
-    /// Queues the result of a commit for which nobody waits. If the program does not want it, an error is logged.
+    /// Queues the result of an asynchronous commit. Without `is_wanted`, it only logs a failure.
     pub(crate) fn announce(&self, committed: Committed, is_wanted: bool) {
         match &committed.outcome {
             _ if is_wanted => self.base.main.push(Event::Committed(committed)),

@@ -91,7 +91,7 @@ impl Code {
     }
 }
 
-/// What a program has to do after an error.
+/// The action that an error requires of the program.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Consequence {
     None,

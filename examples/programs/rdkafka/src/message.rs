@@ -13,7 +13,7 @@ use crate::partitioner::Partitioner;
 /// The number of a partition that the partitioner has not chosen yet.
 pub(crate) const ANY_PARTITION: i32 = -1;
 
-/// What a program can choose for each topic.
+/// The settings that a program can set for each topic.
 #[derive(Clone)]
 pub(crate) struct TopicOptions {
     pub(crate) partitioner: Partitioner,

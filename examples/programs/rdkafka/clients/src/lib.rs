@@ -1,4 +1,4 @@
-//! What the programs share.
+//! Helper code for the client programs in this package.
 
 use std::time::Duration;
 

@@ -42,7 +42,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::error::{Code, Error};
 
-/// What a function returns after a panic.
+/// Provides the value that an exported function returns after a panic.
 trait Failure {
     fn after(error: Error) -> Self;
 }
