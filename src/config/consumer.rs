@@ -167,9 +167,10 @@ impl ConsumerConfig {
     /// range.
     ///
     /// By default a partition without a position starts at the end ([`AutoOffsetReset::Latest`]), as in Kafka. But if
-    /// the record at a known position was deleted, reading continues at the oldest record, and
+    /// the group has offsets in other partitions of the topic, it starts at the first record. And if the record at a
+    /// known position was deleted, reading continues at the oldest record, and
     /// [`Consumer::take_gaps`](crate::Consumer::take_gaps) tells what was missed. A value that is set here decides in
-    /// both cases.
+    /// all these cases.
     #[doc(alias = "auto.offset.reset")]
     #[must_use]
     pub fn auto_offset_reset(mut self, reset: AutoOffsetReset) -> Self {

@@ -273,8 +273,8 @@ impl ProducerConfig {
     }
 
     /// `partitioner.class`: chooses partitions for records that do not name one. The default is Kafka's
-    /// algorithm: the murmur2 hash of the key decides, and records without a key go to one partition per
-    /// batch.
+    /// algorithm: the murmur2 hash of the key decides, and records without a key go to another partition after
+    /// every `batch.size` bytes.
     #[doc(alias = "partitioner.class")]
     #[must_use]
     pub fn partitioner(mut self, partitioner: impl Partitioner + 'static) -> Self {

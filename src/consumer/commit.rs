@@ -84,7 +84,8 @@ impl Consumer {
             return Err(ErrorKind::InvalidConfig { name: "enable.auto.commit", value, why }.into());
         }
         let (groups, cell) = (Arc::clone(&member.groups), Arc::clone(&member.cell));
-        Ok(GroupMetadata { groups, cell, by: member.committer(), read: self.assigned_by_hand().into() })
+        let (read, taken) = (self.assigned_by_hand().into(), groups.moment());
+        Ok(GroupMetadata { groups, cell, by: member.committer(), read, taken })
     }
 
     /// Returns the topics of the partitions that the program has assigned.
@@ -98,7 +99,7 @@ impl Consumer {
 
     /// Returns the positions, for a transaction.
     pub(crate) fn done(&self) -> Result<TxnOffsets> {
-        Ok(TxnOffsets::new(self.group_metadata()?, self.positions()))
+        Ok(TxnOffsets::positions(self.group_metadata()?, self.positions()))
     }
 
     /// Commits the given offsets instead of the positions. Use it if the program finishes records in another

@@ -10,7 +10,7 @@ use crate::types::TopicPartition;
 /// and passes itself. The listener can use it to commit, seek and pause. Calls that would wait for the
 /// listener itself, such as `poll` and `unsubscribe`, return
 /// [`ErrorKind::WouldWaitForItself`](crate::ErrorKind::WouldWaitForItself). If the listener returns an error,
-/// `poll` returns it, but the partitions move nevertheless.
+/// `poll` returns it. The partitions move nevertheless, but new ones are read only after `assigned` has succeeded.
 ///
 /// The calls contain only partitions that change, not those that stay. A consumer that is dropped without
 /// [`Consumer::close`] does not call its listener.
@@ -54,7 +54,8 @@ pub trait RebalanceListener: Send {
     /// unless the listener seeks to other ones.
     ///
     /// # Errors
-    /// `poll` returns the error of this method.
+    /// `poll` returns the error of this method. Each later `poll` calls it again, and returns no records until it has
+    /// succeeded. The same holds after a panic. If the partitions move on before that, the listener is not told.
     fn assigned(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
         let _ = (consumer, partitions);
         Ok(())

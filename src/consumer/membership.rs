@@ -4,6 +4,8 @@
 //! - The consumer's partitions are those that the coordinator has assigned to it, or fewer. It removes a
 //!   partition before it gives it back, and adds one after it has received it.
 //! - Every poll asks the coordinator before it returns records.
+//! - No record is returned while the listener has not accepted a new partition. It is told about the loss only of
+//!   partitions that it has accepted.
 //! - The listener, the pattern and the assignor run with no lock held.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -15,7 +17,7 @@ use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{
     AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
-    MemberHandle, NamedAssignor, Signal,
+    MemberHandle, Moment, NamedAssignor, Signal,
 };
 use crate::sorted::sort;
 use crate::sync::{Arc, Notify, Ordering};
@@ -42,6 +44,10 @@ pub(super) struct Membership {
     /// The coordinator does not have this list yet.
     list_changed: bool,
     pub(super) handle: Option<MemberHandle>,
+    /// The membership that the consumer has lost, until it joins again. The group refuses its commits.
+    former: Option<MemberHandle>,
+    /// The partitions for which [`RebalanceListener::assigned`] has not succeeded yet.
+    unaccepted: Vec<TopicPartition>,
     /// Set when another consumer joined with the same `group.instance.id`. This consumer cannot join again.
     fenced: Option<Error>,
     assignors: Arc<[NamedAssignor]>,
@@ -77,6 +83,8 @@ impl Membership {
             list: Arc::default(),
             list_changed: false,
             handle: None,
+            former: None,
+            unaccepted: Vec::new(),
             fenced: None,
             assignors,
             signal: Arc::new(signal),
@@ -103,7 +111,7 @@ impl Membership {
 
     /// Returns the right with which the consumer commits now.
     pub(super) fn committer(&self) -> Committer {
-        match &self.handle {
+        match self.handle.as_ref().or(self.former.as_ref()) {
             Some(handle) => Committer::Member(handle.clone()),
             None if self.is_subscribed() => Committer::NotJoined,
             None => Committer::Outside,
@@ -116,7 +124,9 @@ impl Membership {
             return true;
         }
         self.look_at_topics(topics);
-        !self.list_changed && self.handle.as_ref().is_some_and(|handle| self.groups.is_settled(handle))
+        !self.list_changed
+            && self.unaccepted.is_empty()
+            && self.handle.as_ref().is_some_and(|handle| self.groups.is_settled(handle))
     }
 
     /// Notes which partitions exist at the time of a new subscription. For topics that the consumer wanted before, the
@@ -181,7 +191,7 @@ impl Membership {
             },
         )?;
         self.list_changed = false;
-        self.handle = Some(handle.clone());
+        (self.handle, self.former) = (Some(handle.clone()), None);
         Ok(handle)
     }
 
@@ -316,7 +326,7 @@ impl Consumer {
             outcome = match outcome {
                 Err(error) if is_gone(&error) => Err(self.lose(error)),
                 outcome => {
-                    let all = self.owned();
+                    let all = self.accepted(self.owned());
                     outcome.and(
                         self.call_listener(&all, |listener, consumer, all| listener.revoked(consumer, all)),
                     )
@@ -329,6 +339,7 @@ impl Consumer {
                 member.groups.leave(&handle);
             }
             (member.wanted, member.list) = (Subscription::Nothing, Arc::default());
+            (member.former, member.unaccepted) = (None, Vec::new());
         }
         self.topics.changes().remove(&self.notify);
         outcome
@@ -413,7 +424,12 @@ impl Consumer {
             };
             let changed = std::mem::take(&mut member.list_changed).then(|| Arc::clone(&member.list));
             match member.groups.heartbeat(&handle, changed) {
-                Ok(AssignmentChange::Nothing) => break,
+                Ok(AssignmentChange::Nothing) if member.unaccepted.is_empty() => break,
+                Ok(AssignmentChange::Nothing) => {
+                    // The listener may take any time.
+                    member.groups.end_poll(&handle, false);
+                    self.offer_partitions()?;
+                }
                 Ok(AssignmentChange::GiveBack(revoked)) => self.give_back(&handle, &revoked)?,
                 Ok(AssignmentChange::Take(assigned)) => self.take_over(&assigned)?,
                 Err(error) => return Err(self.lose(error)),
@@ -424,16 +440,19 @@ impl Consumer {
     }
 
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
-        let partitions = names(revoked);
+        let (partitions, before) = (self.accepted(names(revoked)), self.next_moment());
         let committed = match self.config.enable_auto_commit {
             true => self.commit(),
             false => Ok(()),
         };
         let told = self.call_listener(&partitions, |listener, consumer, all| listener.revoked(consumer, all));
-        self.unassign(|assigned| {
+        self.remove_lost(before, |assigned| {
             revoked.iter().any(|h| h.instance == assigned.topic.index && h.partition == assigned.partition)
         });
-        if let Some(member) = &self.member {
+        if let Some(member) = &mut self.member {
+            member
+                .unaccepted
+                .retain(|at| !revoked.iter().any(|h| h.topic == at.topic && h.partition == at.partition));
             member.groups.confirm_revoked(handle, revoked);
         }
         committed.and(told)
@@ -450,7 +469,41 @@ impl Consumer {
             self.assigned.push(Assigned::new(topic, one.partition, true));
             self.has_unstarted = true;
         }
-        self.call_listener(&names(assigned), |listener, consumer, all| listener.assigned(consumer, all))
+        if let Some(member) = &mut self.member {
+            member.unaccepted.extend(names(assigned));
+        }
+        self.offer_partitions()
+    }
+
+    /// Tells the listener about the partitions that it has not accepted yet.
+    fn offer_partitions(&mut self) -> Result<()> {
+        let new = self.member.as_ref().map(|member| member.unaccepted.clone()).unwrap_or_default();
+        self.call_listener(&new, |listener, consumer, all| listener.assigned(consumer, all))?;
+        if let Some(member) = &mut self.member {
+            member.unaccepted.clear();
+        }
+        Ok(())
+    }
+
+    /// Returns those of these partitions that the listener has accepted.
+    fn accepted(&self, mut partitions: Vec<TopicPartition>) -> Vec<TopicPartition> {
+        if let Some(member) = &self.member {
+            partitions.retain(|at| !member.unaccepted.contains(at));
+        }
+        partitions
+    }
+
+    fn next_moment(&self) -> Option<Moment> {
+        Some(self.member.as_ref()?.groups.next_moment())
+    }
+
+    /// Removes partitions that the group takes away. `before` is the moment before the listener was told.
+    fn remove_lost(&mut self, before: Option<Moment>, which: impl Fn(&Assigned) -> bool) {
+        if let (Some(member), Some(before)) = (&self.member, before) {
+            let lost = self.assigned.iter().filter(|assigned| which(assigned)).map(Assigned::as_lost);
+            member.groups.note_losses(&member.cell, &member.signal.losses, lost.collect(), before);
+        }
+        self.unassign(which);
     }
 
     /// Removes all partitions if the error means that the consumer is no longer a member. Returns the error.
@@ -458,16 +511,20 @@ impl Consumer {
         if !is_gone(&error) {
             return error;
         }
-        let all = self.owned();
+        let (all, before) = (self.accepted(self.owned()), self.next_moment());
         if let Some(member) = &mut self.member {
-            member.handle = None;
+            (member.former, member.unaccepted) = (member.handle.take(), Vec::new());
             if matches!(error.kind(), ErrorKind::FencedInstance { .. }) {
                 member.fenced = Some(error.clone());
             }
         }
         // The caller gets the reason for the loss, not the listener's error.
-        let _ = self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
-        self.unassign(|_| true);
+        let tell = || self.call_listener(&all, |listener, consumer, all| listener.lost(consumer, all));
+        let told = catch_unwind(AssertUnwindSafe(tell));
+        self.remove_lost(before, |_| true);
+        if let Err(panic) = told {
+            resume_unwind(panic);
+        }
         error
     }
 

@@ -260,11 +260,15 @@ impl Consumer {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`Consumer::committed`]. No position is changed then.
+    /// Returns the errors of [`Consumer::committed`]. The next `poll` then tries again, and returns no records until
+    /// it has the committed offsets.
     pub fn seek_to_committed(&mut self) -> Result<()> {
-        self.start()?;
-        let partitions = self.assignment().collect::<Vec<_>>();
-        let committed = self.committed(partitions)?;
+        let committed = self.start().and_then(|()| self.committed(self.assignment()));
+        if committed.is_err() && self.member.is_some() {
+            self.assigned.iter_mut().for_each(Assigned::await_committed);
+            self.has_unstarted = true;
+        }
+        let committed = committed?;
         for (assigned, committed) in self.assigned.iter_mut().zip(committed) {
             assigned.seek_back(committed.map(|committed| committed.offset));
         }
@@ -415,6 +419,7 @@ impl Consumer {
     ///   [`Error::resume_at`] to continue after the damage.
     /// - [`ErrorKind::OffsetOutOfRange`] if the position no longer exists, and [`ErrorKind::NoPosition`] if
     ///   there is none. Both occur only if `auto.offset.reset` is `none`.
+    /// - the error of the [`RebalanceListener`]
     /// - [`ErrorKind::Woken`] if a [`Waker`] was used
     /// - [`ErrorKind::Closed`] if the store is closed, and [`ErrorKind::TopicDeleted`] if an assigned topic
     ///   was deleted

@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::gaps::{Gap, Gaps};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
+use crate::group::LostPartition;
 use crate::log::{Log, ReadCursor, ReadOptions, Records};
 use crate::sync::{Arc, AtomicI64, Ordering};
 use crate::topic::{TopicInner, Topics};
@@ -26,10 +27,12 @@ pub(super) struct Assigned {
     pub(super) partition: i32,
     pub(super) paused: bool,
     pub(super) start: Start,
-    /// The partition was added to a topic that the consumer was reading as a whole.
+    /// The partition was added to a topic that the consumer was reading as a whole, or in which its group has offsets.
     pub(super) was_added: bool,
     /// The offset of the next record. `None` if `auto.offset.reset` decides.
     position: Option<Offset>,
+    /// The position after the last record that was returned.
+    returned_to: Option<Offset>,
     /// The position at the last call of [`Assigned::take_moved`].
     reported: Option<Offset>,
     /// Records that were fetched and not returned yet. They begin at `position`.
@@ -56,6 +59,7 @@ impl Assigned {
             start: if in_group { Start::AtCommitted } else { Start::ToChoose },
             was_added: false,
             position: None,
+            returned_to: None,
             reported: None,
             fetched: Records::default(),
             place: None,
@@ -142,6 +146,19 @@ impl Assigned {
         }
     }
 
+    /// Discards the position. Nothing is read or committed until the committed offset is known.
+    pub(super) fn await_committed(&mut self) {
+        (self.position, self.start) = (None, Start::AtCommitted);
+        self.discard_fetched();
+    }
+
+    /// Describes the partition for the group, which takes it away.
+    pub(super) fn as_lost(&self) -> LostPartition {
+        let at = TopicPartition { topic: self.topic.name.shared(), partition: self.partition };
+        // After a seek back, the records from the position on count as not returned.
+        LostPartition { at, returned_to: self.returned_to.min(self.position), began_at: self.began_at }
+    }
+
     /// Returns `true` if everything that was written to the partition has been returned. Every poll calls
     /// this for each partition, so it takes no lock. A read returns the error of a failed log.
     #[inline]
@@ -216,6 +233,9 @@ impl Assigned {
         let records = self.fetched.take_front(records_max);
         if let Some(next) = records.next_offset() {
             self.position = Some(next);
+        }
+        if !records.is_empty() {
+            self.returned_to = self.position;
         }
         Ok(records)
     }

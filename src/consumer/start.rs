@@ -1,7 +1,7 @@
 //! Where a consumer begins to read a partition.
 //!
 //! In this order, the start is the offset of a seek, the group's committed offset, the start of an earlier member, or
-//! what `auto.offset.reset` says.
+//! what `auto.offset.reset` says. If that is not set, a group begins at the end only in a topic that is new to it.
 //!
 //! Invariants:
 //! - All new partitions get their start together, including paused ones. It does not depend on when their turn comes.
@@ -14,7 +14,9 @@ use crate::config::{AutoOffsetReset, IsolationLevel};
 use crate::error::Result;
 use crate::group::{GroupStart, NewOffset};
 use crate::log::{Log, stable_ends};
+use crate::sorted::SortedSet;
 use crate::sync::Arc;
+use crate::topic::TopicInner;
 use crate::types::Offset;
 
 impl Consumer {
@@ -42,6 +44,17 @@ impl Consumer {
                 member.groups.stored(&member.cell, &names.collect::<Vec<_>>())?
             }
         };
+        let mut read_before = SortedSet::new();
+        if self.config.auto_offset_reset.is_none() {
+            let open = partitions.iter().zip(&committed).filter(|(_, stored)| matches!(stored, Ok(None)));
+            let mut topics: Vec<&TopicInner> = open.map(|((topic, _), _)| *topic).collect();
+            topics.dedup_by_key(|topic| topic.index);
+            for topic in topics {
+                if member.groups.has_read_before(&member.cell, member.handle.is_some(), topic)? {
+                    read_before.insert(topic.index);
+                }
+            }
+        }
         let wants_all = self.config.auto_offset_reset == Some(AutoOffsetReset::Earliest);
         let mut outcome = Ok(());
         let awaited = self.assigned.iter_mut().filter(|assigned| assigned.start == Start::AtCommitted);
@@ -54,9 +67,11 @@ impl Consumer {
                         member.signal.positions.lock().insert(at, assigned.show());
                     }
                     assigned.start = Start::ToChoose;
+                    assigned.was_added |= read_before.contains(&assigned.topic.index);
                     // A program that is changed to read from the beginning gets the older records, too.
-                    if let Some(start) = start.filter(|_| !wants_all) {
-                        assigned.seek(start.offset);
+                    let start = start.filter(|_| !wants_all).map(|start| start.offset);
+                    if let Some(start) = assigned.began_at.or(start) {
+                        assigned.seek(start);
                     }
                 }
                 Err(error) => outcome = outcome.and(Err(error)),
@@ -80,10 +95,10 @@ impl Consumer {
         for (assigned, end) in self.assigned.iter_mut().filter(|assigned| is_open(assigned)).zip(ends) {
             let (topic, partition) = (Arc::clone(&assigned.topic), assigned.partition);
             if assigned.known_position().is_none() {
-                let known = match member {
-                    Some((member, handle)) => member.groups.start_of(handle, &topic, partition),
-                    None if assigned.was_added => GroupStart::New,
-                    None => GroupStart::Open,
+                let known = member.map(|(member, handle)| member.groups.start_of(handle, &topic, partition));
+                let known = match known.unwrap_or(GroupStart::Open) {
+                    GroupStart::Open if assigned.was_added => GroupStart::New,
+                    known => known,
                 };
                 let start = match (known, reset) {
                     (GroupStart::At(start), _) => Some(start),

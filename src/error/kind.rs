@@ -222,9 +222,17 @@ pub enum ErrorKind {
         /// The name of the producer.
         producer: String,
     },
+    /// The store was closed while a [`Writer`](crate::Writer) had records that it had not appended. They are lost.
+    #[error(
+        "the last records of a writer of topic {topic:?} are not stored, because the store was closed first; call Writer::flush or drop the writer before Store::close"
+    )]
+    WriterNotFlushed {
+        /// The topic.
+        topic: String,
+    },
     /// The transaction was aborted. None of its records counts, and no offset that it would have committed.
     #[error(
-        "the transaction of {transactional_id:?} was aborted: {why}; begin a new one and repeat its work"
+        "the transaction of {transactional_id:?} was aborted: {why}; begin a new one and repeat its work, for which Consumer::seek_to_committed returns the input again"
     )]
     TransactionAborted {
         /// The id of the transaction, as in [`Store::transactions`](crate::Store::transactions).
@@ -616,10 +624,10 @@ pub enum ErrorKind {
     /// The consumer has no group.
     #[error("the consumer has no group; create it with Group::consumer, or set group.id")]
     NoGroup,
-    /// The consumer did not poll in time and is no longer a member of its group. Other members may read its
-    /// partitions.
+    /// The consumer did not poll in time, or has left, and is no longer a member of its group. Other members may read
+    /// its partitions.
     #[error(
-        "{member} was removed from group {group:?}, because it did not poll for max.poll.interval.ms; poll again to join the group and continue at the committed offsets"
+        "{member} is no longer a member of group {group:?}: it was closed, has unsubscribed, or did not poll for max.poll.interval.ms; poll again to join the group and continue at the committed offsets"
     )]
     RemovedFromGroup {
         /// The group.
@@ -640,7 +648,7 @@ pub enum ErrorKind {
     /// The consumer committed an offset for a partition that the group did not give to it, or has given to
     /// another one since.
     #[error(
-        "group {group:?} refused a commit for {topic}-{partition}, because this consumer does not have that partition (any more); its new consumer continues at the last committed offset"
+        "group {group:?} refused a commit for {topic}-{partition}, because this consumer does not have that partition, or has lost it since it read the records; its next consumer continues at the last committed offset"
     )]
     NotOwner {
         /// The group.
@@ -689,7 +697,7 @@ pub enum ErrorKind {
         bytes: usize,
     },
     /// The offset that a group committed for a partition is unknown, because its record is or may be damaged.
-    #[error("the committed offset of group {group:?} for {topic}-{partition} is unknown, because {} is damaged at byte {position} ({why}); run \"logstead repair\", seek and commit, or reset the group", file.display())]
+    #[error("{}, because {} is damaged at byte {position} ({why}); run \"logstead repair\", seek and commit, or reset the group", unknown_offsets(group, topic, *partition), file.display())]
     OffsetsDamaged {
         /// The group.
         group: String,
@@ -981,6 +989,14 @@ fn in_words(op: &'static str) -> &'static str {
         "drop cache" => "drop the cached pages of",
         "start thread" => "start a thread for",
         op => op,
+    }
+}
+
+/// Says which offsets of a group are unknown. The topic of the offsets itself stands for all of them.
+fn unknown_offsets(group: &str, topic: &str, partition: i32) -> String {
+    match topic {
+        "__consumer_offsets" => format!("the committed offsets of group {group:?} are unknown"),
+        _ => format!("the committed offset of group {group:?} for {topic}-{partition} is unknown"),
     }
 }
 

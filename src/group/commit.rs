@@ -17,8 +17,8 @@ use std::time::Duration;
 use super::codec::OffsetValue;
 use super::coordinator::Wakeups;
 use super::offsets::{Change, encode, writing};
-use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
-use crate::error::{ErrorKind, Result};
+use super::{GroupCell, Groups, MemberHandle, Moment, OffsetAndMetadata};
+use crate::error::{Error, ErrorKind, Result};
 use crate::limits::OFFSET_METADATA_BYTES_MAX;
 use crate::log::{Identity, Log};
 use crate::sync::{Arc, callback};
@@ -30,7 +30,7 @@ use crate::types::{Offset, TopicPartition};
 pub(crate) enum Committer {
     /// A member, for partitions that it owns.
     Member(MemberHandle),
-    /// A consumer that has subscribed and is no member now. It owns no partition.
+    /// A consumer that has subscribed and has not joined yet. It owns no partition.
     NotJoined,
     /// Code outside the group, while the group has no members.
     Outside,
@@ -51,7 +51,8 @@ impl Committer {
 /// threads, and is cheap to clone. [`Consumer::group_metadata`](crate::Consumer::group_metadata) returns it.
 ///
 /// It is valid until the consumer leaves the group or is removed from it. A consumer that has subscribed becomes a
-/// member in its first `poll`.
+/// member in its first `poll`. Take it together with the records: then a transaction that begins much later is refused
+/// if another member has committed them in the meantime.
 #[derive(Clone)]
 pub struct GroupMetadata {
     pub(crate) groups: Arc<Groups>,
@@ -60,6 +61,7 @@ pub struct GroupMetadata {
     /// The topics that were assigned by the program. Their offsets must not go to later topics with the same names.
     /// For a member, the group checks that.
     pub(crate) read: Arc<[Arc<TopicInner>]>,
+    pub(crate) taken: Moment,
 }
 
 impl GroupMetadata {
@@ -93,16 +95,18 @@ pub(crate) struct NewOffset {
     pub(super) at: TopicPartition,
     /// Distinguishes the topic from others with the same name. `None` if no topic had the name.
     instance: Option<usize>,
-    offset: OffsetAndMetadata,
+    pub(super) offset: OffsetAndMetadata,
     /// It is the position of a consumer, and was not named by the program.
     is_position: bool,
+    /// When it was added to a transaction.
+    pub(super) added: Option<Moment>,
 }
 
 impl NewOffset {
     /// The position of a consumer.
     pub(crate) fn position(topic: &TopicInner, partition: i32, offset: Offset) -> Self {
         let at = TopicPartition { topic: topic.name.shared(), partition };
-        NewOffset { at, instance: Some(topic.index), offset: offset.into(), is_position: true }
+        NewOffset { at, instance: Some(topic.index), offset: offset.into(), is_position: true, added: None }
     }
 
     /// The offset at which a group begins.
@@ -113,6 +117,7 @@ impl NewOffset {
             instance: Some(topic.index),
             offset: OffsetAndMetadata::start(offset),
             is_position: false,
+            added: None,
         }
     }
 }
@@ -152,7 +157,7 @@ impl Groups {
             let known = known.or_else(|| self.topics.known(name).ok());
             let topic = known.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
             let (at, instance) = (TopicPartition { topic, partition }, known.map(|topic| topic.index));
-            NewOffset { at, instance, offset: offset.into(), is_position: false }
+            NewOffset { at, instance, offset: offset.into(), is_position: false, added: None }
         };
         offsets.into_iter().map(new).collect()
     }
@@ -198,6 +203,9 @@ impl Groups {
         txn: Option<&InTransaction<'_>>,
     ) -> Result<Appended> {
         self.check_writable()?;
+        // A position may be durable because another member has committed the same records. So a transaction needs
+        // all its partitions, also those for which nothing has to be written.
+        let needed = if txn.is_some() { offsets } else { &[] };
         let offsets = self.without_durable(cell, by, offsets)?;
         loop {
             let commit_ms = self.env.clock.now_ms();
@@ -207,7 +215,7 @@ impl Groups {
             }
             if accepted.is_empty() {
                 // The caller must also learn here that it is no longer a member.
-                return self.check_now(cell, by, &[]).map(|()| Appended { end: None, refused });
+                return self.check_now(cell, by, needed).map(|()| Appended { end: None, refused });
             }
             let log = self.log_to_write(cell)?;
             let sequence = txn.map(|InTransaction { identity, enlist }| -> Result<_> {
@@ -224,7 +232,8 @@ impl Groups {
                 if !accepted.iter().all(|one| self.is_there(one)) {
                     return Ok(None);
                 }
-                self.check_committer(cell, by, accepted.iter().map(|one| one.new), time, &mut wakeups)?;
+                let owned = accepted.iter().map(|one| one.new).chain(needed);
+                self.check_committer(cell, by, owned, time, &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
                 match txn {
                     Some(_) => written.undecided += 1,
@@ -321,7 +330,7 @@ impl Groups {
         &self,
         cell: &GroupCell,
         by: &Committer,
-        offsets: impl Iterator<Item = &'o NewOffset>,
+        mut offsets: impl Iterator<Item = &'o NewOffset> + Clone,
         (now, now_ms): (Duration, i64),
         wakeups: &mut Wakeups,
     ) -> Result<()> {
@@ -330,16 +339,26 @@ impl Groups {
         state.expire(now, now_ms, wakeups);
         // If a topic was deleted and created again, members lose the partitions of the old one.
         state.refresh(version, &|name| self.look(name));
-        let mut partitions = offsets.map(|new| (&*new.at.topic, new.at.partition));
+        let name = |new: &'o NewOffset| (&*new.at.topic, new.at.partition);
+        let mut partitions = offsets.clone().map(name);
         let not_owned = match by {
             Committer::Outside => return cell.check_empty(&state),
             Committer::NotJoined => partitions.next(),
-            Committer::Member(handle) => state
-                .check_owner(handle.no, handle.instance.as_deref(), partitions)
-                .map_err(|gone| handle.error(gone))?,
+            Committer::Member(handle) => {
+                let checked = state.check_owner(handle.no, handle.instance.as_deref(), partitions);
+                let came_back = |new: &&NewOffset| {
+                    new.added.is_some_and(|added| handle.losses.is_lost_since(&new.at, added))
+                };
+                checked.map_err(|gone| handle.error(gone))?.or_else(|| offsets.find(came_back).map(name))
+            }
         };
-        let Some((topic, partition)) = not_owned else { return Ok(()) };
-        Err(ErrorKind::NotOwner { group: cell.id.to_string(), topic: topic.to_owned(), partition }.into())
+        not_owned.map_or(Ok(()), |(topic, partition)| Err(cell.not_owner(topic, partition)))
+    }
+}
+
+impl GroupCell {
+    pub(super) fn not_owner(&self, topic: &str, partition: i32) -> Error {
+        ErrorKind::NotOwner { group: self.id.to_string(), topic: topic.to_owned(), partition }.into()
     }
 }
 

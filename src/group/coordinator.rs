@@ -22,6 +22,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use super::assignor::Assignor;
+use super::losses::Losses;
 use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
@@ -35,6 +36,7 @@ pub(crate) struct Signal {
     /// started to read them, by topic index and partition. -1 if the position is not known yet.
     pub(crate) positions: Mutex<HashMap<(usize, i32), Arc<AtomicI64>>>,
     pub(crate) existing: Mutex<Existing>,
+    pub(crate) losses: Arc<Losses>,
 }
 
 /// The partitions that existed when a consumer subscribed.

@@ -214,7 +214,7 @@ impl Groups {
     }
 
     /// Returns the lag of a group in these topics, or in all that it uses. A partition without a committed offset
-    /// and without a member counts as not read if `from_beginning` is set, and as read otherwise.
+    /// and without a member counts as not read if `from_beginning` is set or the group has other offsets in its topic.
     pub(super) fn lag(
         &self,
         cell: &GroupCell,
@@ -238,7 +238,10 @@ impl Groups {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
             partitions.map(|partition| (topic.name.shared(), partition))
         });
-        for (at, stored) in self.all_stored(cell, owners.keys().cloned().chain(asked))? {
+        let all = self.all_stored(cell, owners.keys().cloned().chain(asked))?;
+        let with_offsets = all.iter().filter(|(_, stored)| stored.is_some());
+        let read: SortedSet<Arc<str>> = with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
+        for (at, stored) in all {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
             }
@@ -253,7 +256,7 @@ impl Groups {
             let (start, end) = bounds.unwrap_or((-1, -1));
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
-            let is_read_whole = topics.is_none() || owner.is_some() || from_beginning;
+            let is_read_whole = read.contains(&at.topic) || owner.is_some() || from_beginning;
             let stored = stored.filter(|_| !from_beginning);
             let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);

@@ -25,13 +25,14 @@ pub(super) struct Expired {
 pub(crate) struct OffsetsRetention {
     /// `offsets.retention.minutes` in milliseconds. `None` keeps offsets forever.
     pub(crate) ms: Option<i64>,
-    /// Whether offsets also expire in topics from which retention deletes no records.
-    pub(crate) all_topics: bool,
+    /// The program has set it. Otherwise no offset expires, because its group would then skip or repeat records. The
+    /// time still applies to groups without offsets, and to damage.
+    pub(crate) is_set: bool,
 }
 
 impl Default for OffsetsRetention {
     fn default() -> Self {
-        OffsetsRetention { ms: Some(7 * 86_400_000), all_topics: false }
+        OffsetsRetention { ms: Some(7 * 86_400_000), is_set: false }
     }
 }
 

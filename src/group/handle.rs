@@ -142,9 +142,9 @@ impl Group {
 
     /// Returns how many records of these topics the group has not read, in all partitions.
     ///
-    /// This includes partitions for which the group has neither committed an offset nor a member. A new member
-    /// would begin there at the end, so their lag is 0. With [`Group::from_beginning`] it would begin at the first
-    /// record, so all records count.
+    /// This includes partitions for which the group has neither committed an offset nor a member. In a topic
+    /// without any offset a new member would begin at the end, so their lag is 0. In other topics, and with
+    /// [`Group::from_beginning`], it would begin at the first record, so all records count.
     ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};

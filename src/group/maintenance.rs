@@ -140,7 +140,7 @@ impl Groups {
             let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
             // Without its position, a group would not find the records that are held for it.
             let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
-            is_held || !self.retention.all_topics && config.has_no_retention()
+            is_held || !self.retention.is_set
         };
         let may_go = expired(group, None, &keeps, now, retention_ms);
         if !had_members && may_go == Expired::default() {

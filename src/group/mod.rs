@@ -21,6 +21,7 @@ mod describe;
 mod ends;
 mod expiry;
 mod handle;
+mod losses;
 mod maintenance;
 mod offsets;
 mod replay;
@@ -40,7 +41,7 @@ use crate::limits::GROUP_TEXT_BYTES_MAX;
 use crate::log::LogEnv;
 use crate::record::fields::TEXT_BYTES_MAX;
 use crate::sorted::SortedMap;
-use crate::sync::{Arc, AtomicBool, Condvar, Mutex, Ordering, Rank};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, Ordering, Rank};
 use crate::topic::Topics;
 use coordinator::{Coordinator, RemovalReason, Step, Wakeups};
 use slots::{MemberNo, PartitionRef};
@@ -55,6 +56,7 @@ pub(crate) use coordinator::{JoinSettings, NamedAssignor, Signal};
 pub use describe::{GroupDescription, GroupLag, GroupState, MemberDescription, PartitionLag};
 pub(crate) use expiry::OffsetsRetention;
 pub use handle::Group;
+pub(crate) use losses::{Losses, LostPartition, Moment};
 pub use offsets::OffsetAndMetadata;
 pub(crate) use offsets::Positions;
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
@@ -73,6 +75,8 @@ pub(crate) struct Groups {
 
     retention: OffsetsRetention,
     maintenance: Mutex<maintenance::MaintenanceState>,
+    /// The last [`Moment`].
+    moments: AtomicU64,
 }
 
 /// The state of one group. It is created on first use and removed when it is no longer needed.
@@ -94,6 +98,7 @@ pub(crate) struct MemberHandle {
     no: MemberNo,
     instance: Option<Arc<str>>,
     pub(crate) member_id: Arc<str>,
+    losses: Arc<Losses>,
 }
 
 /// A partition that a member takes or gives back.
@@ -129,6 +134,7 @@ impl Groups {
                 Rank::GroupUpkeep,
                 maintenance::MaintenanceState::new(env.clock.monotonic()),
             ),
+            moments: AtomicU64::new(0),
         }
     }
 
@@ -219,7 +225,7 @@ impl Groups {
     /// Adds a member.
     pub(crate) fn join(&self, cell: &Arc<GroupCell>, joining: JoinSettings) -> Result<MemberHandle> {
         self.check_writable()?;
-        let instance = joining.instance_id.clone();
+        let (instance, losses) = (joining.instance_id.clone(), Arc::clone(&joining.signal.losses));
         let names: Vec<Arc<str>> = joining.assignors.iter().map(|a| Arc::clone(&a.name)).collect();
         let check = |name: &Arc<str>| check_text("partition.assignment.strategy", name, GROUP_TEXT_BYTES_MAX);
         names.iter().try_for_each(check)?;
@@ -233,7 +239,7 @@ impl Groups {
         };
         // The timer may be asleep for long and does not know the deadline of the new member.
         self.env.flush.timer.wake();
-        Ok(MemberHandle { cell: Arc::clone(cell), no, instance, member_id })
+        Ok(MemberHandle { cell: Arc::clone(cell), no, instance, member_id, losses })
     }
 
     /// Called by each poll of a member. `wanted` is the sorted list of topics that it subscribes to, if that

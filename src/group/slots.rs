@@ -33,6 +33,8 @@ pub(super) struct TopicSlot {
     pub(super) partitions: u32,
     /// The partitions from this number on were created after a member had subscribed.
     pub(super) first_new: u32,
+    /// Whether the group had offsets in the topic before its present members began to read. `None` until one asks.
+    pub(super) was_read: Option<bool>,
     /// Where the first owner of each partition began, if the group had no committed offset.
     starts: Vec<Option<Offset>>,
     owners: Vec<Option<MemberNo>>,
@@ -81,6 +83,7 @@ impl Slots {
                     instance,
                     partitions,
                     first_new: partitions,
+                    was_read: None,
                     starts: Vec::new(),
                     owners: Vec::new(),
                     heirs: Vec::new(),
@@ -109,6 +112,11 @@ impl Slots {
 
     pub(super) fn get(&self, topic: usize) -> Option<&TopicSlot> {
         self.topics.get(topic)
+    }
+
+    /// Returns a topic, unless another one has its name in the group.
+    pub(super) fn find_mut(&mut self, name: &str, instance: usize) -> Option<&mut TopicSlot> {
+        self.topics.get_mut(*self.by_name.get(name)?).filter(|slot| slot.instance == instance)
     }
 
     /// Returns the topic's name, its identity among topics of that name, and the partition.

@@ -9,8 +9,9 @@
 
 use super::coordinator::Coordinator;
 use super::offsets::Written;
+use super::replay::GroupOffsets;
 use super::slots::PartitionRef;
-use super::{Groups, MemberHandle, OffsetAndMetadata};
+use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
 use crate::error::Result;
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -71,6 +72,23 @@ impl Groups {
             }
         }
         Ok(committed)
+    }
+
+    /// Returns `true` if the group has stored offsets in a topic. All members get the answer of the first one that
+    /// asks, because the starts that they write themselves do not count.
+    pub(crate) fn has_read_before(
+        &self,
+        cell: &GroupCell,
+        is_member: bool,
+        topic: &TopicInner,
+    ) -> Result<bool> {
+        let name = topic.name.as_str();
+        let has_offsets = |group: &GroupOffsets| group.partitions(name).next().is_some();
+        let stored = self.with_replay(cell, |replay| replay.groups.get(&cell.id).is_some_and(has_offsets))?;
+        let stored = stored == Some(true);
+        let mut state = cell.state.lock();
+        let slot = state.slots.find_mut(name, topic.index).filter(|_| is_member);
+        Ok(slot.map_or(stored, |slot| *slot.was_read.get_or_insert(stored)))
     }
 
     /// Returns what the group knows about the start of a member's partition.

@@ -8,8 +8,8 @@
 
 use std::collections::HashSet;
 
-use super::commit::{GroupMetadata, InTransaction, NewOffset};
-use super::{GroupCell, Groups};
+use super::commit::{Committer, GroupMetadata, InTransaction, NewOffset};
+use super::{GroupCell, Groups, Moment};
 use crate::error::{ErrorKind, Result};
 use crate::log::Log;
 use crate::sync::{Arc, callback};
@@ -19,11 +19,21 @@ use crate::types::Offset;
 pub(crate) struct TxnOffsets {
     member: GroupMetadata,
     offsets: Vec<NewOffset>,
+    /// The offsets stand for everything that the consumer has returned, not only for the partitions that they name.
+    are_positions: bool,
 }
 
 impl TxnOffsets {
-    pub(crate) fn new(member: GroupMetadata, offsets: Vec<NewOffset>) -> Self {
-        TxnOffsets { member, offsets }
+    /// Offsets that the program names.
+    pub(crate) fn named(member: GroupMetadata, mut offsets: Vec<NewOffset>) -> Self {
+        let now = member.groups.moment();
+        offsets.iter_mut().for_each(|new| new.added = Some(now));
+        TxnOffsets { member, offsets, are_positions: false }
+    }
+
+    /// All positions of a consumer.
+    pub(crate) fn positions(member: GroupMetadata, offsets: Vec<NewOffset>) -> Self {
+        TxnOffsets { are_positions: true, ..TxnOffsets::named(member, offsets) }
     }
 
     pub(crate) fn cell(&self) -> &GroupCell {
@@ -54,9 +64,29 @@ impl TxnOffsets {
         Err(ErrorKind::InvalidConfig { name: "group.id", value: self.member.cell.id.to_string(), why }.into())
     }
 
-    /// Returns an error if the consumer may not commit these offsets now.
-    pub(crate) fn check(&self) -> Result<()> {
-        self.member.groups.check_now(&self.member.cell, &self.member.by, &self.offsets)
+    /// Returns an error if the consumer may not commit these offsets now, in a transaction that began at this moment.
+    pub(crate) fn check(&self, began: Moment) -> Result<()> {
+        let GroupMetadata { groups, cell, by, taken, .. } = &self.member;
+        groups.check_now(cell, by, &self.offsets)?;
+        let Committer::Member(handle) = by else { return Ok(()) };
+        for (at, lost) in handle.losses.unfinished_since(began.min(*taken)) {
+            let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
+            let is_repeated = match offset {
+                // The transaction may have results of records that the next owner reads again.
+                _ if lost.at > began => self.are_positions || offset.is_some(),
+                // A program may keep the metadata for all its transactions, so its age alone is no reason.
+                Some(offset) if offset <= lost.end => {
+                    let committed =
+                        groups.committed(cell, &[(&at.topic, at.partition)])?.pop().transpose()?;
+                    committed.flatten().is_some_and(|committed| offset <= committed.offset)
+                }
+                _ => false,
+            };
+            if is_repeated {
+                return Err(cell.not_owner(&at.topic, at.partition));
+            }
+        }
+        Ok(())
     }
 
     /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written; then

@@ -55,7 +55,7 @@ impl TopicQueues {
         })
     }
 
-    /// Sends a record that may go to any partition. It changes the partition only when a batch is full.
+    /// Sends a record that may go to any partition. It changes the partition only between batches.
     #[inline]
     pub(super) fn send_anywhere(&self, record: Incoming<'_>) -> Result<Delivery> {
         // If the record does not fit into the batch, it begins one in the partition to which `sticky` has moved.
@@ -63,6 +63,7 @@ impl TopicQueues {
             if let Some(queue) = self.queue(self.sticky.current())
                 && let Some(delivery) = queue.send(record, sticky)?
             {
+                self.sticky.count(record.bytes);
                 return Ok(delivery);
             }
         }

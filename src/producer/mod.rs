@@ -178,8 +178,8 @@ impl Producer {
     /// the store's size limit.
     ///
     /// The record goes to its partition, if it names one. Otherwise its key decides (Kafka's murmur2 hash).
-    /// Records without a key go to one partition until a batch is full, and then to another. Records that one
-    /// thread sends to the same partition keep their order.
+    /// Records without a key go to one partition until it has got `batch.size` bytes, and then to another. Records
+    /// that one thread sends to the same partition keep their order.
     ///
     /// # Errors
     /// The record was not added to a batch:

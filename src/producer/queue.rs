@@ -141,8 +141,9 @@ impl PartitionQueue {
     /// Adds a record to the open batch. When the batch is full, it is queued and appended with others.
     ///
     /// `sticky` is given for a record that may go to any partition. If the record does not fit into the
-    /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. `sticky` also
-    /// moves when the record fills the batch.
+    /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. The same happens
+    /// before a new batch if the earlier ones add up to `batch.size`. `sticky` also moves when the record fills the
+    /// batch.
     #[inline]
     pub(super) fn send(
         self: &Arc<Self>,
@@ -150,9 +151,13 @@ impl PartitionQueue {
         sticky: Option<&Sticky>,
     ) -> Result<Option<Delivery>> {
         // A new batch is prepared with the queue unlocked. So usually the queue is locked only once.
-        let mut state = match self.has_open.load(Ordering::Relaxed) {
-            true => self.state.lock(),
-            false => self.open_batch(record)?,
+        let mut state = match (self.has_open.load(Ordering::Relaxed), sticky) {
+            (true, _) => self.state.lock(),
+            (false, Some(sticky)) if sticky.bytes() >= self.shared.config.batch_size => {
+                sticky.leave(self.partition.unsigned_abs(), self.topic.partitions());
+                return Ok(None);
+            }
+            (false, _) => self.open_batch(record)?,
         };
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());

@@ -8,7 +8,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::limits::GATHER_BYTES;
 use crate::log::Identity;
 use crate::record::BatchBuilder;
-use crate::sync::{Arc, callback};
+use crate::sync::{Arc, Ordering, callback};
 use crate::time::Clock;
 use crate::topic::appender::{Appender, Codec, concerns_one};
 use crate::topic::{Partition, Record};
@@ -19,7 +19,8 @@ use crate::types::{Acks, Offset};
 ///
 /// Other writers and producers may append to the same partition. Full batches are appended when 128 KiB have
 /// been collected. The rest is appended by [`Writer::flush`] or when the writer is dropped. `linger.ms` has
-/// no effect.
+/// no effect. If the store is closed before that, [`Store::close`](crate::Store::close) returns
+/// [`ErrorKind::WriterNotFlushed`].
 ///
 /// ```
 /// use logstead::{ProducerConfig, Record, Store, TopicConfig};
@@ -51,6 +52,8 @@ pub struct Writer {
     identity: Option<Identity>,
     /// Why a batch was discarded, until `flush` has returned it.
     discarded: Option<Error>,
+    /// The topic counts this writer among those with records that are not appended.
+    is_unflushed: bool,
 }
 
 impl Partition {
@@ -81,6 +84,7 @@ impl Partition {
             batch_size: config.batch_size.min(largest),
             codec,
             discarded: None,
+            is_unflushed: false,
             builder: BatchBuilder::new(config.batch_size),
             appender: Appender::default(),
             end,
@@ -115,13 +119,38 @@ impl Writer {
         if self.builder.is_empty() {
             // Once per batch, check that the store is open and read the current settings of the topic.
             self.partition.topic().inner.env.check_process()?;
-            self.partition.log()?;
+            // First, so that a store that is being closed either sees the record or refuses it.
+            self.set_unflushed(true);
+            if let Err(error) = self.partition.log() {
+                self.note_flushed();
+                return Err(error);
+            }
             let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
             (self.codec, self.batch_size) = (codec, self.config.batch_size.min(largest));
         }
         let timestamp = record.timestamp_ms.unwrap_or_else(|| self.clock.now_ms());
-        self.builder.push(timestamp, record.key, record.value, record.all_headers()).map_err(Error::from)?;
+        if let Err(error) = self.builder.push(timestamp, record.key, record.value, record.all_headers()) {
+            self.note_flushed();
+            return Err(error.into());
+        }
         Ok(())
+    }
+
+    fn set_unflushed(&mut self, is_unflushed: bool) {
+        let count = &self.partition.topic().inner.unflushed_writers;
+        match (std::mem::replace(&mut self.is_unflushed, is_unflushed), is_unflushed) {
+            (false, true) => count.fetch_add(1, Ordering::SeqCst),
+            (true, false) => count.fetch_sub(1, Ordering::SeqCst),
+            _ => return,
+        };
+    }
+
+    /// Stops counting as unflushed if all records are appended, or the caller knows that they are lost.
+    #[cold]
+    fn note_flushed(&mut self) {
+        if self.builder.is_empty() && self.appender.is_empty() && self.discarded.is_none() {
+            self.set_unflushed(false);
+        }
     }
 
     /// Appends everything that was sent and waits as `acks` requires. Returns one past the last offset of
@@ -131,6 +160,12 @@ impl Writer {
     /// Returns the errors of [`Writer::send`]. With [`Acks::All`] it returns
     /// [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this, and appends nothing.
     pub fn flush(&mut self) -> Result<Offset> {
+        let flushed = self.append_and_wait();
+        self.note_flushed();
+        flushed
+    }
+
+    fn append_and_wait(&mut self) -> Result<Offset> {
         if self.config.acks == Acks::All {
             callback::check_outside("Writer::flush")?;
         }
@@ -203,6 +238,7 @@ impl Drop for Writer {
         if let Some(error) = appended.err().or(self.discarded.take()) {
             self.partition.topic().inner.env.record_unreported(error);
         }
+        self.set_unflushed(false);
     }
 }
 

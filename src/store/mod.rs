@@ -415,6 +415,9 @@ impl Store {
     /// Commits everything and closes the store for all handles. Their calls then return
     /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
     ///
+    /// The last records of a [`Writer`](crate::Writer) are only in the writer. Flush or drop it first. Otherwise this
+    /// returns [`ErrorKind::WriterNotFlushed`].
+    ///
     /// With [`Maintenance::Threads`], this first spends up to a second on retention and compaction that are due. The
     /// next run continues them.
     ///
@@ -554,7 +557,8 @@ impl StoreInner {
         if let Some(end) = clean_until {
             self.scheduler.clean_until(&self.env, end);
         }
-        let closed = self.close_partitions(settled);
+        // A writer that is dropped meanwhile records its error before it stops counting.
+        let closed = self.close_partitions(settled).and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();
         closed.and(unreported.map_or(Ok(()), Err)).and(archived)
     }

@@ -273,9 +273,8 @@ impl StoreOptions {
     /// `offsets.retention.minutes`: how long committed offsets are kept when their group has no members, or
     /// when no member subscribes to their topic any more. `None` keeps them forever.
     ///
-    /// The default is 10,080 (a week), except in topics from which retention deletes nothing, such as those that
-    /// were created with [`TopicConfig::keep_all`](crate::TopicConfig::keep_all). There offsets are kept forever,
-    /// so that a group can continue after a month. A value that is set here applies to all topics.
+    /// By default they are kept until their group or their topic is deleted, so that a group can continue after any
+    /// pause. Kafka's default is 10,080 (a week). Set a value if your program keeps making groups with new names.
     ///
     /// Some offsets never expire: those of worker pools, event subscriptions and stream applications, and those in a
     /// topic that [holds records](crate::TopicConfig::hold_for) for the group. [`Group::delete`](crate::Group::delete)
@@ -284,7 +283,7 @@ impl StoreOptions {
     #[must_use]
     pub fn offsets_retention_minutes(mut self, minutes: impl Into<Option<u64>>) -> Self {
         let ms = |minutes: u64| i64::try_from(minutes.saturating_mul(60_000)).unwrap_or(i64::MAX);
-        self.offsets_retention = OffsetsRetention { ms: minutes.into().map(ms), all_topics: true };
+        self.offsets_retention = OffsetsRetention { ms: minutes.into().map(ms), is_set: true };
         self
     }
 
@@ -293,7 +292,7 @@ impl StoreOptions {
     #[must_use]
     pub fn offsets_retention(mut self, duration: impl Into<Option<Duration>>) -> Self {
         let ms = duration.into().map(|duration| crate::config::to_ms(duration).cast_signed());
-        self.offsets_retention = OffsetsRetention { ms, all_topics: true };
+        self.offsets_retention = OffsetsRetention { ms, is_set: true };
         self
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Store, StoreHandle, StoreInner};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{GroupMetadata, InTransaction, OffsetAndMetadata, TxnOffsets};
+use crate::group::{GroupMetadata, InTransaction, Moment, OffsetAndMetadata, TxnOffsets};
 use crate::producer::{Delivery, Producer, Session};
 use crate::sorted::sort_by_key;
 use crate::sync::{Arc, Mutex, Oneshot, callback};
@@ -45,6 +45,7 @@ pub struct Transaction {
     session: Option<Session>,
     producer: Producer,
     store: Arc<StoreInner>,
+    began: Moment,
     /// The offsets to commit, one element per membership.
     done: Mutex<Vec<TxnOffsets>>,
     /// Each with the key by which its owner finds it. They are dropped after the transaction has ended.
@@ -87,6 +88,7 @@ impl Producer {
         Ok(Transaction {
             session: Some(session),
             producer,
+            began: store.groups.moment(),
             store,
             done: Mutex::default(),
             deferred: Mutex::default(),
@@ -162,7 +164,8 @@ impl Transaction {
     ///
     /// # Errors
     /// Returns [`ErrorKind::RemovedFromGroup`], [`ErrorKind::FencedInstance`] or [`ErrorKind::NotOwner`] if other
-    /// members may read the partitions. This is checked again by [`Transaction::commit`]. Other errors are
+    /// members may read the partitions, or may have read them since the transaction began. The transaction is aborted
+    /// then. This is checked again by [`Transaction::commit`]. Other errors are
     /// [`ErrorKind::NoGroup`], and [`ErrorKind::InvalidConfig`] if the consumer commits automatically.
     pub fn commit_offsets(&self, consumer: &Consumer) -> Result<()> {
         self.session()?;
@@ -202,12 +205,16 @@ impl Transaction {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
         self.session()?;
-        self.add(TxnOffsets::new(member.clone(), member.named(offsets)))
+        self.add(TxnOffsets::named(member.clone(), member.named(offsets)))
     }
 
     fn add(&self, done: TxnOffsets) -> Result<()> {
         done.check_store(&self.store.groups)?;
-        done.check()?;
+        if let Err(refused) = done.check(self.began) {
+            // Without the offsets, the results would be written again. A missing marker is written later.
+            let _ = self.session()?.slot.abort(&refused, false);
+            return Err(refused);
+        }
         let mut all = self.done.lock();
         let rest = all.iter_mut().try_fold(done, |done, known| known.merge(done));
         all.extend(rest);
@@ -488,6 +495,8 @@ impl Store {
         shared.check_writable()?;
         let (config, identity) = of.origin();
         let mut config = config.clone();
+        // As outside of a transaction, a record that can never be stored must not block a name.
+        config.checks_sizes |= config.name.is_some();
         let owner = config.name.take().zip(identity.cloned());
         config.acks = Acks::All;
         let timeout = Duration::from_millis(config.transaction_timeout_ms);

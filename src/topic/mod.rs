@@ -97,6 +97,8 @@ pub(crate) struct TopicInner {
     hot_config: HotConfig,
     slots: Table<PartitionSlot>,
     partitions: AtomicU32,
+    /// The number of writers with records that are not appended. Only their owners can reach these records.
+    pub(crate) unflushed_writers: AtomicU32,
 }
 
 impl fmt::Debug for TopicInner {
@@ -125,6 +127,7 @@ impl TopicInner {
             config: RwLock::new(Arc::new(config)),
             slots: Table::default(),
             partitions: AtomicU32::new(0),
+            unflushed_writers: AtomicU32::new(0),
         };
         topic.hot_config.set(&topic.config());
         topic.add(hints);

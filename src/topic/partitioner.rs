@@ -1,7 +1,7 @@
 //! Chooses the partition of a record: by Kafka's murmur2 hash of the key, or batch by batch if there is no
 //! key.
 
-use crate::sync::{AtomicU32, AtomicU64, Ordering};
+use crate::sync::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 /// Kafka's hash of a key (`Utils.murmur2`). All Kafka clients put a key into the same partition.
 pub(crate) fn murmur2(key: &[u8]) -> u32 {
@@ -30,20 +30,27 @@ pub(crate) fn partition_of(key: &[u8], partitions: u32) -> u32 {
     (murmur2(key) & 0x7fff_ffff) % partitions.max(1)
 }
 
-/// Chooses partitions for records without a key. It stays with one partition until a batch is full, and then
-/// picks another one at random. So batches are full, and the load is distributed evenly.
+/// Chooses partitions for records without a key. It stays with one partition until a batch is full, or until
+/// smaller batches add up to `batch.size`, and then picks another one at random. So no batch is cut short, and the load
+/// is distributed evenly.
 ///
 /// Kafka's built-in partitioner also considers the length of the partitions' queues. There are no such queues
 /// here.
 #[derive(Debug)]
 pub(crate) struct Sticky {
     current: AtomicU32,
+    /// About how much was sent to the current partition.
+    bytes: AtomicUsize,
     random: AtomicU64,
 }
 
 impl Sticky {
     pub(crate) fn new(seed: u64, partitions: u32) -> Self {
-        let sticky = Sticky { current: AtomicU32::new(0), random: AtomicU64::new(seed | 1) };
+        let sticky = Sticky {
+            current: AtomicU32::new(0),
+            bytes: AtomicUsize::new(0),
+            random: AtomicU64::new(seed | 1),
+        };
         sticky.current.store(sticky.random_below(partitions), Ordering::Relaxed);
         sticky
     }
@@ -54,9 +61,20 @@ impl Sticky {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Switches from `partition`, whose batch is full, to another one, unless another thread has already done
-    /// so.
+    /// Counts a record for the current partition. Of two threads that do this at once, one may not be counted.
+    #[inline]
+    pub(crate) fn count(&self, bytes: usize) {
+        self.bytes.store(self.bytes().saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    #[inline]
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    /// Switches from `partition`, which has got its share, to another one, unless another thread has already done so.
     pub(crate) fn leave(&self, partition: u32, partitions: u32) {
+        self.bytes.store(0, Ordering::Relaxed);
         if partitions > 1 {
             let step = 1 + self.random_below(partitions - 1);
             let next = (partition + step) % partitions;

@@ -131,6 +131,14 @@ impl Topics {
         self.closed.load(Ordering::Acquire)
     }
 
+    /// Returns an error if a writer has records that it has not appended.
+    pub(crate) fn check_writers(&self) -> Result<()> {
+        let found =
+            self.sorted().into_iter().find(|topic| topic.unflushed_writers.load(Ordering::SeqCst) > 0);
+        found
+            .map_or(Ok(()), |topic| Err(ErrorKind::WriterNotFlushed { topic: topic.name.to_string() }.into()))
+    }
+
     /// Closes all partitions. Returns the first error.
     pub(crate) fn close(&self) -> Result<()> {
         self.closed.store(true, Ordering::SeqCst);

@@ -178,7 +178,7 @@ fn a_member_that_stops_polling_loses_its_partitions_and_its_commits_are_refused(
     assert_eq!(bench.committed(lost[0]), Some(2), "the late one changed nothing");
     assert_eq!(kind(a.poll(Duration::ZERO)), "RemovedFromGroup");
     assert_eq!(owned(&a), [0; 0]);
-    a.commit().unwrap();
+    assert_eq!(kind(a.commit()), "RemovedFromGroup", "the records that it has read are not committed");
     assert_eq!(poll(&mut a), [], "it joins anew");
     poll(&mut b);
     poll(&mut a);
@@ -495,7 +495,7 @@ fn the_listener_is_called_only_for_changes_and_separately_for_lost_partitions() 
     bench.pass(1_000);
     bench.member().poll(Duration::ZERO).unwrap();
     assert_eq!(kind(a.poll(Duration::ZERO)), "RemovedFromGroup");
-    assert_eq!(journal.take(), ["lost, NotOwner, [0, 1, 2, 3]"]);
+    assert_eq!(journal.take(), ["lost, RemovedFromGroup, [0, 1, 2, 3]"]);
     poll(&mut a);
     assert_eq!(journal.take(), ["assigned [0, 1, 2, 3]"]);
     a.close().unwrap();
@@ -516,7 +516,8 @@ fn a_listener_can_seek_and_its_error_and_its_panic_come_out_of_the_poll() {
                     Ok(())
                 }
                 2 => Err(ErrorKind::Woken.into()),
-                _ => panic!("third"),
+                3 => panic!("third"),
+                _ => Ok(()),
             }
         }
     }
@@ -783,7 +784,7 @@ fn offsets_of_a_group_without_members_go_after_their_time_and_the_group_with_the
 }
 
 #[test]
-fn offsets_in_a_topic_that_keeps_everything_do_not_expire_unless_the_program_says_so() {
+fn offsets_do_not_expire_unless_the_program_says_so() {
     let mut bench = Bench::new();
     bench.store.create_topic("kept", TopicConfig::keep_all()).unwrap();
     for topic in ["t", "kept"] {
@@ -797,8 +798,7 @@ fn offsets_in_a_topic_that_keeps_everything_do_not_expire_unless_the_program_say
         left.into_iter().map(|(at, _)| at.topic.to_string()).collect::<Vec<_>>()
     };
     assert_eq!(left_after(&bench, 10_079), ["kept", "t"]);
-    assert_eq!(left_after(&bench, 11), ["kept"]);
-    assert_eq!(left_after(&bench, 1_000_000), ["kept"], "two years later");
+    assert_eq!(left_after(&bench, 1_000_000), ["kept", "t"], "two years later");
     bench.store =
         options(&bench.clock).disk(&bench.disk.kill()).offsets_retention_minutes(60).open(DIR).unwrap();
     assert_eq!(left_after(&bench, 61), [""; 0]);
@@ -833,7 +833,7 @@ fn the_lag_of_a_group_without_members_and_offsets_is_what_a_new_member_would_rea
     assert_eq!((total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (0, 3));
     new.commit_offsets([("t", 0, 1)]).unwrap();
     bench.fill("t", 1, 4);
-    assert_eq!((total(new.lag()), total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (2, 2, 6));
+    assert_eq!((total(new.lag()), total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (2, 6, 6));
     let unknown = new.lag_of(["t", "nope"]).unwrap_err();
     assert!(matches!(unknown.kind(), ErrorKind::UnknownTopic { topic } if topic == "nope"), "{unknown}");
 }

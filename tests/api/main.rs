@@ -26,6 +26,7 @@ mod consumer;
 mod follow;
 mod foreign;
 mod groups;
+mod handover;
 mod jobs;
 mod keys;
 mod last_handle;

@@ -189,11 +189,13 @@ fn a_consumer_that_was_removed_from_its_group_commits_in_no_way() {
         assert_eq!(refusal(way(&bench, &mut consumer)), "RemovedFromGroup");
     }
     assert_eq!(refusal(consumer.poll(Duration::ZERO).map(drop)), "RemovedFromGroup");
-    BY_NAME.iter().for_each(|way| assert_eq!(refusal(way(&bench, &mut consumer)), "NotOwner"));
+    for way in OF_POSITIONS.iter().chain(&BY_NAME) {
+        assert_eq!(refusal(way(&bench, &mut consumer)), "RemovedFromGroup", "also after it was told");
+    }
     // It joins again and gets the same records, so the transaction would have handled them twice.
     assert_eq!(poll(&mut consumer).len(), 2);
-    txn.commit_offsets(&consumer).unwrap();
-    assert_eq!(refusal(txn.commit()), "RemovedFromGroup");
+    assert_eq!(refusal(txn.commit_offsets(&consumer)), "NotOwner");
+    assert_eq!(refusal(txn.commit()), "NotOwner");
     assert_eq!(bench.committed(), [0; 0]);
 }
 

@@ -119,6 +119,61 @@ fn records_without_a_key_leave_no_fractional_batches() {
 }
 
 #[test]
+fn records_without_a_key_are_spread_however_often_the_sender_waits() {
+    for (partitions, bytes, together) in [(4, 100, 1), (4, 100, 3), (4, 100, 400), (2, 2_000, 1), (2, 600, 2)]
+    {
+        let (_disk, _clock, store) = still();
+        let topic = store.create_topic("t", TopicConfig::default().partitions(partitions)).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().batch_size(1_000)).unwrap();
+        let (value, mut counts) = (vec![7; bytes], vec![0; partitions as usize]);
+        for _ in 0..400 / together {
+            let receipts =
+                producer.send_all((0..together).map(|_| Record::to(&topic).value(&value))).unwrap();
+            receipts.iter().for_each(|receipt| counts[receipt.partition as usize] += 1);
+        }
+        assert!(counts.iter().all(|count| *count > 150 / partitions), "{bytes} {together}: {counts:?}");
+    }
+}
+
+#[test]
+fn closing_a_store_succeeds_only_if_the_records_of_its_writers_are_stored() {
+    // More records than one write takes are partly appended.
+    for (count, end) in [(0, "kept"), (1, "kept"), (300, "kept"), (1, "flushed"), (300, "dropped")] {
+        let (disk, clock, store) = still();
+        let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+        let mut writer = partition.writer(ProducerConfig::default()).unwrap();
+        (0..count).for_each(|_| writer.send(Record::to("t").value(&[7; 1_000])).unwrap());
+        if end == "flushed" {
+            writer.flush().unwrap();
+        }
+        let writer = (end != "dropped").then_some(writer);
+        let closed = store.close();
+        if let Some(mut writer) = writer.filter(|_| closed.is_ok()) {
+            assert!(matches!(writer.send(Record::to("t").value("v")).unwrap_err().kind(), ErrorKind::Closed));
+        }
+        let store = manual(&disk, &clock);
+        let stored = store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
+        assert_eq!((closed.is_ok(), stored == count), (count == 0 || end != "kept", closed.is_ok()));
+        if let Err(error) = closed {
+            assert!(matches!(error.kind(), ErrorKind::WriterNotFlushed { topic } if topic == "t"), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_record_that_is_too_large_does_not_fail_the_transaction_of_a_named_producer() {
+    let (_disk, _clock, store) = still();
+    let topic = store.create_topic("t", TopicConfig::default().max_message_bytes(1_000)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().producer_name("import")).unwrap();
+    let txn = producer.begin().unwrap();
+    let refused = txn.send(Record::to(&topic).value(&[7; 2_000])).unwrap_err();
+    assert!(matches!(refused.kind(), ErrorKind::RecordTooLarge { .. }), "{refused}");
+    let next = txn.send(Record::to(&topic).value("v")).unwrap();
+    txn.commit().unwrap();
+    assert_eq!(next.wait().unwrap().offset, 0);
+}
+
+#[test]
 fn a_delivery_timeout_below_linger_is_refused() {
     let config = ProducerConfig::default().linger_ms(200).delivery_timeout_ms(100);
     let (_disk, _clock, store) = still();

@@ -137,8 +137,35 @@ fn a_pool_counts_what_was_deleted_before_it_was_read() {
 }
 
 #[test]
+fn a_group_continues_after_any_pause_whether_it_subscribes_or_assigns() {
+    let mut bench = Bench::new();
+    bench.store.alter_topic("t", TopicConfig::default().retention(20 * DAY)).unwrap();
+    let readers = |store: &Store| {
+        let mut by_hand = store.group("by hand").consumer().unwrap();
+        by_hand.assign([("t", 0)]).unwrap();
+        [by_hand, member(&store.group("member"), ConsumerConfig::default())]
+    };
+    bench.send(2);
+    for mut consumer in readers(&bench.store) {
+        polled(&mut consumer);
+        consumer.commit().unwrap();
+    }
+    // The second pause is longer than the topic keeps its records.
+    for (days, next) in [(8, 2), (30, 3)] {
+        bench.pass(days);
+        bench.send(1);
+        bench.restart(|options| options);
+        for mut consumer in readers(&bench.store) {
+            assert_eq!((polled(&mut consumer), gaps(&mut consumer)), (vec![next], vec![]));
+            consumer.commit().unwrap();
+        }
+    }
+}
+
+#[test]
 fn the_offsets_of_a_held_group_live_as_long_as_the_hold() {
-    let bench = Bench::new();
+    let mut bench = Bench::new();
+    bench.restart(|options| options.offsets_retention(7 * DAY));
     let config = bench.store.topic("t").unwrap().config();
     bench.store.alter_topic("t", config.clone().hold_for(["held"]).hold_max_bytes(1 << 30)).unwrap();
     bench.send(3);

@@ -2,15 +2,19 @@
 //! partitions. Consumers join, leave, stall and die; records are sent, offsets are committed, and the process
 //! is killed or loses power. It runs on the simulated disk with a manual clock.
 //!
+//! Listeners refuse new partitions now and then, and transactions stay open while their consumers go on polling.
+//!
 //! The model knows when each consumer polled, what was committed, and which records each consumer got. From
 //! this it derives the expected result of every call.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use logstead::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, ManualClock, Record, SimDisk, Store,
-    TopicConfig, TopicPartition,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, ManualClock, RebalanceListener, Record,
+    SimDisk, Store, TopicConfig, TopicPartition, Transaction,
 };
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
@@ -29,12 +33,35 @@ struct Member {
     instance: Option<u64>,
     /// The end of its last poll. `None`: it is not a member.
     polled: Option<u64>,
+    /// Its last poll told it that it is no longer a member.
+    has_lost: bool,
     /// Another consumer now has its `group.instance.id`.
     replaced: bool,
     /// It does not poll before this time.
     stalls_until: u64,
     /// Its partitions with the next offset of each.
     next: BTreeMap<i32, i64>,
+    /// While this is set, its listener fails when it gets partitions.
+    refuses: Arc<AtomicBool>,
+    /// The last call of its listener has failed.
+    has_refused: bool,
+    open: Option<OpenTransaction>,
+}
+
+/// A transaction with the positions that a member had.
+struct OpenTransaction {
+    txn: Transaction,
+    offsets: BTreeMap<i32, i64>,
+    /// The member has had all these partitions ever since.
+    is_valid: bool,
+}
+
+struct Listener(Arc<AtomicBool>);
+
+impl RebalanceListener for Listener {
+    fn assigned(&mut self, _: &mut Consumer, _: &[TopicPartition]) -> logstead::Result<()> {
+        if self.0.load(Ordering::SeqCst) { Err(ErrorKind::Woken.into()) } else { Ok(()) }
+    }
 }
 
 /// What the model knows about one partition.
@@ -85,7 +112,9 @@ impl World {
     fn step(&mut self) {
         let i = self.random.below(CONSUMERS as u64) as usize;
         match self.random.below(100) {
-            0..45 => self.poll(i),
+            0..36 => self.poll(i),
+            36..39 => self.poll_with_failing_listener(i),
+            39..45 => self.begin_or_commit(i),
             45..55 => self.commit(i),
             55..67 => self.produce(),
             67..77 => {
@@ -136,10 +165,16 @@ impl World {
         }
         let mut consumer = self.store.group("g").consumer_with(config).unwrap();
         consumer.subscribe(["t"]).unwrap();
+        let refuses = Arc::default();
+        consumer.on_rebalance(Listener(Arc::clone(&refuses)));
         self.members[i] = Some(Member {
             consumer,
+            refuses,
+            has_refused: false,
+            open: None,
             instance,
             polled: None,
+            has_lost: false,
             replaced: false,
             stalls_until: 0,
             next: BTreeMap::new(),
@@ -171,7 +206,17 @@ impl World {
             return;
         };
         let gone = member.is_gone(now);
-        match member.consumer.poll(Duration::ZERO) {
+        let polled = match member.consumer.poll(Duration::ZERO) {
+            Err(error) if matches!(error.kind(), ErrorKind::Woken) => Ok(None),
+            polled => polled.map(Some),
+        };
+        let owned: BTreeSet<i32> = member.consumer.assignment().map(|(_, p)| p).collect();
+        if let Some(open) = &mut member.open {
+            open.is_valid &= polled.is_ok() && open.offsets.keys().all(|p| owned.contains(p));
+        }
+        member.has_lost = polled.is_err();
+        let had_refused = std::mem::replace(&mut member.has_refused, matches!(polled, Ok(None)));
+        match polled {
             Err(error) => {
                 assert!(gone, "a member was removed that polled {:?} of {now}: {error}", member.polled);
                 member.check_gone(&error);
@@ -186,13 +231,16 @@ impl World {
                 assert!(!gone, "who was away for too long must hear of it");
                 self.polls += 1;
                 let joins = member.polled.replace(now).is_none();
-                let owned: BTreeSet<i32> = member.consumer.assignment().map(|(_, p)| p).collect();
+                if had_refused && member.refuses.load(Ordering::SeqCst) && owned.iter().eq(member.next.keys())
+                {
+                    assert!(records.is_none(), "the listener was not asked again");
+                }
                 assert_eq!(owned.len(), member.consumer.assignment().count(), "one twice");
                 member.next.retain(|p, _| owned.contains(p));
                 for p in owned {
                     member.next.entry(p).or_insert(self.partitions[p as usize].committed);
                 }
-                for record in &records {
+                for record in records.iter().flatten() {
                     let next = member.next.get_mut(&record.partition()).expect("a record of another's");
                     assert_eq!(record.offset(), *next, "skipped or repeated in {}", record.partition());
                     *next += 1;
@@ -206,6 +254,35 @@ impl World {
                 if let (true, Some(instance)) = (joins, member.instance) {
                     self.replace_others(i, instance);
                 }
+            }
+        }
+    }
+
+    fn poll_with_failing_listener(&mut self, i: usize) {
+        let Some(refuses) = self.members[i].as_ref().map(|member| Arc::clone(&member.refuses)) else {
+            return;
+        };
+        refuses.store(true, Ordering::SeqCst);
+        (0..2).for_each(|_| self.poll(i));
+        refuses.store(false, Ordering::SeqCst);
+    }
+
+    /// A transaction is committed if, and only if, its member has had its partitions all the time.
+    fn begin_or_commit(&mut self, i: usize) {
+        let now = self.now;
+        let Some(member) = &mut self.members[i] else { return };
+        let is_member = member.polled.is_some() && !member.is_gone(now);
+        match member.open.take() {
+            None if is_member => {
+                let txn = self.store.producer().unwrap().begin().unwrap();
+                txn.commit_offsets(&member.consumer).unwrap();
+                member.open = Some(OpenTransaction { txn, offsets: member.next.clone(), is_valid: true });
+            }
+            None => {}
+            Some(OpenTransaction { txn, offsets, is_valid }) => {
+                let committed = txn.commit();
+                assert_eq!(committed.is_ok(), is_valid && is_member, "{committed:?}");
+                self.note_commit(offsets.into_iter().filter(|_| committed.is_ok()), true);
             }
         }
     }
@@ -247,7 +324,19 @@ impl World {
             self.refused += 1;
             return member.check_gone(&committed.unwrap_err());
         }
+        if member.has_lost {
+            let refused = committed.unwrap_err();
+            let kind = refused.kind();
+            return assert!(matches!(
+                kind,
+                ErrorKind::RemovedFromGroup { .. } | ErrorKind::FencedInstance { .. }
+            ));
+        }
         committed.unwrap();
+        self.note_commit(offsets, sync);
+    }
+
+    fn note_commit(&mut self, offsets: impl IntoIterator<Item = (i32, i64)>, sync: bool) {
         for (p, next) in offsets {
             let known = &mut self.partitions[p as usize];
             known.committed = next;

@@ -210,7 +210,7 @@ fn offsets_do_not_expire_if_the_clock_starts_in_1970() {
         let home = tempfile::tempdir().unwrap();
         let open = |clock: &ManualClock| {
             let options = Store::options().maintenance(crate::Maintenance::Manual).clock(clock.clone());
-            options.open(home.path()).unwrap()
+            options.offsets_retention(7 * day).open(home.path()).unwrap()
         };
         let clock = ManualClock::new(60_000);
         let store = open(&clock);

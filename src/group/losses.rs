@@ -1,0 +1,99 @@
+//! The partitions that a consumer has lost, and which transactions that makes invalid.
+//!
+//! A partition can come back to a member, which then reads it from the committed offset again. So it is not enough that
+//! the member owns the partition when a transaction is committed: it must have owned it since it read the records.
+//!
+//! Invariants:
+//! - A loss is noted before the partition is given back. A commit sees either the loss, or the member as its only
+//!   owner.
+//! - A loss belongs to the consumer, and outlives its membership.
+
+use std::collections::HashMap;
+
+use super::{GroupCell, Groups};
+use crate::sync::{Mutex, Ordering};
+use crate::types::{Offset, TopicPartition};
+
+/// Orders losses, the beginnings of transactions, and the offsets that are added to them, within one store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Moment(u64);
+
+/// Records that a consumer had returned and not committed when it lost their partition.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Unfinished {
+    /// The moment before the listener was called, which may end one transaction and begin the next.
+    pub(super) at: Moment,
+    /// The offset after the records.
+    pub(super) end: Offset,
+}
+
+#[derive(Debug)]
+struct Loss {
+    at: Moment,
+    /// Of this loss, or of an earlier one.
+    unfinished: Option<Unfinished>,
+}
+
+/// The last loss of each partition of one consumer.
+#[derive(Debug, Default)]
+pub(crate) struct Losses(Mutex<HashMap<TopicPartition, Loss>>);
+
+/// A partition that a consumer is losing.
+pub(crate) struct LostPartition {
+    pub(crate) at: TopicPartition,
+    /// The offsets that `poll` has returned end here. `None` if it has returned none.
+    pub(crate) returned_to: Option<Offset>,
+    /// Where reading began, if the group had no committed offset.
+    pub(crate) began_at: Option<Offset>,
+}
+
+impl Losses {
+    /// Returns `true` if the partition was lost after this moment.
+    pub(super) fn is_lost_since(&self, at: &TopicPartition, since: Moment) -> bool {
+        self.0.lock().get(at).is_some_and(|loss| loss.at > since)
+    }
+
+    /// Returns the partitions that were lost with unfinished records after this moment.
+    pub(super) fn unfinished_since(&self, since: Moment) -> Vec<(TopicPartition, Unfinished)> {
+        let all = self.0.lock();
+        let unfinished = all.iter().filter_map(|(at, loss)| Some((at, loss.unfinished?)));
+        unfinished.filter(|(_, one)| one.at > since).map(|(at, one)| (at.clone(), one)).collect()
+    }
+}
+
+impl Groups {
+    /// Returns a moment that is not before any earlier one, and before every later [`Groups::next_moment`].
+    pub(crate) fn moment(&self) -> Moment {
+        Moment(self.moments.load(Ordering::SeqCst))
+    }
+
+    /// Returns a moment that is after all earlier ones.
+    pub(crate) fn next_moment(&self) -> Moment {
+        Moment(self.moments.fetch_add(1, Ordering::SeqCst) + 1)
+    }
+
+    /// Notes that a consumer has stopped reading partitions. `told` is the moment before its listener was called.
+    pub(crate) fn note_losses(&self, cell: &GroupCell, of: &Losses, lost: Vec<LostPartition>, told: Moment) {
+        let read = lost.iter().filter(|one| one.returned_to.is_some());
+        let read: Vec<_> = read.map(|one| (&*one.at.topic, one.at.partition)).collect();
+        // If an offset cannot be read, the records count as not committed.
+        let committed = if read.is_empty() { None } else { self.committed(cell, &read).ok() };
+        let mut committed = committed.into_iter().flatten();
+        let mut deleted: Vec<TopicPartition> = of.0.lock().keys().cloned().collect();
+        deleted.retain(|at| !self.topics.contains(&at.topic));
+        let now = self.next_moment();
+        let mut all = of.0.lock();
+        for at in &deleted {
+            all.remove(at);
+        }
+        for LostPartition { at, returned_to, began_at } in lost {
+            let unfinished = returned_to.filter(|end| match committed.next() {
+                Some(Ok(done)) => done.map(|done| done.offset).or(began_at).is_none_or(|done| done < *end),
+                Some(Err(_)) | None => true,
+            });
+            let earlier = all.get(&at).and_then(|loss| loss.unfinished);
+            let unfinished = unfinished.map(|end| Unfinished { at: told, end }).or(earlier);
+            all.insert(at, Loss { at: now, unfinished });
+        }
+    }
+}
