@@ -10,6 +10,9 @@
 //! that caused the result) and the rows of the named tables (`stores`). If the run has an `expect`, the line
 //! also says whether both are the `same`. The exit status is 1 if any run differs.
 //!
+//! The steps run with the faults of Kafka Streams that `docs/kafka-streams.md` lists, so that every result can be
+//! compared.
+//!
 //! Without `--restart` the test driver runs the topologies. With it they run on a store, which has one partition for
 //! each topic, and the application is stopped and started again after each input. A store knows no order between
 //! topics, so the results of one input are sorted by topic. If the results of a run cannot be compared, the line says
@@ -71,7 +74,7 @@ fn main() -> Outcome<ExitCode> {
 
 /// Returns the topology of a run, and its named tables.
 fn build(run: &Json) -> Outcome<(Builder, Vec<(String, Rows)>)> {
-    let app = Builder::new("topology");
+    let app = Builder::new("topology").with_kafkas_faults();
     let mut steps = Steps::new(&app);
     for step in run["topology"].as_array().ok_or("the run has no topology")? {
         steps.add(step).map_err(|error| format!("{step}: {error}"))?;

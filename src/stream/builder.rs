@@ -67,6 +67,15 @@ impl Builder {
         self
     }
 
+    /// Gives the steps that are added afterwards the results of Kafka Streams even where these are wrong. This is only
+    /// for the comparison with Kafka Streams.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_kafkas_faults(self) -> Self {
+        self.graph().has_kafkas_faults = true;
+        self
+    }
+
     /// Adds a source for this topic, whose records are decoded by `read`.
     pub(super) fn read_raw(
         &self,

@@ -1,9 +1,8 @@
 //! Passes records to the sources of a topology, and fires its timers, in one task.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
-
 use super::fault::{Fault, StepResult};
 use super::graph::{Graph, TimerClock};
+use super::ids::StateId;
 use super::messages::Message;
 use super::task::Task;
 
@@ -16,7 +15,7 @@ impl Graph {
             return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
         }
         task.set_headers(headers);
-        guard(task, |task| {
+        task.guard(|task| {
             for source in self.sources.iter().filter(|source| source.topic == topic) {
                 match (source.read)(task, key, value, time) {
                     // A table deletes the row, and a stream that needs a value leaves out the record.
@@ -30,7 +29,19 @@ impl Graph {
 
     /// Has the steps send what they hold only in memory.
     pub(super) fn release(&self, task: &mut Task) -> StepResult {
-        self.releases.iter().try_for_each(|release| release(task))
+        self.releases.iter().try_for_each(|release| (release.send)(task, release.to))
+    }
+
+    /// Advances the clock of a state to the stream time of another task. Returns whether results may have been emitted.
+    pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
+        let close = self.states[state.0].close.as_ref().filter(|_| now >= task.closes_at[state.0]);
+        if let Some(close) = close {
+            // The results can reach later states.
+            task.closes_at[state.0..].fill(i64::MIN);
+            task.closes_at[state.0] = task.guard(|task| close(task, now))?;
+        }
+        task.clock(state).now = now;
+        Ok(close.is_some())
     }
 
     /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
@@ -72,14 +83,8 @@ impl Graph {
             }
             let passed = now.saturating_sub(due) % timer.every;
             clock.due = Some((now - passed).saturating_add(timer.every));
-            done = done.and(guard(task, |task| task.without_headers(|task| (timer.fire)(task, now))));
+            done = done.and(task.detached(|task| (timer.fire)(task, now)));
         }
         done
     }
-}
-
-fn guard(task: &mut Task, work: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
-    // The record is given up after a panic, so nobody sees a step that has done half of its work, except
-    // through the state, where each change is whole.
-    catch_unwind(AssertUnwindSafe(|| work(task))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
 }

@@ -75,6 +75,7 @@ struct RawRecord {
     value: Option<Vec<u8>>,
     headers: Vec<u8>,
     time: i64,
+    is_of_timer: bool,
 }
 
 impl TestDriver {
@@ -94,6 +95,7 @@ impl TestDriver {
         let shared = states.iter().cloned().map(Some).collect();
         let mut task = Task::new(topology.memories, shared);
         topology.start_timers(&mut task, 0);
+        let task = task.skipping();
         Ok(TestDriver { topology, states, task, sent: VecDeque::new(), results: Vec::new(), now: 0 })
     }
 
@@ -101,7 +103,8 @@ impl TestDriver {
     ///
     /// # Errors
     /// - [`ErrorKind::UnknownTopic`] if the topology does not read the topic
-    /// - [`ErrorKind::StreamFailed`] if the record cannot be decoded, or a function panics
+    /// - [`ErrorKind::StreamFailed`] if the record cannot be decoded, or a function panics. As with
+    ///   [`OnError::Skip`](crate::pool::OnError::Skip), a record that fails changes no table and has no results.
     pub fn push<K: Data, V: Data>(&mut self, topic: &str, key: K, value: V, timestamp_ms: i64) -> Result<()> {
         self.push_with_headers(topic, key, value, timestamp_ms, &[])
     }
@@ -159,39 +162,47 @@ impl TestDriver {
     }
 
     fn process(&mut self, message: &Message<'_>) -> StepResult {
-        self.topology.process(&mut self.task, message)?;
+        match message.is_of_timer {
+            true => self.task.detached(|task| self.topology.process(task, message))?,
+            false => self.topology.process(&mut self.task, message)?,
+        }
         self.topology.fire(&mut self.task, TimerClock::Stream, message.time)
     }
 
-    /// Processes the records that the task has sent to topics that it reads itself.
-    fn finish(&mut self, mut done: StepResult) -> Result<()> {
-        loop {
-            done = done.and(self.topology.release(&mut self.task));
-            self.sent.extend(self.task.sent.iter().map(
-                |Message { topic, key, value, headers: sent, time, .. }| {
-                    let mut headers = Vec::new();
-                    sent.append_to(&mut headers);
-
-                    RawRecord {
-                        topic,
-                        key: key.map(<[u8]>::to_vec),
-                        value: value.map(<[u8]>::to_vec),
-                        headers,
-                        time,
-                    }
-                },
-            ));
+    /// Keeps all that follows from a record or a timer, or undoes it. `done` is the result of the first step.
+    fn finish(&mut self, done: StepResult) -> Result<()> {
+        let results = self.results.len();
+        let done = done.and_then(|()| self.pass_on());
+        if done.is_err() {
             self.task.sent.clear();
-            done.map_err(|fault| self.error(*fault))?;
+            self.sent.clear();
+            self.results.truncate(results);
+        }
+        let settled = self.task.settle(done.is_ok());
+        let detached = self.task.faults.drain(..).next();
+        let fault = settled.and(done).err().map(|fault| *fault).or(detached);
+        fault.map_or(Ok(()), |fault| Err(self.error(fault)))
+    }
+
+    /// Processes the records that the task has sent to topics that it reads itself.
+    fn pass_on(&mut self) -> StepResult {
+        loop {
+            self.topology.release(&mut self.task)?;
+            self.sent.extend(self.task.sent.iter().map(|message| {
+                let Message { topic, key, value, time, is_of_timer, .. } = message;
+                let mut headers = Vec::new();
+                message.headers.append_to(&mut headers);
+                let (key, value) = (key.map(<[u8]>::to_vec), value.map(<[u8]>::to_vec));
+                RawRecord { topic, key, value, headers, time, is_of_timer }
+            }));
+            self.task.sent.clear();
             let Some(record) = self.sent.pop_front() else { return Ok(()) };
-            done = match self.topology.sources.iter().any(|source| source.topic == record.topic) {
-                true => {
-                    let (key, value) = (record.key.as_deref(), record.value.as_deref());
-                    let headers = Headers::from_appended(&record.headers);
-                    self.process(&Message { headers, ..Message::new(record.topic, key, value, record.time) })
-                }
-                false => Ok(()),
-            };
+            if self.topology.sources.iter().any(|source| source.topic == record.topic) {
+                let message =
+                    Message::new(record.topic, record.key.as_deref(), record.value.as_deref(), record.time);
+                let headers = Headers::from_appended(&record.headers);
+                self.process(&Message { headers, is_of_timer: record.is_of_timer, ..message })?;
+            }
             if !self.topology.topics[record.topic.0].internal {
                 self.results.push(record);
             }

@@ -130,7 +130,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let mut graph = app.graph();
             let step = graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step]);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
-            *known.get_or_init(|| Rows::new(graph.state::<Subscription<K2::Inner, K>>(Layout::Plain, step)))
+            *known.get_or_init(|| {
+                Rows::new(graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step))
+            })
         };
         other.node.out.add(Box::new(move |task, key, change, time| {
             for (left, hash) in subscribers(task, subscriptions, key)? {
@@ -259,6 +261,10 @@ fn prefix_of<K2: Stored>(foreign: &K2) -> Result<Vec<u8>, Refusal> {
 }
 
 impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
+    fn encodings() -> Vec<&'static str> {
+        [K2::encodings(), K::encodings()].concat()
+    }
+
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         super::pair::write_with_length(out, Some(&self.foreign))?;
         self.left.store(out)

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
 use super::serde::Stored;
-use super::state::Layout;
+use super::state::{Layout, is_row};
 use super::task::Task;
 use crate::Headers;
 use crate::sorted::sort;
@@ -53,6 +53,12 @@ pub(super) struct StateSpec {
     pub(super) computed_from: Option<StateId>,
     /// [`Stored::record_key`] of the type of its keys.
     record_key: fn(&[u8]) -> Option<&[u8]>,
+    /// [`Stored::encodings`] of the types of its keys and values.
+    pub(super) encodings: Vec<&'static str>,
+    is_row: fn(&[u8], &[u8]) -> bool,
+    /// Whether the tasks that have this state share its stream time.
+    pub(super) shares_time: bool,
+    pub(super) close: Option<Box<Close>>,
 }
 
 impl StateSpec {
@@ -60,7 +66,16 @@ impl StateSpec {
     pub(super) fn record_key<'r>(&self, row: &'r [u8]) -> Option<&'r [u8]> {
         (self.record_key)(self.layout.without_times(row)?)
     }
+
+    /// Whether a record of a changelog has the types of this state.
+    pub(super) fn can_read(&self, key: &[u8], row: &[u8]) -> bool {
+        self.layout.without_times(key).is_some_and(|key| (self.is_row)(key, row))
+    }
 }
+
+/// Advances the stream time of a step without a record, and emits the results that have waited for it. Returns a time
+/// before which no further result is due, unless the step gets a record.
+pub(super) type Close = dyn Fn(&mut Task, i64) -> StepResult<i64> + Send + Sync;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TimerClock {
@@ -82,7 +97,12 @@ pub(super) struct Timer {
 }
 
 /// Sends what a step holds only in the memory of a task.
-pub(super) type Release = dyn Fn(&mut Task) -> StepResult + Send + Sync;
+pub(super) struct Release {
+    pub(super) to: TopicId,
+    pub(super) send: Box<ReleaseTo>,
+}
+
+type ReleaseTo = dyn Fn(&mut Task, TopicId) -> StepResult + Send + Sync;
 
 #[derive(Default)]
 pub(super) struct Graph {
@@ -93,13 +113,17 @@ pub(super) struct Graph {
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<Timer>,
-    pub(super) releases: Vec<Box<Release>>,
+    pub(super) releases: Vec<Release>,
     /// The steps whose inputs have to meet by key, so that their topics need equal numbers of partitions.
     pub(super) joins: Vec<StepId>,
+    /// The steps with the table and the stream of each join of the two.
+    pub(super) lookups: Vec<(StepId, StepId)>,
     /// The number of steps that remember something.
     pub(super) memories: usize,
     /// Whether results get the headers of their input.
     pub(super) passes_headers: bool,
+    /// See [`Builder::with_kafkas_faults`](super::Builder::with_kafkas_faults).
+    pub(super) has_kafkas_faults: bool,
     /// The first mistake that was found while the topology was built.
     pub(super) mistake: Option<String>,
 }
@@ -142,8 +166,9 @@ impl Graph {
         topic
     }
 
-    /// Adds a state, named after its step. `K` is the type of its keys, without the times of the layout.
-    pub(super) fn state<K: Stored>(&mut self, layout: Layout, step: StepId) -> StateId {
+    /// Adds a state, named after its step. `K` is the type of its keys, without the times of the layout, and `V`
+    /// that of its values.
+    pub(super) fn state<K: Stored, V: Stored>(&mut self, layout: Layout, step: StepId) -> StateId {
         let name = &self.steps[step.0].name;
         let name =
             name.rsplit_once('-').map_or(String::new(), |(kind, id)| format!("{kind}-STATE-STORE-{id}"));
@@ -157,8 +182,30 @@ impl Graph {
             fed_by: None,
             computed_from: None,
             record_key: K::record_key,
+            encodings: [K::encodings(), V::encodings()].concat(),
+            is_row: is_row::<K, V>,
+            shares_time: false,
+            close: None,
         });
         StateId(self.states.len() - 1)
+    }
+
+    /// Notes that a state holds results back until a stream time. Its tasks share that time, so that the results of a
+    /// task without new records come too.
+    pub(super) fn holds_results(
+        &mut self,
+        state: StateId,
+        close: impl Fn(&mut Task, i64) -> StepResult<i64> + Send + Sync + 'static,
+    ) {
+        let state = &mut self.states[state.0];
+        state.shares_time = true;
+        state.close = Some(Box::new(close));
+    }
+
+    /// How much longer than its length a period lasts whose last millisecond belongs to it, as that of sliding windows,
+    /// sessions and joins does. Kafka Streams ends it at the beginning of that millisecond.
+    pub(super) fn last_ms(&self) -> i64 {
+        i64::from(!self.has_kafkas_faults)
     }
 
     /// Gives a state the name that the user chose.

@@ -82,7 +82,7 @@ pub(super) struct Fold<K: Data, V, R> {
     pub(super) name: &'static str,
     /// Returns the new result. A missing result means that the group has none.
     pub(super) add: Box<Add<K, V, R>>,
-    /// Returns the old result of a new group.
+    /// Returns the result of no records. Kafka Streams sends it as the old value of a new row.
     pub(super) first: Box<dyn Fn() -> Option<R> + Send + Sync>,
 }
 
@@ -183,7 +183,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         let node = TableNode::new();
         let rows = node.keep_rows(app, step);
         app.graph().states[rows.state().0].method = fold.name.to_owned();
-        let results = Arc::clone(&node);
+        let (results, has_kafkas_faults) = (Arc::clone(&node), app.graph().has_kafkas_faults);
         self.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
@@ -191,7 +191,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,
-                None => (fold.first)(),
+                None => has_kafkas_faults.then(&fold.first).flatten(),
             };
             let new = (fold.add)(key, value, before.map(|(result, _)| result))?;
             rows.put(task, key, &new, time)?;

@@ -54,6 +54,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let mut graph = self.app.graph();
         graph.steps[joined.step.0].after.push(table.step);
         graph.joins.push(joined.step);
+        graph.lookups.push((table.step, stream.step));
         drop(graph);
         joined
     }

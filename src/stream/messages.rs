@@ -18,7 +18,7 @@ pub(super) struct Message<'a> {
     pub(super) time: i64,
     /// Whether the key with which the value was encrypted has been deleted.
     pub(super) erased: bool,
-    /// Whether a timer or a partial count has caused it, and not a record of the input.
+    /// Whether it follows from no single record of the input: see `Task::detached`.
     pub(super) is_of_timer: bool,
 }
 

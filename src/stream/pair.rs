@@ -45,6 +45,10 @@ pub(super) fn take_with_length<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 impl<A: Stored, B: Stored> Stored for Pair<A, B> {
     const IS_CHECKED: bool = A::IS_CHECKED && B::IS_CHECKED;
 
+    fn encodings() -> Vec<&'static str> {
+        [A::encodings(), B::encodings()].concat()
+    }
+
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         write(out, self.mark, self.first.as_ref(), self.second.as_ref())
     }

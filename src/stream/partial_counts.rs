@@ -10,16 +10,16 @@ use hashbrown::HashTable;
 
 use super::edge::{Edge, Records};
 use super::fault::StepResult;
-use super::graph::StepKind;
+use super::graph::{Release, StepKind};
 use super::grouped::{Fold, GroupedStream};
 use super::ids::TopicId;
 use super::serde::{Data, Stored};
 use super::state::KeyHasher;
 use super::steps::{Stream, decode};
 use super::table::Table;
-use super::task::{Memory, Task};
+use super::task::{Memory, Remembered, Task};
 
-/// A task releases its counts when they take about this much memory.
+/// The counts are released when those of a task take about this much memory.
 const BYTES_MAX: usize = 4 << 20;
 
 /// The beginning of a partial count in the internal topic. Any other value is a single record, which an earlier version
@@ -32,6 +32,8 @@ struct PartialCounts {
     counts: HashTable<PartialCount>,
     keys: Vec<u8>,
     hasher: KeyHasher,
+    /// The key of each count that the current record has changed, and its timestamp before that.
+    changed: Vec<(Range<usize>, i64)>,
 }
 
 struct PartialCount {
@@ -73,14 +75,16 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         let mut graph = self.app.graph();
         let step = graph.step("KSTREAM-KEY-SELECT", &[self.step], StepKind::Processor);
         let topic = graph.repartition_after("KSTREAM", step);
-        graph.releases.push(Box::new(move |task| release(task, &held, topic)));
+        graph.releases.push(Release { to: topic, send: Box::new(move |task, to| release(task, &held, to)) });
         drop(graph);
         self.out.add(Box::new(move |task, key, value, time| {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
+            let can_undo = task.skips();
             let partial = task.memory(&place);
-            partial.add(key, time)?;
-            if partial.bytes() > BYTES_MAX { release(task, &place, topic) } else { Ok(()) }
+            partial.add(key, time, can_undo)?;
+            task.is_full |= partial.bytes() > BYTES_MAX;
+            Ok(())
         }));
 
         let out: Arc<Records<K2::Inner, u64>> = Edge::new();
@@ -97,17 +101,19 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
 
 impl PartialCounts {
     #[inline]
-    fn add(&mut self, key: &impl Stored, time: i64) -> StepResult {
-        let PartialCounts { counts, keys, hasher } = self;
+    fn add(&mut self, key: &impl Stored, time: i64, can_undo: bool) -> StepResult {
+        let PartialCounts { counts, keys, hasher, changed } = self;
         let start = keys.len();
         key.store(keys).inspect_err(|_| keys.truncate(start))?;
         let (key, of) = (&keys[start..], |count: &PartialCount| &keys[count.key.clone()]);
         let hash = hasher.hash(key);
         if let Some(count) = counts.find_mut(hash, |count| of(count) == key) {
+            changed.extend(can_undo.then(|| (count.key.clone(), count.latest)));
             (count.records, count.latest) = (count.records + 1, count.latest.max(time));
             keys.truncate(start);
         } else {
             let count = PartialCount { key: start..keys.len(), records: 1, latest: time };
+            changed.extend(can_undo.then(|| (count.key.clone(), time)));
             counts.insert_unique(hash, count, |count| hasher.hash(of(count)));
         }
         Ok(())
@@ -119,17 +125,31 @@ impl PartialCounts {
     }
 }
 
+impl Remembered for PartialCounts {
+    fn settle(&mut self, keep: bool) {
+        for (key, latest) in self.changed.drain(..).rev().filter(|_| !keep) {
+            let hash = self.hasher.hash(&self.keys[key.clone()]);
+            let Ok(mut entry) = self.counts.find_entry(hash, |count| count.key == key) else { continue };
+            let count = entry.get_mut();
+            (count.records, count.latest) = (count.records - 1, latest);
+            if count.records == 0 {
+                entry.remove();
+            }
+        }
+    }
+}
+
 /// Sends the counts of a task in the order of their timestamps, and then of their first records.
 fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepResult {
     let partial = task.memory(place);
     let keys = std::mem::take(&mut partial.keys);
+    partial.changed.clear();
     if partial.counts.is_empty() {
         return Ok(());
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
-    let first = task.sent.len();
-    task.without_headers(|task| {
+    task.detached(|task| {
         counts.into_iter().try_for_each(|count| {
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
                 parts.iter().for_each(|part| out.extend_from_slice(part));
@@ -138,8 +158,5 @@ fn release(task: &mut Task, place: &Memory<PartialCounts>, to: TopicId) -> StepR
             let (key, records) = (&keys[count.key], count.records.to_be_bytes());
             task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)
         })
-    })?;
-    // If a later step fails, the record that has filled the memory must not become a dead letter.
-    task.sent.detach_from(first);
-    Ok(())
+    })
 }

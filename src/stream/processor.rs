@@ -10,14 +10,15 @@ use super::graph::{StepKind, Timer, TimerClock};
 use super::serde::{Stored, bytes_of, row_bytes};
 use super::state::{Layout, Rows};
 use super::steps::Stream;
-use super::task::{Memory, Task};
+use super::task::{Memory, Remembered, Task};
 use crate::Headers;
 
 /// A step that remembers something, can return any number of records, and can act at intervals.
 ///
 /// Each task has its own processor. What a processor keeps in its fields is lost when the application stops, and
 /// when it panics.
-/// Rows that it writes with [`Output::put`] are kept.
+/// Rows that it writes with [`Output::put`] are kept. If a record fails, its changes of the rows are undone, but not
+/// those of the fields.
 ///
 /// ```
 /// use logstead::stream::{Builder, Every, Output, Processor, TestDriver};
@@ -80,8 +81,8 @@ impl Every {
         Every { clock, every: i64::try_from(every.as_millis()).unwrap_or(i64::MAX / 8) }
     }
 
-    /// At intervals of stream time, which is the greatest timestamp of the records so far. The first call
-    /// comes with the first record.
+    /// At intervals of stream time, which is the greatest timestamp of the task's records so far. The first call
+    /// comes with the first record. For calls in a task without new records, use [`Every::wall_clock`].
     pub fn stream_time(interval: Duration) -> Self {
         Every::new(TimerClock::Stream, interval)
     }
@@ -182,6 +183,8 @@ impl<P> Default for Instance<P> {
     }
 }
 
+impl<P: Send + 'static> Remembered for Instance<P> {}
+
 /// The step that creates and calls the processor of each task.
 struct ProcessorNode<P, K, V, M> {
     memory: Memory<Instance<P>>,
@@ -220,7 +223,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             if every.every == 0 {
                 graph.mistake("a processor acts at intervals of 0 ms".to_owned());
             }
-            let state = graph.state::<Vec<u8>>(Layout::Plain, step);
+            let state = graph.state::<Vec<u8>, Vec<u8>>(Layout::Plain, step);
             graph.states[state.0].method = match every.clock {
                 TimerClock::Stream => "by stream time".to_owned(),
                 TimerClock::Wall => "by the wall clock".to_owned(),

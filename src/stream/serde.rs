@@ -43,6 +43,10 @@ pub trait Serde: Sized + 'static {
     #[doc(hidden)]
     const CHECKS_VALUES: bool = false;
 
+    /// See [`Stored::encodings`].
+    #[doc(hidden)]
+    const ENCODING: &'static str = "";
+
     /// Like `encode`, for a codec that can fail.
     #[doc(hidden)]
     #[inline]
@@ -89,8 +93,12 @@ pub trait Serde: Sized + 'static {
 /// ```
 pub trait Json: Serialize + DeserializeOwned + 'static {}
 
+/// The name of the encoding of all [`Json`] types.
+pub(super) const JSON: &str = "JSON";
+
 impl<T: Json> Serde for T {
     const CHECKS_VALUES: bool = true;
+    const ENCODING: &'static str = JSON;
 
     fn encode(&self, out: &mut Vec<u8>) {
         // Applications call `try_encode`. This call has no way to return an error.
@@ -124,6 +132,7 @@ tuples!((A)(A, B)(A, B, C)(A, B, C, D)(A, B, C, D, E));
 /// and writes records without one.
 impl Serde for () {
     const CHECKS_VALUES: bool = true;
+    const ENCODING: &'static str = "()";
 
     fn encode(&self, _: &mut Vec<u8>) {}
 
@@ -138,8 +147,12 @@ impl Serde for () {
 
 macro_rules! plain {
     ($is_sorted:expr; $($plain:ty),*) => {$(
+        plain!($is_sorted; $plain as stringify!($plain));
+    )*};
+    ($is_sorted:expr; $plain:ty as $encoding:expr) => {
         impl Serde for $plain {
             const CHECKS_VALUES: bool = true;
+            const ENCODING: &'static str = $encoding;
 
             #[inline]
             fn encode(&self, out: &mut Vec<u8>) {
@@ -156,10 +169,12 @@ macro_rules! plain {
                 is_sorted(start)
             }
         }
-    )*};
+    };
 }
 
-plain!(|_| true; String, Vec<u8>, bool, u8, u16, u32, u64, u128);
+// Bytes can hold any encoding.
+plain!(|_| true; Vec<u8> as "");
+plain!(|_| true; String, bool, u8, u16, u32, u64, u128);
 // The bytes of negative numbers are greater than those of all others.
 plain!(|start| start.is_some_and(|start| *start >= 0); i8, i16, i32, i64, i128);
 plain!(|_| false; f32, f64);
@@ -171,6 +186,13 @@ pub trait Stored: Sized + 'static {
     /// Whether [`Stored::store`] refuses each value that [`Stored::load`] would not give back.
     #[doc(hidden)]
     const IS_CHECKED: bool = false;
+
+    /// Names the encoding of each part of this type. The name is empty if only the program knows it. Applications store
+    /// these names, so they never change. The names of Rust types would, when a type is renamed or moved.
+    #[doc(hidden)]
+    fn encodings() -> Vec<&'static str> {
+        vec![""]
+    }
 
     /// Appends the bytes for the state of an application. They contain everything.
     #[doc(hidden)]
@@ -214,6 +236,10 @@ pub trait Stored: Sized + 'static {
 
 impl<T: Serde> Stored for T {
     const IS_CHECKED: bool = T::CHECKS_VALUES;
+
+    fn encodings() -> Vec<&'static str> {
+        vec![T::ENCODING]
+    }
 
     #[inline]
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {

@@ -13,6 +13,7 @@ use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Layout, Span, Spans, SpansOf};
 use super::table::{Table, TableNode, TableWindows};
 use super::task::Task;
+use super::window_results::{Closed, add_and_close};
 use super::windows::{Session, Windowed};
 use crate::config::to_ms;
 
@@ -128,21 +129,26 @@ where
 
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>, merge: Merge<R>) -> Table<'b, Windowed<K::Inner>, R> {
         let app = self.grouped.stream.app;
+        let (last_ms, has_kafkas_faults) = {
+            let graph = app.graph();
+            (graph.last_ms(), graph.has_kafkas_faults)
+        };
+        let retention = self.retention.max(self.session.gap + self.session.grace + last_ms);
         let (step, state) = {
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
-            let layout = Layout::Spans { of: SpansOf::Sessions, retention: self.retention };
-            let state = graph.state::<K::Inner>(layout, step);
+            let layout = Layout::Spans { of: SpansOf::Sessions, retention };
+            let state = graph.state::<K::Inner, R>(layout, step);
             graph.states[state.0].method =
                 format!("{} in sessions with a gap of {} ms", fold.name, self.session.gap);
             (step, state)
         };
-        let rows = Spans::<K::Inner, R>::new(state, self.retention);
+        let rows = Spans::<K::Inner, R>::new(state, retention);
         let rows = Arc::new(if self.on_close { rows.in_segments() } else { rows });
         let node = TableNode::new();
         let _ = node.state.set(state);
         let Session { gap, grace } = self.session;
-        let aggregator = SessionAggregator {
+        let aggregator = Arc::new(SessionAggregator {
             rows: Arc::clone(&rows),
             state,
             node: Arc::clone(&node),
@@ -151,17 +157,25 @@ where
             gap,
             closes_after: gap + grace,
             on_close: self.on_close,
-        };
+            has_kafkas_faults,
+        });
+        if self.on_close {
+            let aggregator = Arc::clone(&aggregator);
+            app.graph().holds_results(state, move |task, now| aggregator.close(task, now));
+        }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            aggregator.add(task, key, value, time)?;
-            aggregator.emit_closed(task)
+            let closed = task.clock(state).advance(time, gap + grace)?;
+            let add = |task: &mut Task| aggregator.add(task, key, value, time, closed);
+            let rows =
+                add_and_close(task, has_kafkas_faults, add, |task| aggregator.take_closed(task, closed))?;
+            aggregator.emit_closed(task, rows)
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
         let table = Table::aggregated(app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
-        Table { windows: Some(TableWindows { closes_after: gap + grace, shared: None }), ..table }
+        Table { windows: Some(TableWindows { closes_after: gap + grace + last_ms, shared: None }), ..table }
     }
 }
 
@@ -177,15 +191,18 @@ where
     gap: i64,
     closes_after: i64,
     on_close: bool,
+    has_kafkas_faults: bool,
 }
 
 impl<K: Data, V: Data, R: Stored> SessionAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
-    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
-        let closed = task.clock(self.state).advance(time, self.closes_after)?;
-        let mut merged = self.rows.of_key(task, key, time - self.gap, i64::MAX)?;
+    /// Sessions that end before `closed` are closed.
+    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed: i64) -> StepResult {
+        // A closed session is final, however long it is kept.
+        let first = if self.has_kafkas_faults { time - self.gap } else { closed.max(time - self.gap) };
+        let mut merged = self.rows.of_key(task, key, first, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let (mut start, mut end) = (time, time);
         for (Span(old_end, old_start), ..) in &merged {
@@ -199,15 +216,18 @@ where
         let deletes = (start, end) != (time, time);
         let mut result = None;
         let merge = |(span, old, _)| {
-            let sent = (deletes && !self.on_close).then(|| copied(&old)).transpose()?;
+            let sent =
+                (!self.on_close && (deletes || self.node.sends_old())).then(|| copied(&old)).transpose()?;
             result = (self.merge)(result.take(), old)?;
             Ok((span, sent))
         };
-        let merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
+        let mut merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
         let result = (self.fold.add)(key, value, result)?;
         let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
-        if deletes && !merged.is_empty() {
-            // If the record fails, the sessions that it would have merged must stay.
+        let replaced =
+            merged.pop_if(|_| !deletes).and_then(|(_, old)| old).filter(|_| !self.has_kafkas_faults);
+        if !merged.is_empty() {
+            // Nothing undoes the result of a timer. If it fails, the sessions that it would have merged must stay.
             result.iter().try_for_each(|result| self.rows.check(task, result))?;
             for (span, old) in merged {
                 match span == Span(end, start) {
@@ -231,22 +251,35 @@ where
         }
         match self.on_close {
             true => Ok(()),
-            false => self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &None, end),
+            false => {
+                self.node.send(task, &Windowed::session(copied(key)?, start, end), &result, &replaced, end)
+            }
         }
     }
 
-    fn emit_closed(&self, task: &mut Task) -> StepResult {
+    /// See [`Close`](super::graph::Close).
+    fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
+        let closed = task.clock(self.state).advance(now, self.closes_after)?;
+        let rows = self.take_closed(task, closed)?;
+        self.emit_closed(task, rows)?;
+        Ok(self.rows.first_from(task, closed)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
+    }
+
+    /// Returns the sessions that have closed since the last call, if they wait for that. Their times are their ends.
+    fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        let closed = clock.now - self.closes_after;
         if !self.on_close || closed <= clock.closed {
-            return Ok(());
+            return Ok(Vec::new());
         }
-        let first = clock.closed.max(0);
-        clock.closed = closed;
-        for (Span(end, start), key, result, _) in self.rows.between(task, first, closed - 1)? {
+        let first = std::mem::replace(&mut clock.closed, closed).max(0);
+        let rows = self.rows.between(task, first, closed - 1)?.into_iter();
+        Ok(rows.map(|(Span(end, start), key, result, _)| (start, key, result, end)).collect())
+    }
+
+    fn emit_closed(&self, task: &mut Task, rows: Closed<K::Inner, R>) -> StepResult {
+        rows.into_iter().try_for_each(|(start, key, result, end)| {
             let session = Windowed::session(key, start, end);
-            task.without_headers(|task| self.node.send(task, &session, &Some(result), &None, end))?;
-        }
-        Ok(())
+            task.detached(|task| self.node.send(task, &session, &Some(result), &None, end))
+        })
     }
 }

@@ -12,7 +12,7 @@ use super::ids::StateId;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans};
 use super::task::Task;
-use super::window_results::{ByStart, Results};
+use super::window_results::{ByStart, Closed, Results, add_and_close};
 
 pub(super) struct SlidingAggregator<K: Data, V, R>
 where
@@ -45,13 +45,22 @@ where
             task.count_late();
             return Ok(());
         }
-        match added.time < self.size {
-            true => self.add_early(task, added),
-            false => {
-                self.add_late(task, added)?;
-                self.emit_closed(task)
-            }
+        // An early record closes no window.
+        if added.time < self.size {
+            return self.add_early(task, added);
         }
+        let add = |task: &mut Task| self.add_late(task, added);
+        let rows = add_and_close(task, self.results.has_kafkas_faults, add, |task| self.take_closed(task))?;
+        self.results.emit_closed(task, rows)
+    }
+
+    /// See [`Close`](super::graph::Close).
+    pub(super) fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
+        let closed = task.clock(self.state).advance(now, self.grace)?;
+        let rows = self.take_closed(task)?;
+        self.results.emit_closed(task, rows)?;
+        let next = self.rows.first_from(task, closed - self.size)?;
+        Ok(next.map_or(i64::MAX, |start| start + self.size + self.grace + 1))
     }
 
     /// Adds the record to a window that is still open.
@@ -61,6 +70,18 @@ where
         added: &AddedRecord<'_, K::Inner, V>,
         start: i64,
         before: Option<Row<R>>,
+    ) -> StepResult {
+        let is_new = before.is_none();
+        self.update_from(task, added, start, (before, is_new))
+    }
+
+    /// Like `update`, also for a new window that begins with the result of another one.
+    fn update_from(
+        &self,
+        task: &mut Task,
+        added: &AddedRecord<'_, K::Inner, V>,
+        start: i64,
+        before: (Option<Row<R>>, bool),
     ) -> StepResult {
         let clock = task.clock(self.state);
         if start + self.size < clock.now - self.grace {
@@ -146,29 +167,31 @@ where
                 previous = Some(latest);
             }
         }
+        // If the window after the previous record ends with this one, Kafka Streams creates it here and again below.
         if let Some(previous) = previous
             && !exists.contains(&(previous + 1))
-            && previous + 1 + size >= time
+            && previous + size + i64::from(self.results.has_kafkas_faults) >= time
         {
             self.update(task, added, previous + 1, None)?;
         }
         if !exists.contains(&(time - size)) {
             let shared = before.filter(|_| previous.is_some_and(|previous| time - size <= previous));
-            self.update(task, added, time - size, shared.map(|result| (result, time)))?;
+            self.update_from(task, added, time - size, (shared.map(|result| (result, time)), true))?;
         }
         if exists.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }
     }
 
-    fn emit_closed(&self, task: &mut Task) -> StepResult {
+    /// Returns the windows that have closed since the last call, if they wait for that.
+    fn take_closed(&self, task: &mut Task) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
         let closed = clock.now - self.grace;
         if !self.results.on_close || closed <= clock.closed {
-            return Ok(());
+            return Ok(Vec::new());
         }
         let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - self.size };
         clock.closed = closed;
         let rows = self.rows.between(task, first, closed - self.size - 1)?;
         let rows = rows.into_iter().map(|(Span(start, _), key, result, time)| (start, key, result, time));
-        self.results.emit_closed(task, rows.collect())
+        Ok(rows.collect())
     }
 }

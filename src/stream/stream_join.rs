@@ -81,15 +81,26 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             None => other.by_key(keep_all).0,
         };
         let JoinWithin { before, after, grace } = within;
-        let retention = before + after + grace;
+        let retention = before + after + grace + app.graph().last_ms();
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
             let mut graph = app.graph();
             let this = graph.step("KSTREAM-JOINTHIS", &[left.step], StepKind::Processor);
             let that = graph.step("KSTREAM-JOINOTHER", &[right.step], StepKind::Processor);
-            let states = [graph.state::<K::Inner>(layout, this), graph.state::<K::Inner>(layout, that)];
+            let states = [
+                graph.state::<K::Inner, V::Inner>(layout, this),
+                graph.state::<K::Inner, V2::Inner>(layout, that),
+            ];
             let step = graph.join("KSTREAM-MERGE", &[this, that]);
-            (step, states, alone[0].then(|| Rows::new(graph.state::<Waiting<K::Inner>>(Layout::Plain, step))))
+            let waiting = alone[0].then(|| {
+                let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
+                // The bytes are values of both sides.
+                graph.states[state.0]
+                    .encodings
+                    .extend([V::Inner::encodings(), V2::Inner::encodings()].concat());
+                Rows::new(state)
+            });
+            (step, states, waiting)
         };
         let out = Edge::new();
         let turned = Arc::clone(&join);
@@ -101,8 +112,14 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             next: Arc::clone(&out),
             alone: Box::new(move |is_left, value| unmatched.result(is_left, value)),
             later: [before, after],
+            shortest: if alone[1] { before.min(after) } else { after },
             grace,
+            has_kafkas_faults: app.graph().has_kafkas_faults,
         });
+        if alone[0] {
+            let context = Arc::clone(&context);
+            app.graph().holds_results(states[0], move |task, now| context.close(task, now));
+        }
         let rows = (Arc::new(Spans::new(states[0], retention)), Arc::new(Spans::new(states[1], retention)));
         let this = Side {
             is_left: true,
@@ -151,7 +168,10 @@ struct JoinContext<K: Data, R> {
     alone: Box<JoinUnmatched<R>>,
     /// How much later than a record its partner can be, for records of the right and of the left side.
     later: [i64; 2],
+    /// The least of these for a side whose records wait.
+    shortest: i64,
     grace: i64,
+    has_kafkas_faults: bool,
 }
 
 /// The key of a waiting record. The records leave in the order of these keys.
@@ -165,6 +185,10 @@ struct Waiting<K> {
 const NUMBER: usize = size_of::<i64>();
 
 impl<K: Stored> Stored for Waiting<K> {
+    fn encodings() -> Vec<&'static str> {
+        K::encodings()
+    }
+
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         out.extend(self.time.to_be_bytes());
         out.push(u8::from(self.is_left));
@@ -206,12 +230,15 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let clock = task.clock(context.clock);
         clock.advance(time, context.grace)?;
         let now = clock.now;
+        if !context.has_kafkas_faults {
+            context.emit_expired(task, now, context.shortest)?;
+        }
         let Some(value) = value else { return Ok(()) };
         let Some(row_key) = key.inner() else {
             return if self.alone { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
         let [earlier, later] = [!self.is_left, self.is_left].map(|side| context.later[usize::from(side)]);
-        if time == now {
+        if context.has_kafkas_faults && time == now {
             context.emit_expired(task, now, later)?;
         }
         let number = self.mine.add(task, row_key, time, value)?;
@@ -251,10 +278,20 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
 }
 
 impl<K: Data, R: 'static> JoinContext<K, R> {
-    /// Emits the waiting records that can find no partner any more.
+    /// See [`Close`](super::graph::Close).
+    fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
+        task.clock(self.clock).advance(now, self.grace)?;
+        self.emit_expired(task, now, self.shortest)?;
+        let oldest = task.clock(self.clock).oldest;
+        Ok(oldest.map_or(now, |oldest| oldest.saturating_add(self.shortest + self.grace + 1)))
+    }
+
+    /// Emits the waiting records that can find no partner any more. None can leave before [`Clock::oldest`] is further
+    /// back than `later` and the grace period.
     ///
-    /// As in Kafka Streams, the search ends at the first record of each side that can still find one. It is
-    /// not repeated before that record can leave, judged by `later` of the side whose record arrives.
+    /// Kafka Streams takes the record at which its last search ended for the oldest one, and so emits some too late.
+    ///
+    /// [`Clock::oldest`]: super::clock::Clock::oldest
     fn emit_expired(&self, task: &mut Task, now: i64, later: i64) -> StepResult {
         let Some(waiting) = &self.waiting else { return Ok(()) };
         let oldest = match task.clock(self.clock).oldest {
@@ -281,25 +318,29 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             &mut task.state(waiting.state()),
             None,
             |row: Waiting<K::Inner>, value: Vec<u8>, _| {
-                oldest = row.time;
-                if open == [true; 2] {
-                    return false;
+                let (time, side) = (row.time, usize::from(row.is_left));
+                let stays = time + self.later[side] + self.grace >= now;
+                let goes_on = match self.has_kafkas_faults {
+                    true => open != [true; 2],
+                    false => time + later + self.grace < now,
+                };
+                if self.has_kafkas_faults || stays && open == [false; 2] {
+                    oldest = time;
                 }
-                let side = usize::from(row.is_left);
-                match row.time + self.later[side] + self.grace >= now {
-                    true => open[side] = true,
-                    false => leaving.push((row, value)),
-                }
-                true
+                open[side] |= stays;
+                leaving.extend((goes_on && !stays).then_some((row, value)));
+                goes_on
             },
         )?;
         task.clock(self.clock).oldest = Some(oldest);
         for (row, value) in leaving {
             waiting.put(task, &row, &None, 0)?;
-            if let Some(result) = (self.alone)(row.is_left, &value)? {
-                let key = stored(K::from_inner(Some(row.key)))?;
-                task.without_headers(|task| self.next.send(task, &key, &result, row.time))?;
-            }
+            task.detached(|task| match (self.alone)(row.is_left, &value)? {
+                Some(result) => {
+                    self.next.send(task, &stored(K::from_inner(Some(row.key)))?, &result, row.time)
+                }
+                None => Ok(()),
+            })?;
         }
         Ok(())
     }

@@ -14,12 +14,27 @@ use super::pair::Pair;
 use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Table, TableNode};
-use super::task::Task;
+use super::task::{Memory, Remembered, Task};
 use super::windows::Windowed;
 use crate::config::to_ms;
 
 /// The bytes of each key in the state, by the time that decides when it leaves, and by its bytes in a topic.
 type Keys = BTreeMap<(i64, Vec<u8>), Vec<u8>>;
+
+/// The keys that wait. They are read from the state when they are needed first.
+#[derive(Default)]
+struct Queue {
+    keys: Option<Keys>,
+    is_changed: bool,
+}
+
+impl Remembered for Queue {
+    fn settle(&mut self, keep: bool) {
+        if std::mem::take(&mut self.is_changed) && !keep {
+            self.keys = None;
+        }
+    }
+}
 
 /// When a key leaves.
 struct EmitRule<K> {
@@ -36,8 +51,15 @@ struct EmitRule<K> {
 impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// Emits one result for each window, after the window has closed.
     ///
-    /// Time advances only with records. So the last windows wait until a later record arrives.
+    /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
+        // A window that was emitted must take no more records, whichever task has closed it.
+        let mut graph = self.app.graph();
+        let before = graph.upstream(self.step, |topic| graph.topics[topic.0].internal);
+        for state in graph.states.iter_mut().filter(|state| before.contains(&state.step)) {
+            state.shares_time |= state.layout.has_windows();
+        }
+        drop(graph);
         let rule = EmitRule {
             begins: |window: &Windowed<K>, _| window.end,
             wait: self.windows.map_or(0, |windows| windows.closes_after),
@@ -64,48 +86,15 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
-        let rows = Rows::<K, Pair<V, V>>::new(self.app.graph().state::<K>(Layout::Plain, step));
-        // The keys that wait are read from the state with the first change.
-        let memory = self.app.memory::<Option<Keys>>();
-        let node = TableNode::new();
-        let table = Arc::clone(&node);
+        let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
+        let (node, has_kafkas_faults) = (TableNode::new(), self.app.graph().has_kafkas_faults);
+        let queue = self.app.memory();
+        let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, has_kafkas_faults });
+        let closing = Arc::clone(&buffer);
+        self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
         self.node.out.add(Box::new(move |task, key, change, time| {
-            if task.memory(&memory).is_none() {
-                *task.memory(&memory) = Some(read(task, rows)?);
-            }
-            let clock = task.clock(rows.state());
-            clock.now = clock.now.max(time);
-            let now = clock.now;
-            let first = change.new.as_ref().map(copied).transpose()?;
-            let second = change.old.as_ref().map(copied).transpose()?;
-            let begins = match rows.value(task, key)? {
-                Some(row) => row.mark,
-                None => {
-                    let begins = (rule.begins)(key, time);
-                    let keys = task.memory(&memory).get_or_insert_default();
-                    keys.insert(sort_key(begins, key)?, bytes_of(key)?);
-                    begins
-                }
-            };
-            rows.put(task, key, &Some(Pair { mark: begins, first, second }), time)?;
-            loop {
-                let keys = task.memory(&memory).get_or_insert_default();
-                let Some(first) = keys.first_entry() else { return Ok(()) };
-                let due = first.key().0 <= now.saturating_sub(rule.wait);
-                if !due && keys.len() <= rule.max_keys {
-                    return Ok(());
-                }
-                let Some((_, key)) = keys.pop_first() else { return Ok(()) };
-                let key = super::fault::stored(K::load(&key))?;
-                if let Some((row, time)) = rows.get(task, &key)? {
-                    rows.put(task, &key, &None, time)?;
-                    if row.first.is_some() || rule.deletions {
-                        table.put(task, &key, &row.first, time)?;
-                        let change = Change { new: &row.first, old: &row.second };
-                        task.without_headers(|task| table.out.send(task, &key, change, time))?;
-                    }
-                }
-            }
+            buffer.add(task, key, change, time)?;
+            buffer.close(task, time).map(drop)
         }));
         self.suppressed(step, node)
     }
@@ -116,6 +105,64 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
         let table = Table::new(self.app, step, node, send_old, move |app| (rows.getter)(app));
         Table { windows: self.windows, ..table }
+    }
+}
+
+struct Buffer<K, V> {
+    /// For each key that waits: its time, its new value, and the value that the later steps know.
+    rows: Rows<K, Pair<V, V>>,
+    queue: Memory<Queue>,
+    table: Arc<TableNode<K, V>>,
+    rule: EmitRule<K>,
+    has_kafkas_faults: bool,
+}
+
+impl<K: Stored, V: Stored> Buffer<K, V> {
+    fn keys<'t>(&self, task: &'t mut Task) -> StepResult<&'t mut Keys> {
+        if task.memory(&self.queue).keys.is_none() {
+            task.memory(&self.queue).keys = Some(read(task, self.rows)?);
+        }
+        let queue = task.memory(&self.queue);
+        queue.is_changed = true;
+        Ok(queue.keys.get_or_insert_default())
+    }
+
+    fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
+        let first = change.new.as_ref().map(copied).transpose()?;
+        let old = || change.old.as_ref().map(copied).transpose();
+        let (mark, second) = match self.rows.value(task, key)? {
+            Some(row) if self.has_kafkas_faults => (row.mark, old()?),
+            Some(row) => (row.mark, row.second),
+            None => {
+                let begins = (self.rule.begins)(key, time);
+                self.keys(task)?.insert(sort_key(begins, key)?, bytes_of(key)?);
+                (begins, old()?)
+            }
+        };
+        self.rows.put(task, key, &Some(Pair { mark, first, second }), time)
+    }
+
+    /// See [`Close`](super::graph::Close).
+    fn close(&self, task: &mut Task, time: i64) -> StepResult<i64> {
+        let clock = task.clock(self.rows.state());
+        clock.now = clock.now.max(time);
+        let now = clock.now;
+        loop {
+            let keys = self.keys(task)?;
+            let is_full = keys.len() > self.rule.max_keys;
+            let Some(first) = keys.first_entry() else { return Ok(i64::MAX) };
+            if !is_full && first.key().0 > now.saturating_sub(self.rule.wait) {
+                return Ok(first.key().0.saturating_add(self.rule.wait));
+            }
+            let key = super::fault::stored(K::load(&first.remove()))?;
+            let Some((row, time)) = self.rows.get(task, &key)? else { continue };
+            self.rows.put(task, &key, &None, time)?;
+            if row.first.is_some() || self.rule.deletions {
+                self.table.put(task, &key, &row.first, time)?;
+                let change = Change { new: &row.first, old: &row.second };
+                task.detached(|task| self.table.out.send(task, &key, change, time))?;
+            }
+        }
     }
 }
 

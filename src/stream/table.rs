@@ -132,7 +132,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     /// Gives the table a state if it has none.
     pub(super) fn keep_rows(&self, app: &Builder, step: StepId) -> Rows<K, V> {
         *self.rows.get_or_init(|| {
-            let state = app.graph().state::<K>(Layout::Plain, step);
+            let state = app.graph().state::<K, V>(Layout::Plain, step);
             let _ = self.state.set(state);
             Rows::new(state)
         })
@@ -276,7 +276,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                         stored = rows.value(task, key)?;
                         &stored
                     }
-                    None if pass(change.old) => change.old,
+                    None if task.of_old(|| Some(pass(change.old))) == Some(true) => change.old,
                     None => none(),
                 };
                 if table.sends_old() && old.is_none() && new.is_none() {
@@ -308,7 +308,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 let old = match table.rows.get() {
                     _ if !table.sends_old() => None,
                     Some(rows) => rows.value(task, key)?,
-                    None => change.old.as_ref().and_then(|value| apply(key, value)),
+                    None => task.of_old(|| apply(key, change.old.as_ref()?)),
                 };
                 table.put(task, key, &new, time)?;
                 table.send(task, key, &new, &old, time)

@@ -60,7 +60,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 let (key, value) = select(key, value.as_ref()?);
                 Some((key.into_inner()?, value.into_inner()?))
             };
-            send(task, topic, group(change.new), group(change.old), time)
+            let (new, old) = (group(change.new), task.of_old(|| group(change.old)));
+            send(task, topic, new, old, time)
         }));
         let out = Edge::new();
         let next: Arc<Changes<K2::Inner, V2::Inner>> = Arc::clone(&out);

@@ -2,9 +2,10 @@
 
 use std::any::Any;
 use std::marker::PhantomData;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::clock::Clock;
-use super::fault::{Refusal, StepResult};
+use super::fault::{Fault, Refusal, StepResult};
 use super::ids::{StateId, TopicId};
 use super::messages::Messages;
 use super::serde::{Data, publish};
@@ -12,11 +13,19 @@ use super::state::{LocalState, SharedState, StateLookup};
 use crate::Headers;
 
 pub(super) struct Task {
-    memories: Vec<Option<Box<dyn Any + Send>>>,
+    memories: Vec<Option<Box<dyn Remembered>>>,
     /// The states of this task. Those of other parts of the topology are missing.
     states: Vec<Option<SharedState>>,
     /// The clock of each state.
     clocks: Vec<Clock>,
+    /// The clocks at the last [`Task::settle`]. `None` if the task cannot undo anything.
+    settled: Option<Vec<Clock>>,
+    /// For each state, a stream time before which none of its results is due.
+    pub(super) closes_at: Vec<i64>,
+    /// The failures of [`Task::detached`]. The owner of the task takes them away.
+    pub(super) faults: Vec<Fault>,
+    /// Whether a step holds so much in memory that the owner of the task has to release it.
+    pub(super) is_full: bool,
     /// The records that the steps have sent to topics. The owner of the task takes them away.
     pub(super) sent: Messages,
     /// How often a step has dropped a record because it came too late. The owner of the task resets this.
@@ -28,6 +37,14 @@ pub(super) struct Task {
 
 /// The place in a task where a step keeps what it remembers until the application stops.
 pub(super) struct Memory<T>(usize, PhantomData<fn() -> T>);
+
+/// What a step keeps in a [`Memory`].
+pub(super) trait Remembered: Any + Send {
+    /// Keeps the changes since the last call, or undoes them.
+    fn settle(&mut self, keep: bool) {
+        let _ = keep;
+    }
+}
 
 impl<T> Memory<T> {
     pub(super) fn new(index: usize) -> Self {
@@ -41,6 +58,10 @@ impl Task {
         Task {
             memories: (0..memories).map(|_| None).collect(),
             clocks: vec![Clock::default(); states.len()],
+            settled: None,
+            closes_at: vec![i64::MIN; states.len()],
+            faults: Vec::new(),
+            is_full: false,
             states,
             sent: Messages::default(),
             late: 0,
@@ -59,8 +80,32 @@ impl Task {
         self.is_rebuilding
     }
 
-    pub(super) fn memory<T: Default + Send + 'static>(&mut self, place: &Memory<T>) -> &mut T {
-        let memory = self.memories[place.0].get_or_insert_with(|| Box::new(T::default()));
+    /// Makes this a task that goes on after a failure, and can undo the changes of a record.
+    pub(super) fn skipping(self) -> Self {
+        self.states.iter().flatten().for_each(|state| state.lock().note_changes());
+        Task { settled: Some(self.clocks.clone()), ..self }
+    }
+
+    pub(super) fn skips(&self) -> bool {
+        self.settled.is_some()
+    }
+
+    /// Keeps all changes of rows, clocks and memories since the last call, or undoes them.
+    pub(super) fn settle(&mut self, keep: bool) -> StepResult {
+        let Some(settled) = &mut self.settled else { return Ok(()) };
+        if keep {
+            settled.copy_from_slice(&self.clocks);
+        } else {
+            self.clocks.copy_from_slice(settled);
+            self.closes_at.fill(i64::MIN);
+        }
+        self.memories.iter_mut().flatten().for_each(|memory| memory.settle(keep));
+        self.states.iter().flatten().try_for_each(|state| state.lock().settle(keep))
+    }
+
+    pub(super) fn memory<T: Default + Remembered>(&mut self, place: &Memory<T>) -> &mut T {
+        let memory: &mut dyn Any =
+            &mut **self.memories[place.0].get_or_insert_with(|| Box::new(T::default()));
         memory.downcast_mut().expect("each place has one type")
     }
 
@@ -88,12 +133,31 @@ impl Task {
         headers.append_to(&mut self.headers);
     }
 
-    /// Calls `send` for results that follow from earlier records. The headers of the current one are not theirs.
-    pub(super) fn without_headers(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
-        let headers = std::mem::take(&mut self.headers);
-        let done = send(self);
+    /// Calls `work`, and turns a panic in a function of the user into an error.
+    #[inline]
+    pub(super) fn guard<T>(&mut self, work: impl FnOnce(&mut Task) -> StepResult<T>) -> StepResult<T> {
+        // Each change of a row is whole, so the states can be used after a panic.
+        catch_unwind(AssertUnwindSafe(|| work(self))).unwrap_or_else(|panic| Err(Fault::panicked(&*panic)))
+    }
+
+    /// Calls `send` for a result that follows from earlier records. It does not get the headers of the current record,
+    /// and does not make that record fail: if the record were undone, the result would make the next one fail too.
+    pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
+        let (headers, first) = (std::mem::take(&mut self.headers), self.sent.len());
+        let done = self.guard(send);
         self.headers = headers;
-        done
+        self.sent.detach_from(first);
+        match done {
+            Err(fault) if self.skips() && fault.is_of_record() => self.faults.push(*fault),
+            done => done?,
+        }
+        Ok(())
+    }
+
+    /// Calls a function of the user for the old value of a row. A value for which it panics has not reached the later
+    /// steps, so it is none for them, and must not make the change fail that replaces it.
+    pub(super) fn of_old<T>(&self, function: impl FnOnce() -> Option<T>) -> Option<T> {
+        if self.skips() { catch_unwind(AssertUnwindSafe(function)).ok().flatten() } else { function() }
     }
 
     pub(super) fn count_late(&mut self) {

@@ -14,7 +14,7 @@ use super::sliding::{AddedRecord, SlidingAggregator};
 use super::state::{Layout, Span, Spans, SpansOf, WindowRows};
 use super::table::{Table, TableNode, TableWindows};
 use super::task::Task;
-use super::window_results::Results;
+use super::window_results::{Closed, Results, add_and_close};
 use super::windows::{TimeWindows, Windowed};
 use crate::config::to_ms;
 
@@ -86,9 +86,6 @@ where
     }
 
     /// Emits one result for each window, when it closes, instead of one for each record.
-    ///
-    /// If the timestamps of the records can jump ahead by more than the retention, set a longer retention.
-    /// Otherwise windows that expire with such a jump are not emitted.
     pub fn emit_on_window_close(mut self) -> Self {
         self.on_close = true;
         self
@@ -120,8 +117,12 @@ where
 
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, Windowed<K::Inner>, R> {
         // Rows at the edge of the retention can still be emitted.
-        let retention = self.retention + i64::from(self.on_close);
+        let mut retention = self.retention + i64::from(self.on_close);
         let size = self.windows.size;
+        if self.windows.advance.is_none() {
+            retention =
+                retention.max(2 * size + self.windows.grace + self.grouped.stream.app.graph().last_ms());
+        }
         let layout = match self.windows.advance {
             Some(_) => Layout::Windows { size, retention },
             None => Layout::Spans { of: SpansOf::Windows { size }, retention },
@@ -129,7 +130,7 @@ where
         let (step, state) = {
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
-            let state = graph.state::<K::Inner>(layout, step);
+            let state = graph.state::<K::Inner, R>(layout, step);
             graph.states[state.0].method = match self.windows.advance {
                 Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.name),
                 None => format!("{} in sliding windows of {size} ms", fold.name),
@@ -153,32 +154,19 @@ where
         let rows = Arc::new(WindowRows::<K::Inner, R>::new(state, retention));
         let node = TableNode::new();
         let TimeWindows { size, grace, .. } = self.windows;
-        let results = Results { node: Arc::clone(&node), fold, size, on_close: self.on_close };
-        let windows = Arc::clone(&rows);
+        let results = self.results(&node, fold);
+        let aggregator =
+            Arc::new(RegularAggregator { rows: Arc::clone(&rows), state, results, advance, grace });
+        if self.on_close {
+            let aggregator = Arc::clone(&aggregator);
+            self.grouped
+                .stream
+                .app
+                .graph()
+                .holds_results(state, move |task, now| aggregator.close(task, now));
+        }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
-            let Some(key) = key.inner() else { return Ok(()) };
-            let closed = task.clock(state).advance(time, grace)?;
-            if time / advance * advance + size <= closed {
-                task.count_late();
-            }
-            let mut start = (time - size + advance).max(0) / advance * advance;
-            while start <= time {
-                if start + size > closed {
-                    let before = windows.get(task, key, start)?;
-                    results.update(task, &*windows, key, start, value, before, time)?;
-                }
-                start += advance;
-            }
-            let clock = task.clock(state);
-            if results.on_close && closed > clock.closed {
-                let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
-                clock.closed = closed;
-                // Windows begin at multiples of `advance`, so most of the time none closes.
-                if (closed - size).div_euclid(advance) * advance >= first {
-                    results.emit_closed(task, windows.between(task, first, closed - size)?)?;
-                }
-            }
-            Ok(())
+            key.inner().map_or(Ok(()), |key| aggregator.add(task, key, value, time))
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
         self.table(
@@ -200,15 +188,35 @@ where
         let rows = Arc::new(Spans::<K::Inner, R>::new(state, retention));
         let (size, grace) = (self.windows.size, self.windows.grace);
         let node = TableNode::new();
-        let results = Results { node: Arc::clone(&node), fold, size, on_close: self.on_close };
-        let sliding = SlidingAggregator { rows: Arc::clone(&rows), state, results, size, grace };
+        let results = self.results(&node, fold);
+        let sliding = Arc::new(SlidingAggregator { rows: Arc::clone(&rows), state, results, size, grace });
+        if self.on_close {
+            let sliding = Arc::clone(&sliding);
+            self.grouped.stream.app.graph().holds_results(state, move |task, now| sliding.close(task, now));
+        }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             sliding.add(task, &AddedRecord { key, value, time })
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
-        self.table(step, state, node, getter, TableWindows { closes_after: grace, shared: None })
+        let closes_after = grace + self.grouped.stream.app.graph().last_ms();
+        self.table(step, state, node, getter, TableWindows { closes_after, shared: None })
+    }
+
+    fn results<R>(
+        &self,
+        node: &Arc<TableNode<Windowed<K::Inner>, R>>,
+        fold: Fold<K, V, R>,
+    ) -> Results<K, V, R> {
+        let has_kafkas_faults = self.grouped.stream.app.graph().has_kafkas_faults;
+        Results {
+            node: Arc::clone(node),
+            fold,
+            size: self.windows.size,
+            on_close: self.on_close,
+            has_kafkas_faults,
+        }
     }
 
     fn table<R: Stored>(
@@ -223,5 +231,68 @@ where
         let table = Table::aggregated(self.grouped.stream.app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
         Table { windows: Some(windows), ..table }
+    }
+}
+
+/// Aggregates in tumbling and hopping windows.
+struct RegularAggregator<K: Data, V, R>
+where
+    K::Inner: Serde,
+{
+    rows: Arc<WindowRows<K::Inner, R>>,
+    state: StateId,
+    results: Results<K, V, R>,
+    advance: i64,
+    grace: i64,
+}
+
+impl<K: Data, V: Data, R: Stored> RegularAggregator<K, V, R>
+where
+    K::Inner: Serde,
+{
+    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
+        let (size, advance) = (self.results.size, self.advance);
+        let closed = task.clock(self.state).advance(time, self.grace)?;
+        if time / advance * advance + size <= closed {
+            task.count_late();
+        }
+        let add = |task: &mut Task| {
+            let mut start = (time - size + advance).max(0) / advance * advance;
+            while start <= time {
+                if start + size > closed {
+                    let before = self.rows.get(task, key, start)?;
+                    let is_new = before.is_none();
+                    self.results.update(task, &*self.rows, key, start, value, (before, is_new), time)?;
+                }
+                start += advance;
+            }
+            Ok(())
+        };
+        let rows =
+            add_and_close(task, self.results.has_kafkas_faults, add, |task| self.take_closed(task, closed))?;
+        self.results.emit_closed(task, rows)
+    }
+
+    /// See [`Close`](super::graph::Close).
+    fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
+        let closed = task.clock(self.state).advance(now, self.grace)?;
+        let rows = self.take_closed(task, closed)?;
+        self.results.emit_closed(task, rows)?;
+        Ok(now + self.advance - (closed - self.results.size).rem_euclid(self.advance))
+    }
+
+    /// Returns the windows that have closed since the last call, if they wait for that.
+    fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
+        let (clock, size) = (task.clock(self.state), self.results.size);
+        if !self.results.on_close || closed <= clock.closed {
+            return Ok(Vec::new());
+        }
+        let first = if clock.closed == UNKNOWN { 0 } else { clock.closed - size + 1 };
+        clock.closed = closed;
+        // Windows begin at multiples of `advance`, so most of the time none closes.
+        match (closed - size).div_euclid(self.advance) * self.advance >= first {
+            true => self.rows.between(task, first, closed - size),
+            false => Ok(Vec::new()),
+        }
     }
 }

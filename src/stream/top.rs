@@ -29,6 +29,10 @@ pub struct Ranking<K, V> {
 impl<K: Stored, V: Stored> Stored for Ranking<K, V> {
     const IS_CHECKED: bool = K::IS_CHECKED && V::IS_CHECKED;
 
+    fn encodings() -> Vec<&'static str> {
+        [K::encodings(), V::encodings()].concat()
+    }
+
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         for (key, value) in &self.rows {
             pair::write_with_length(out, Some(key))?;
@@ -52,8 +56,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// of the same rank are sorted by the bytes of their keys.
     ///
     /// The result changes with each row that enters the ranking or changes in it. For one result per window, call
-    /// [`Table::suppress_until_window_closes`] after this step, and not before it: there, a partition without new
-    /// records would hold its rows back.
+    /// [`Table::suppress_until_window_closes`] after this step.
     ///
     /// One task ranks all rows. When a row falls to the end of a ranking, that task reads all rows of the window. A
     /// change counts as late if it comes after the retention of its window, as measured in all partitions together.
@@ -101,10 +104,10 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let mut graph = self.app.graph();
         let layout = Layout::Windows { size, retention };
         let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::Processor);
-        let rows = graph.state::<K>(layout, step);
+        let rows = graph.state::<K, V>(layout, step);
         graph.states[rows.0].method = format!("rows of windows of {size} ms");
         let step = graph.step("KTABLE-TOP", &[step], StepKind::Processor);
-        let state = graph.state::<()>(layout, step);
+        let state = graph.state::<(), Ranking<K, V>>(layout, step);
         graph.states[state.0].method = format!("the first {count} in windows of {size} ms");
         graph.states[state.0].computed_from = Some(rows);
         drop(graph);
@@ -147,7 +150,6 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
             task.count_late();
             return Ok(());
         }
-        // The program's function can panic, so it is called before anything is changed.
         let new_place = new.as_ref().map(|new| self.place(key, new));
         let old_place = self.rows.get(task, key, *start)?.map(|(old, _)| self.place(key, &old));
         let (old, latest) = self.rankings.get(task, &(), *start)?.unzip();

@@ -36,13 +36,33 @@ where
     pub(super) fold: Fold<K, V, R>,
     pub(super) size: i64,
     pub(super) on_close: bool,
+    pub(super) has_kafkas_faults: bool,
+}
+
+/// The start, the key, the result and the timestamp of each window that has closed.
+pub(super) type Closed<K, R> = Vec<(i64, K, R, i64)>;
+
+/// Adds a record to windows, and returns those that `close` finds. It looks first, because the record can make them
+/// expire. Kafka Streams looks afterwards, and loses these.
+pub(super) fn add_and_close<T>(
+    task: &mut Task,
+    has_kafkas_faults: bool,
+    add: impl FnOnce(&mut Task) -> StepResult,
+    close: impl FnOnce(&mut Task) -> StepResult<T>,
+) -> StepResult<T> {
+    if has_kafkas_faults {
+        return add(task).and_then(|()| close(task));
+    }
+    let closed = close(task)?;
+    add(task).map(|()| closed)
 }
 
 impl<K: Data, V: Data, R: Stored> Results<K, V, R>
 where
     K::Inner: Serde,
 {
-    /// Adds a record to the result of a window.
+    /// Adds a record to the result of a window. With `is_new`, `before` is not its row, but the result of the records
+    /// that it shares with another window.
     #[allow(clippy::too_many_arguments, reason = "they are the record and its window")]
     pub(super) fn update(
         &self,
@@ -51,12 +71,13 @@ where
         key: &K::Inner,
         start: i64,
         value: &V,
-        before: Option<(R, i64)>,
+        (before, is_new): (Option<(R, i64)>, bool),
         time: i64,
     ) -> StepResult {
         let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
         let old = match &before {
             _ if self.on_close || !self.node.sends_old() => None,
+            _ if is_new && !self.has_kafkas_faults => None,
             Some((result, _)) => Some(copied(result)?),
             None => (self.fold.first)(),
         };
@@ -81,10 +102,10 @@ where
         self.node.send(task, &window, new, old, time)
     }
 
-    pub(super) fn emit_closed(&self, task: &mut Task, rows: Vec<(i64, K::Inner, R, i64)>) -> StepResult {
+    pub(super) fn emit_closed(&self, task: &mut Task, rows: Closed<K::Inner, R>) -> StepResult {
         for (start, key, result, time) in rows {
             let window = Windowed::new(key, start, start + self.size);
-            task.without_headers(|task| self.node.send(task, &window, &Some(result), &None, time))?;
+            task.detached(|task| self.node.send(task, &window, &Some(result), &None, time))?;
         }
         Ok(())
     }

@@ -43,6 +43,10 @@ pub(super) fn split_time(bytes: &[u8]) -> Result<(&[u8], i64), HandlerError> {
 }
 
 impl<K: Serde> Stored for Windowed<K> {
+    fn encodings() -> Vec<&'static str> {
+        K::encodings()
+    }
+
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         self.key.try_encode(out)?;
         out.extend(self.start.to_be_bytes());

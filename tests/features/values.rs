@@ -397,8 +397,8 @@ fn a_row_in_which_an_earlier_version_has_stored_nan_is_read() {
     };
     send(f64::NAN).unwrap();
     let earlier = Builder::new("app");
-    let row = |_: &String, _: &f64, _| json!({ "orders": 1, "last": null }).to_string();
-    earlier.stream::<String, f64>("in").group_by_key().aggregate(String::new, row).named("prices");
+    let row = |_: &String, _: &f64, _| json!({ "orders": 1, "last": null }).to_string().into_bytes();
+    earlier.stream::<String, f64>("in").group_by_key().aggregate(Vec::new, row).named("prices");
     run(earlier).stop().unwrap();
 
     let app = Builder::new("app");

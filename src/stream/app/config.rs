@@ -118,11 +118,12 @@ impl AppConfig {
     }
 
     /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result
-    /// a topic refuses. Default [`OnError::Stop`]. If a timer panics, there is no record for a dead letter, so it is
-    /// only counted.
+    /// a topic refuses. Default [`OnError::Stop`]. If a timer or the result of a closed window fails, there is no
+    /// record for a dead letter, so it is only counted.
     ///
-    /// A record that is skipped or sent to a dead-letter topic can have caused results before the panic. These
-    /// stay.
+    /// A record that is skipped or sent to a dead-letter topic changes no table and has no results. For this, tasks
+    /// with tables that pass records to each other run on one thread at a time: see the
+    /// [guide](crate::guide::streams#records-that-are-left-out).
     #[must_use]
     pub fn on_error(mut self, on_error: OnError) -> Self {
         self.on_error = on_error;
@@ -137,7 +138,7 @@ impl AppConfig {
     /// [`on_error`](AppConfig::on_error) decides what happens to it. By default there is no limit.
     ///
     /// Set this if the application has windows and does not control the timestamps. Otherwise one record with a wrong
-    /// time closes all windows of its task, and the records after it are dropped as late.
+    /// time closes all windows, and the records after it are dropped as late.
     #[must_use]
     pub fn max_future_ms(mut self, ms: u64) -> Self {
         self.max_future_ms = Some(ms);

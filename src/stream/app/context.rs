@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 #[non_exhaustive]
 pub struct DroppedRecords {
     /// Records that were skipped or sent to the dead-letter topic by
-    /// [`AppConfig::on_error`](super::AppConfig::on_error), and calls of a timer that failed.
+    /// [`AppConfig::on_error`](super::AppConfig::on_error), and timers and results of closed windows that failed.
     pub failed: u64,
     /// Records that came too late for all their windows, or for a join. A record counts once for each step that
     /// drops it.

@@ -11,15 +11,16 @@ use crossbeam_channel::{Receiver, Sender, unbounded};
 
 use super::context::AppContext;
 use super::inputs::{Inputs, Origin, PASSED_ON};
-use super::outbox::Outbox;
-use super::unit::{Failure, Order, Routes, Unit};
+use super::outbox::{self, Outbox, is_refusal};
+use super::routes::Routes;
+use super::unit::{Failure, Order, Unit};
 use crate::sorted::sort_by_key;
 use crate::stream::fault::Fault;
 use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
 use crate::workers::{FailureReport, Stoppable};
-use crate::{Error, ErrorKind, HandlerError, Record, Result, header};
+use crate::{Error, HandlerError, Result, header};
 
 /// How long records are processed before the application looks at its timers and whether it has to commit.
 const SLICE: Duration = Duration::from_millis(50);
@@ -43,6 +44,8 @@ pub(super) struct Engine<'a> {
     round_size: usize,
     results: Messages,
     failures: Vec<Failure>,
+    /// Whether a task asks for a [`release`](Engine::release).
+    is_full: bool,
     /// The units that wait for a thread, and those that other threads have finished.
     waiting: (Sender<Unit>, Receiver<Unit>),
     finished: (Sender<std::thread::Result<Unit>>, Receiver<std::thread::Result<Unit>>),
@@ -64,6 +67,7 @@ impl<'a> Engine<'a> {
             round_size: 0,
             results: Messages::default(),
             failures: Vec::new(),
+            is_full: false,
             waiting: unbounded(),
             finished: unbounded(),
         }
@@ -123,6 +127,7 @@ impl<'a> Engine<'a> {
             self.units.iter_mut().for_each(|unit| unit.act(self.routes, |task| topology.release(task)));
             self.finish_round()?;
         }
+        self.is_full = false;
         Ok(())
     }
 
@@ -184,7 +189,11 @@ impl<'a> Engine<'a> {
             }
         }
         let taken = self.origins.len();
-        self.finish_round().map(|()| taken)
+        self.finish_round()?;
+        if self.is_full {
+            self.release()?;
+        }
+        Ok(taken)
     }
 
     fn finish_round(&mut self) -> Result<()> {
@@ -235,6 +244,7 @@ impl<'a> Engine<'a> {
     fn collect(&mut self, index: usize) {
         let unit = &mut self.units[index];
         self.failures.append(&mut unit.failures);
+        self.is_full |= std::mem::take(&mut unit.is_full);
         let late = std::mem::take(&mut unit.late);
         if late > 0 && self.outbox.is_some() {
             self.context.count(|dropped| dropped.late += late);
@@ -261,8 +271,7 @@ impl<'a> Engine<'a> {
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
         let origin = self.origins.get(failure.input).filter(|_| !failure.is_of_timer);
-        let other =
-            if plan.topology.releases.is_empty() { "a timer" } else { "a timer or a count of count_by" };
+        let other = "a timer, a result that was held back, or a count of count_by";
         let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
         let fault = match *failure.fault {
             Fault::Record(why) => Fault::Record(format!(
@@ -277,15 +286,13 @@ impl<'a> Engine<'a> {
         let plan = self.routes.plan;
         let passed_on = [header(PASSED_ON, plan.name())];
         self.results.sort();
-        for message in self.results.iter() {
-            let planned = &plan.topics[message.topic.0];
-            let (Some(outbox), Some(topic)) = (&mut self.outbox, &planned.stored) else { break };
-            let mut record = Record::to(topic).copied_headers(message.headers).timestamp_ms(message.time);
-            record = message.key.map_or(record, |key| record.key(key));
-            record = message.value.map_or(record, |value| record.value(value));
-            if planned.is_passed_on {
-                record = record.partition(message.partition).headers(&passed_on);
-            }
+        // `check_failures` has sorted them.
+        let failed = self.failures.iter().filter(|failure| !failure.is_of_timer);
+        let failed: Vec<usize> = failed.map(|failure| failure.input).collect();
+        let stays = |message: &Message<'_>| failed.binary_search(&Order::input(message.order)).is_err();
+        for message in self.results.iter().filter(stays) {
+            let Some(outbox) = &mut self.outbox else { break };
+            let Some(record) = outbox::record(plan, &message, &passed_on) else { continue };
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
                     let (input, is_of_timer) = (Order::input(message.order), message.is_of_timer);
@@ -325,14 +332,4 @@ impl<'a> Engine<'a> {
         }
         Ok(())
     }
-}
-
-/// Whether a topic does not take this record, but would take others.
-fn is_refusal(error: &Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::RecordTooLarge { .. }
-            | ErrorKind::InvalidRecord { .. }
-            | ErrorKind::InvalidTimestamp { .. }
-    )
 }

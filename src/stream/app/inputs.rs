@@ -37,6 +37,8 @@ struct Input {
     number: i32,
     /// Inputs with a lower rank are read to their ends first.
     rank: isize,
+    /// See [`Plan::precedence`].
+    precedence: usize,
     /// The records that were read, their offsets, and how many of them were taken.
     messages: Messages,
     offsets: Vec<Offset>,
@@ -52,8 +54,8 @@ struct Input {
     committed: Option<Offset>,
 }
 
-/// The rank, the time, the topic and the offset of a record, and the index of its input.
-type Head = (isize, i64, TopicId, Offset, usize);
+/// The rank, the time, the precedence, the topic and the offset of a record, and the index of its input.
+type Head = (isize, i64, usize, TopicId, Offset, usize);
 
 /// A record of an input, with all that the error policy needs.
 pub(super) struct Origin {
@@ -133,6 +135,7 @@ impl<'a> Inputs<'a> {
         offsets: &Offsets,
     ) -> Self {
         let (mut inputs, mut by_name) = (Vec::new(), HashMap::new());
+        let precedence = plan.precedence();
         for (id, topic, partitions) in topics {
             by_name.insert(topic.name().to_owned(), inputs.len()..inputs.len() + partitions as usize);
             inputs.extend(numbers(partitions).map(|number| Input {
@@ -140,6 +143,7 @@ impl<'a> Inputs<'a> {
                 topic: topic.clone(),
                 number,
                 rank: 0,
+                precedence: precedence[id.0],
                 messages: Messages::default(),
                 offsets: Vec::new(),
                 taken: 0,
@@ -220,7 +224,7 @@ impl<'a> Inputs<'a> {
             },
             _ => self.read_and_take_oldest()?,
         };
-        let Some((_, _, topic, offset, index)) = head else { return Ok(None) };
+        let Some((.., topic, offset, index)) = head else { return Ok(None) };
         self.last = Some(index);
         let input = &mut self.inputs[index];
         input.taken += 1;
@@ -401,7 +405,7 @@ impl Input {
         let time = self.messages.time(self.taken)?;
         // A record with a wrong time must not make the records behind it wait.
         let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
-        Some((self.rank, time, self.id, self.offsets[self.taken], index))
+        Some((self.rank, time, self.precedence, self.id, self.offsets[self.taken], index))
     }
 
     /// The offset of the next record to process.

@@ -2,7 +2,7 @@
 //!
 //! A start makes a `plan` of the tasks and compares it with what is stored (`resume`, `progress`). Then the main
 //! thread (`run`) restores the `states`, merges the `inputs`, and has the `engine` pass their records through the
-//! tasks (`unit`) into the `outbox`.
+//! tasks (`routes`, `unit`) into the `outbox`.
 
 mod config;
 mod context;
@@ -13,6 +13,7 @@ mod plan;
 mod progress;
 mod reset;
 mod resume;
+mod routes;
 mod run;
 mod states;
 mod unit;

@@ -1,6 +1,14 @@
 //! Where the results of an application go, and how they are committed.
 
-use crate::{Consumer, Offset, Producer, ProducerConfig, Record, Result, Store, Transaction};
+use super::inputs::PASSED_ON;
+use super::plan::Plan;
+use super::progress::RECORD_OVERHEAD;
+use crate::producer::check_storable;
+use crate::stream::messages::Message;
+use crate::{
+    Consumer, Error, ErrorKind, Header, Offset, Producer, ProducerConfig, Record, Result, Store, Transaction,
+    header,
+};
 
 pub(super) struct Outbox {
     producer: Producer,
@@ -68,4 +76,49 @@ impl Drop for Outbox {
         self.transaction = None;
         let _ = self.flush();
     }
+}
+
+/// Returns the record for a result, or `None` if its topic is internal. `passed_on` is the header [`PASSED_ON`].
+#[inline]
+pub(super) fn record<'a>(
+    plan: &'a Plan,
+    message: &Message<'a>,
+    passed_on: &'a [Header<'a>],
+) -> Option<Record<'a>> {
+    let planned = &plan.topics[message.topic.0];
+    let mut record =
+        Record::to(planned.stored.as_ref()?).copied_headers(message.headers).timestamp_ms(message.time);
+    record = message.key.map_or(record, |key| record.key(key));
+    record = message.value.map_or(record, |value| record.value(value));
+    Some(if planned.is_passed_on { record.partition(message.partition).headers(passed_on) } else { record })
+}
+
+/// Returns the error with which its topic would refuse a result. So the record that has caused it can still be undone.
+pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
+    let topic = plan.topics[message.topic.0].stored.as_ref()?;
+    let config = topic.settings();
+    let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
+    let headers =
+        message.headers.iter_bytes().map(|(name, value)| name.len() + length(value) + RECORD_OVERHEAD);
+    let bytes = length(message.key) + length(message.value) + headers.sum::<usize>() + plan.name().len();
+    // The exact check copies the record.
+    if bytes + RECORD_OVERHEAD <= config.largest_batch()
+        && (message.key.is_some() || !config.cleanup.compact)
+        && message.time >= 0
+        && config.takes_timestamp(message.time, || topic.clock().now_ms())
+    {
+        return None;
+    }
+    let passed_on = [header(PASSED_ON, plan.name())];
+    check_storable(topic, message.partition, &record(plan, message, &passed_on)?).err().filter(is_refusal)
+}
+
+/// Whether a topic does not take this record, but would take others.
+pub(super) fn is_refusal(error: &Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::RecordTooLarge { .. }
+            | ErrorKind::InvalidRecord { .. }
+            | ErrorKind::InvalidTimestamp { .. }
+    )
 }

@@ -13,6 +13,8 @@ pub(super) struct SubTopology {
     pub(super) steps: Vec<StepId>,
     pub(super) inputs: Vec<TopicId>,
     pub(super) states: Vec<StateId>,
+    /// The states whose stream time several tasks share, in the order of their steps.
+    pub(super) shared_clocks: Vec<StateId>,
     pub(super) partitions: u32,
 }
 
@@ -66,6 +68,9 @@ impl Plan {
                 part.inputs.iter().for_each(|topic| topics[topic.0].partitions = count);
             }
             part.partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+            if part.partitions > 1 {
+                part.shared_clocks.extend(part.states.iter().filter(|id| topology.states[id.0].shares_time));
+            }
         }
         Ok(Plan { topology: Arc::clone(topology), parts, topics })
     }
@@ -78,6 +83,27 @@ impl Plan {
     pub(super) fn inputs(&self) -> impl Iterator<Item = (TopicId, &Topic)> {
         let read = self.topics.iter().enumerate().filter(|(_, topic)| topic.reader.is_some());
         read.filter_map(|(id, topic)| Some((TopicId(id), topic.stored.as_ref()?)))
+    }
+
+    /// The place of each topic among records with the same timestamp. A table gets its records before a stream that is
+    /// joined with it.
+    pub(super) fn precedence(&self) -> Vec<usize> {
+        let topology = &self.topology;
+        let sources =
+            |step| topology.sources_of(&topology.upstream(step, |topic| self.topics[topic.0].is_passed_on));
+        let mut pairs = Vec::new();
+        for (tables, streams) in
+            topology.lookups.iter().map(|(table, stream)| (sources(*table), sources(*stream)))
+        {
+            let all = tables.iter().flat_map(|table| streams.iter().map(move |stream| (*table, *stream)));
+            pairs.extend(all.filter(|(table, stream)| !(streams.contains(table) && tables.contains(stream))));
+        }
+        // The results of one join can be the table of the next one.
+        let mut places = vec![0; self.topics.len()];
+        for (table, stream) in (0..self.topics.len()).flat_map(|_| &pairs) {
+            places[stream.0] = places[stream.0].max(places[table.0] + 1);
+        }
+        places
     }
 
     /// The number of tasks that have this state.
@@ -116,7 +142,13 @@ pub(super) fn is_used(topic: &Topic) -> Result<bool> {
 fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     let states = topology.states.iter().enumerate();
     let states = states.filter(|(_, state)| steps.contains(&state.step)).map(|(id, _)| StateId(id)).collect();
-    SubTopology { inputs: topology.sources_of(&steps), steps, states, partitions: 0 }
+    SubTopology {
+        inputs: topology.sources_of(&steps),
+        steps,
+        states,
+        shared_clocks: Vec::new(),
+        partitions: 0,
+    }
 }
 
 /// Records have to go through the store if they can come back to the same topic, because that may never end, and if

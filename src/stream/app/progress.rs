@@ -31,6 +31,8 @@ pub(super) struct StateDescription {
     pub(super) name: String,
     /// The meaning of the rows. Rows that were stored with another text cannot be used.
     pub(super) meaning: String,
+    /// `Stored::encodings` of the keys and values. Earlier versions of this crate have stored none.
+    pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
     /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
     pub(super) sources: BTreeMap<String, u32>,
@@ -62,6 +64,8 @@ pub(super) struct StateMetadata {
     pub(super) written: Option<Offset>,
     /// Where it ended before the last commit that deleted a row.
     pub(super) deleted: Option<Offset>,
+    /// Where it began when it had all rows. Earlier versions of this crate have not stored this.
+    pub(super) start: Option<Offset>,
 }
 
 /// The content of the topic.
@@ -69,6 +73,8 @@ pub(super) struct StateMetadata {
 pub(super) struct Progress {
     pub(super) description: Option<Description>,
     pub(super) metadata: BTreeMap<String, StateMetadata>,
+    /// Whether retention has deleted some of its records.
+    pub(super) is_cut: bool,
 }
 
 pub(super) fn topic_name(app: &str) -> String {
@@ -85,11 +91,19 @@ pub(super) fn compacted(config: TopicConfig) -> TopicConfig {
     config.cleanup_policy(CleanupPolicy::COMPACT).delete_retention_ms(0)
 }
 
+/// Takes back a policy by which retention deletes records. Other settings may have been changed by hand.
+pub(super) fn keep_compacted(store: &Store, topic: Topic) -> Result<Topic> {
+    if topic.config().cleanup.delete {
+        store.alter_topic(topic.name(), compacted(topic.config()))?;
+    }
+    Ok(topic)
+}
+
 /// Opens the topic, or creates it.
 pub(super) fn open(store: &Store, app: &str, encrypted: bool) -> Result<Topic> {
     let name = topic_name(app);
     match find_topic(store, &name)? {
-        Some(topic) => Ok(topic),
+        Some(topic) => keep_compacted(store, topic),
         None => store.create_topic(&name, compacted(TopicConfig::default()).encrypted_if(encrypted)),
     }
 }
@@ -116,6 +130,7 @@ impl Progress {
         let mut progress = Progress::default();
         let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(progress) };
         let partition = committed(store, app, &topic, 0)?;
+        progress.is_cut = partition.try_log_start_offset()? > 0;
         let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
@@ -152,9 +167,12 @@ impl Description {
     }
 
     pub(super) fn encode(&self) -> String {
-        let state = |StateDescription { name, meaning, partitions, sources, derived }: &StateDescription| {
+        let state = |StateDescription { name, meaning, encodings, partitions, sources, derived }: &StateDescription| {
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
-            json!({"name": name, "meaning": meaning, "partitions": partitions, "sources": sources, "derived": derived})
+            json!({
+                "name": name, "meaning": meaning, "encodings": encodings,
+                "partitions": partitions, "sources": sources, "derived": derived,
+            })
         };
         let states: Vec<Value> = self.states.iter().map(state).collect();
         json!({"format": FORMAT, "states": states, "unfinished": self.unfinished, "leftovers": self.leftovers}).to_string()
@@ -165,6 +183,7 @@ impl Description {
             Some(StateDescription {
                 name: field(state, "name")?,
                 meaning: field(state, "meaning")?,
+                encodings: field(state, "encodings").unwrap_or_default(),
                 partitions: field(state, "partitions")?,
                 sources: field(state, "sources")?,
                 derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
@@ -185,11 +204,17 @@ pub(super) const RECORD_OVERHEAD: usize = 256;
 
 impl StateMetadata {
     pub(super) fn encode(&self) -> String {
-        let StateMetadata { clock: Clock { now, closed, oldest, due }, top, sequence, written, deleted } =
-            self;
+        let StateMetadata {
+            clock: Clock { now, closed, oldest, due },
+            top,
+            sequence,
+            written,
+            deleted,
+            start,
+        } = self;
         let meta = json!({
             "now": now, "closed": closed, "oldest": oldest, "due": due,
-            "top": top, "sequence": sequence, "written": written, "deleted": deleted,
+            "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
         });
         meta.to_string()
     }
@@ -202,6 +227,7 @@ impl StateMetadata {
             sequence: field(value, "sequence")?,
             written: field(value, "written")?,
             deleted: field(value, "deleted")?,
+            start: field(value, "start"),
         })
     }
 }

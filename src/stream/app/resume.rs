@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Plan, changelog_name, find_topic, is_used, numbers};
 use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
+use crate::stream::graph::StateSpec;
 use crate::stream::ids::{StateId, StepId, TopicId};
-use crate::{Error, ErrorKind, Offset, Result, Store, Topic, TopicConfig};
+use crate::stream::serde::JSON;
+use crate::{Error, ErrorKind, IsolationLevel, Offset, Partition, Result, Store, Topic, TopicConfig};
 
 /// The committed offsets of the application, by topic and partition.
 pub(super) type Offsets = BTreeMap<(String, i32), Offset>;
@@ -213,17 +215,25 @@ impl Comparison<'_> {
             return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
         }
 
+        let mut same = states.iter().position(|new| continues(old, new));
         let (mut had_rows, mut is_whole) = (has_rows, changelog.is_some());
         for number in numbers(old.partitions) {
             let meta = self.stored.metadata.get(&metadata_key(name, number));
-            let Some(written) = meta.and_then(|meta| meta.written) else { continue };
-            had_rows = true;
-            is_whole &= match changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) {
-                Some(topic) => topic.partition(number)?.try_log_end_offset()? > written,
-                None => false,
+            let written = meta.and_then(|meta| meta.written);
+            had_rows |= written.is_some();
+            let Some(topic) = changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) else {
+                is_whole &= written.is_none();
+                continue;
             };
+            let (partition, state) =
+                (topic.partition(number)?, same.map(|id| &self.plan.topology.states[id]));
+            let Some(state) = state else { continue };
+            is_whole &= !self.is_cut(state, &partition, meta)?;
+            let Some(written) = written else { continue };
+            is_whole &= partition.try_log_end_offset()? > written;
+            same = same.filter(|_| has_same_types(old, state) || can_read(state, partition, written));
         }
-        let same = states.iter().find(|new| continues(old, new));
+        let same = same.map(|id| &states[id]);
         match same {
             Some(new) if is_whole && new.partitions == old.partitions => return Ok(true),
             Some(new) if had_rows && is_whole => {
@@ -253,10 +263,22 @@ impl Comparison<'_> {
         Err(self.refusal(match same {
             Some(_) => format!("{topic:?} has lost records, and its rows cannot be computed again from the input"),
             None => format!(
-                "the topology no longer has the state {name:?} as it was stored, and its rows cannot be computed \
-                 again from the input; take the change back, or delete the topic {topic:?} to give up these rows"
+                "the topology no longer has the state {name:?} with the steps and types that it was stored with, and \
+                 its rows cannot be computed again from the input; take the change back, or delete the topic \
+                 {topic:?} to give up these rows"
             ),
         }))
+    }
+
+    /// Whether retention or a call has deleted the beginning of a changelog, where rows may have been.
+    fn is_cut(&self, state: &StateSpec, changelog: &Partition, meta: Option<&StateMetadata>) -> Result<bool> {
+        let start = changelog.try_log_start_offset()?;
+        if let Some(known) = meta.and_then(|meta| meta.start) {
+            return Ok(start > known);
+        }
+        // Versions of this crate that stored no metadata have left it to retention to remove expired rows.
+        let may_expire = meta.is_none() && !self.stored.is_cut && state.layout.retention().is_some();
+        Ok(start > 0 && changelog.topic().config().cleanup.delete && !may_expire)
     }
 
     fn can_be_derived(&self, state: &StateDescription) -> Result<bool> {
@@ -277,8 +299,26 @@ impl Comparison<'_> {
 
 /// Whether the rows of `old` are rows of `new`. A state can get records of further topics.
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
+    let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
     (&old.name, &old.meaning) == (&new.name, &new.meaning)
+        && old.encodings.iter().zip(&new.encodings).all(fits)
         && old.sources.keys().all(|topic| new.sources.contains_key(topic))
+}
+
+/// Whether the names of the encodings prove that no type has changed.
+fn has_same_types(old: &StateDescription, new: &StateSpec) -> bool {
+    old.encodings == new.encodings && new.encodings.iter().all(|name| !["", JSON].contains(name))
+}
+
+/// Whether the types of a state can read the first rows of the commit that began at `written`. No later commit has
+/// replaced these. This notices what the names of the encodings do not tell, such as a new field in JSON.
+fn can_read(state: &StateSpec, changelog: Partition, written: Offset) -> bool {
+    const ROWS: usize = 100;
+    let changelog = changelog.isolation_level(IsolationLevel::ReadCommitted);
+    // A changelog that cannot be read has not changed its types. The error is reported when the rows are restored.
+    let records = changelog.scan(written).map_while(Result::ok).find(|records| !records.is_empty());
+    let rows = records.iter().flatten().filter_map(|record| record.key().zip(record.value()));
+    rows.take(ROWS).all(|(key, row)| state.can_read(key, row))
 }
 
 /// How the names of these two kinds of steps begin.
@@ -322,7 +362,8 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         _ => Derived::FromAllRecords,
     };
     let (name, meaning, partitions) = (state.name.clone(), meaning.join(" "), plan.partitions_of(id));
-    StateDescription { name, meaning, partitions, sources: sources.collect(), derived }
+    let encodings = state.encodings.iter().map(|name| (*name).to_owned()).collect();
+    StateDescription { name, meaning, encodings, partitions, sources: sources.collect(), derived }
 }
 
 fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted: bool) -> Result<Topic> {
@@ -331,9 +372,6 @@ fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted:
         let config = TopicConfig::default().partitions(state.partitions).encrypted_if(encrypted);
         return store.create_topic(&name, progress::compacted(config));
     };
-    // Rows leave when their step drops them, never by the wall clock. Other settings may have been changed by hand.
-    if topic.config().cleanup.delete {
-        store.alter_topic(&name, progress::compacted(topic.config()))?;
-    }
-    Ok(topic)
+    // Rows leave when their step drops them, never by the wall clock.
+    progress::keep_compacted(store, topic)
 }

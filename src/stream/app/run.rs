@@ -16,8 +16,9 @@ use super::inputs::{self, Inputs};
 use super::outbox::Outbox;
 use super::plan::Plan;
 use super::resume::{Resume, Start, steps_before};
+use super::routes::Routes;
 use super::states::States;
-use super::unit::Routes;
+use super::unit::Unit;
 use crate::stream::fault::StepResult;
 use crate::stream::graph::TimerClock;
 use crate::stream::ids::{StateId, TopicId};
@@ -108,7 +109,7 @@ fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committ
     }
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
-    let units = routes.units(|part, partition| {
+    let units = Unit::all(&routes, |part, partition| {
         let entry = |id: StateId| &states.entries[id.0][partition.unsigned_abs() as usize];
         let mut task = new_task(&plan, part, |id| Arc::clone(&entry(id).state));
         plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
@@ -153,7 +154,7 @@ fn new_task(plan: &Plan, part: usize, mut state: impl FnMut(StateId) -> SharedSt
 fn rebuild(context: &AppContext, plan: &Plan, resume: &Resume, states: &mut States<'_>) -> Result<bool> {
     let is_rebuilt = |id: &StateId| resume.starts[id.0] == Start::Rebuilt;
     let routes = Routes::new(plan, 1, context.config.skips());
-    let units = routes.units(|part, partition| {
+    let units = Unit::all(&routes, |part, partition| {
         let task = new_task(plan, part, |id| match is_rebuilt(&id) {
             true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
             false => {

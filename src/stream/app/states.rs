@@ -30,6 +30,8 @@ pub(super) struct RestoredState {
     /// The clock with which the task starts.
     pub(super) clock: Clock,
     pub(super) changelog: Partition,
+    /// Where the changelog began when the rows were read from it.
+    start: Offset,
     /// The metadata that the last commit has stored.
     meta: Option<StateMetadata>,
     /// Whether the store of the rows has some that it was not told to commit.
@@ -71,6 +73,7 @@ impl<'a> States<'a> {
                     part,
                     state: Arc::new(Mutex::new(LocalState::new(name, store, true))),
                     clock: Clock::default(),
+                    start: changelog.try_log_start_offset()?,
                     changelog,
                     meta: unused.remove(&metadata_key(name, number)).filter(|_| is_kept),
                     is_ahead: true,
@@ -108,8 +111,14 @@ impl<'a> States<'a> {
                     .map(|end| (end - 1, 0))
                     .unzip(),
             };
-            let mut meta =
-                StateMetadata { clock, top: state.top, sequence: state.sequence, written, deleted };
+            let mut meta = StateMetadata {
+                clock,
+                top: state.top,
+                sequence: state.sequence,
+                written,
+                deleted,
+                start: Some(entry.start),
+            };
             if let Some(outbox) = engine.outbox.as_mut().filter(|_| state.changed() > 0) {
                 entry.is_ahead = true;
                 meta.written = Some(entry.changelog.try_log_end_offset()?);

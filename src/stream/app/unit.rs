@@ -4,11 +4,14 @@
 //! messages that this has caused, then theirs, and only then takes the next record. [`Order`] is the place of a message
 //! in that sequence. A unit begins when all units that send to it have finished, and sorts its messages. So each
 //! task gets the same messages in the same order with any number of threads.
+//!
+//! The messages of one input record follow each other in a unit. If one of them fails and the application goes on, the
+//! unit leaves out the rest and undoes their changes, and the engine drops their results.
 
-use super::plan::{Plan, numbers};
+use super::outbox;
+use super::routes::Routes;
 use crate::stream::fault::{Fault, StepResult};
-use crate::stream::graph::{StepKind, TimerClock};
-use crate::stream::ids::TopicId;
+use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
 use crate::topic::partitioner::partition_of;
@@ -48,108 +51,21 @@ impl Order {
     }
 }
 
-/// Which unit has which task.
-pub(super) struct Routes<'a> {
-    pub(super) plan: &'a Plan,
-    /// For each part and partition, the unit and the place of the task in it.
-    slots: Vec<Vec<(usize, usize)>>,
-    /// The units that can run at the same time. They send only to those of later stages.
-    pub(super) stages: Vec<Vec<usize>>,
-    /// Whether a record that cannot be processed is left out.
-    skips: bool,
-}
-
-impl<'a> Routes<'a> {
-    /// Each task is a unit, but tasks that send to each other in a circle share one. So do all tasks if there is only
-    /// one thread.
-    pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
-        let count = plan.parts.len();
-        let mut reaches = vec![vec![threads == 1; count]; count];
-        for (from, part) in plan.parts.iter().enumerate() {
-            for step in &part.steps {
-                if let StepKind::Sink(topic) = plan.topology.steps[step.0].kind
-                    && let Some(to) =
-                        plan.topics[topic.0].reader.filter(|_| plan.topics[topic.0].is_passed_on)
-                {
-                    reaches[from][to] = true;
-                }
-            }
-        }
-        for via in 0..count {
-            let onwards = reaches[via].clone();
-            for row in reaches.iter_mut().filter(|row| row[via]) {
-                row.iter_mut().zip(&onwards).for_each(|(known, more)| *known |= more);
-            }
-        }
-        let (mut slots, mut stages) = (Vec::<Vec<(usize, usize)>>::new(), vec![Vec::new(); count]);
-        let mut sizes: Vec<usize> = Vec::new();
-        for (index, part) in plan.parts.iter().enumerate() {
-            let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
-            let circle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
-            let mut shared = circle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
-            let mut slot = |_| {
-                let unit = shared.unwrap_or_else(|| {
-                    stages[stage].push(sizes.len());
-                    sizes.push(0);
-                    sizes.len() - 1
-                });
-                shared = reaches[index][index].then_some(unit);
-                sizes[unit] += 1;
-                (unit, sizes[unit] - 1)
-            };
-            slots.push(numbers(part.partitions).map(&mut slot).collect());
-        }
-        stages.retain(|units| !units.is_empty());
-        Routes { plan, slots, stages, skips }
-    }
-
-    #[inline]
-    pub(super) fn slot(&self, part: usize, partition: i32) -> (usize, usize) {
-        let (slots, partition) = (&self.slots[part], partition.unsigned_abs() as usize);
-        // A division takes longer than everything else here.
-        slots.get(partition).copied().unwrap_or_else(|| slots[partition % slots.len()])
-    }
-
-    /// The place of the task that reads a partition.
-    #[inline]
-    pub(super) fn reader(&self, topic: TopicId, partition: i32) -> (usize, usize) {
-        self.slot(
-            self.plan.topics[topic.0].reader.expect("only topics that are read have messages"),
-            partition,
-        )
-    }
-
-    /// Whether this ends the application.
-    pub(super) fn is_fatal(&self, fault: &Fault) -> bool {
-        !self.skips || !fault.is_of_record()
-    }
-
-    /// Returns the units. `task` returns the task of a part and a partition.
-    pub(super) fn units(&self, mut task: impl FnMut(usize, i32) -> Task) -> Vec<Unit> {
-        let mut units: Vec<Unit> = self.stages.iter().flatten().map(|_| Unit::default()).collect();
-        let mut number = 0;
-        for (part, slots) in self.slots.iter().enumerate() {
-            for (partition, (unit, _)) in (0..).zip(slots) {
-                units[*unit].index = *unit;
-                units[*unit].tasks.push(UnitTask { task: task(part, partition), partition, number });
-                number += 1;
-            }
-        }
-        units
-    }
-}
-
 pub(super) struct UnitTask {
     pub(super) task: Task,
+    part: usize,
     partition: i32,
     /// Its number among all tasks.
     number: u32,
+    /// Whether it is in [`Unit::changed`].
+    is_changed: bool,
 }
 
 /// Something that could not be processed.
 pub(super) struct Failure {
     /// The number of the input record that has caused it.
     pub(super) input: usize,
+    /// Whether that record has only been the occasion, and is processed nevertheless.
     pub(super) is_of_timer: bool,
     pub(super) fault: Box<Fault>,
 }
@@ -168,11 +84,33 @@ pub(super) struct Unit {
     pub(super) results: Messages,
     pub(super) failures: Vec<Failure>,
     pub(super) late: u64,
-    /// The order of the message that is being processed.
+    pub(super) is_full: bool,
+    /// The order of the message that is being processed, and then of the next one that it causes.
     order: Vec<u8>,
+    /// The number of the input record that is being processed, and whether it has failed.
+    input: usize,
+    has_failed: bool,
+    /// The places of the tasks that would have to undo it.
+    changed: Vec<usize>,
 }
 
 impl Unit {
+    /// Returns the units. `task` returns the task of a part and a partition.
+    pub(super) fn all(routes: &Routes<'_>, mut task: impl FnMut(usize, i32) -> Task) -> Vec<Unit> {
+        let mut units: Vec<Unit> = routes.stages.iter().flatten().map(|_| Unit::default()).collect();
+        let mut number = 0;
+        for (part, slots) in routes.slots.iter().enumerate() {
+            for (partition, (unit, _)) in (0..).zip(slots) {
+                let task = task(part, partition);
+                let task = if routes.skips { task.skipping() } else { task };
+                units[*unit].index = *unit;
+                units[*unit].tasks.push(UnitTask { task, part, partition, number, is_changed: false });
+                number += 1;
+            }
+        }
+        units
+    }
+
     pub(super) fn has_work(&self) -> bool {
         !self.inbox.is_empty() || !self.own.is_empty()
     }
@@ -185,13 +123,21 @@ impl Unit {
             let (other, own) = (self.inbox.get(next), self.own.get(next_own));
             let is_own = own.is_some_and(|own| other.is_none_or(|other| own.order < other.order));
             let Some(message) = (if is_own { own } else { other }) else { break };
+            let input = Order::input(message.order);
+            if input != self.input && !self.changed.is_empty() {
+                self.settle();
+                continue;
+            }
+            self.input = input;
             *(if is_own { &mut next_own } else { &mut next }) += 1;
-
-            let (slot, of_record) = process(&mut self.tasks, &mut self.failures, routes, &message);
-            self.order.clear();
-            self.order.extend_from_slice(message.order);
-            self.route(routes, slot, of_record);
+            if !self.has_failed {
+                self.order.clear();
+                self.order.extend_from_slice(message.order);
+                let (slot, done) = process(&mut self.tasks, routes, &message);
+                self.finish(routes, slot, done);
+            }
         }
+        self.settle();
         self.inbox.clear();
         self.own.clear();
     }
@@ -200,41 +146,121 @@ impl Unit {
     /// Returns whether the engine has anything to collect.
     #[inline]
     pub(super) fn run_alone(&mut self, routes: &Routes<'_>, message: &Message<'_>) -> bool {
-        let (slot, of_record) = process(&mut self.tasks, &mut self.failures, routes, message);
+        let (slot, done) = process(&mut self.tasks, routes, message);
+        self.input = 0;
         self.order.clear();
         self.order.extend(Order::of_input(0));
-        self.route(routes, slot, of_record);
-        if !self.own.is_empty() {
-            self.run(routes);
+        self.finish(routes, slot, done);
+        if self.own.is_empty() {
+            self.settle()
+        } else {
+            self.run(routes)
         }
-        self.late > 0 || !(self.results.is_empty() && self.passed_on.is_empty() && self.failures.is_empty())
+        self.late > 0
+            || self.is_full
+            || !(self.results.is_empty() && self.passed_on.is_empty() && self.failures.is_empty())
     }
 
     /// Lets each task act without a record, as timers do. What they send is processed by [`Unit::run`].
     pub(super) fn act(&mut self, routes: &Routes<'_>, act: impl Fn(&mut Task) -> StepResult) {
+        self.input = 0;
         for slot in 0..self.tasks.len() {
             let UnitTask { task, number, .. } = &mut self.tasks[slot];
-            if let Err(fault) = act(task) {
-                self.failures.push(Failure { input: 0, is_of_timer: true, fault });
-            }
+            let done = act(task).map_err(|fault| (true, fault));
             self.order.clear();
             self.order.extend(Order::of_input(0).into_iter().chain(number.to_be_bytes()));
-            self.route(routes, slot, 0);
+            self.finish(routes, slot, done);
+        }
+        self.settle();
+    }
+
+    /// Does what follows when a task has processed a message or has acted.
+    #[inline(always)]
+    fn finish(&mut self, routes: &Routes<'_>, slot: usize, done: Outcome) {
+        if let Err((is_of_timer, fault)) = done {
+            self.fail(is_of_timer, fault);
+        }
+        let UnitTask { task, part, .. } = &self.tasks[slot];
+        let shares_time = !routes.plan.parts[*part].shared_clocks.is_empty();
+        if shares_time || !task.sent.is_empty() {
+            Order::descend(&mut self.order);
+        }
+        self.route(routes, slot);
+        if shares_time
+            && !self.has_failed
+            && let Err(fault) = self.share_time(routes, slot)
+        {
+            self.fail(true, fault);
         }
     }
 
-    /// Takes away what a task has sent. Timers have caused the messages after the first `of_record` ones.
+    #[cold]
+    fn fail(&mut self, is_of_timer: bool, fault: Box<Fault>) {
+        self.has_failed |= !is_of_timer;
+        self.failures.push(Failure { input: self.input, is_of_timer, fault });
+    }
+
+    /// Gives all tasks of a part the stream time that one of them has reached.
+    fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
+        let UnitTask { task, part, .. } = &mut self.tasks[slot];
+        task.closes_at.fill(i64::MIN);
+        let (slots, clocks) = (&routes.slots[*part], &routes.plan.parts[*part].shared_clocks);
+        let other = slots[usize::from(slots[0].1 == slot)].1;
+        // Results that one step emits can advance the time of a later step, in any task.
+        let mut has_emitted = false;
+        for state in clocks {
+            let mut time = |slot: usize| self.tasks[slot].task.clock(*state).now;
+            if !has_emitted && time(slot) == time(other) {
+                continue;
+            }
+            let now = slots.iter().map(|(_, slot)| time(*slot)).fold(i64::MIN, i64::max);
+            for (_, slot) in slots {
+                let task = &mut self.tasks[*slot].task;
+                if task.clock(*state).now < now {
+                    let done = routes.plan.topology.catch_up(task, *state, now);
+                    self.route(routes, *slot);
+                    has_emitted |= done?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the work on an input record: keeps its changes, or undoes them if it has failed.
+    #[inline]
+    fn settle(&mut self) {
+        let keep = !std::mem::take(&mut self.has_failed);
+        while let Some(slot) = self.changed.pop() {
+            self.tasks[slot].is_changed = false;
+            if let Err(fault) = self.tasks[slot].task.settle(keep) {
+                self.fail(true, fault);
+            }
+        }
+    }
+
+    /// Takes away what a task has sent and counted.
     #[inline(always)]
-    fn route(&mut self, routes: &Routes<'_>, slot: usize, of_record: usize) {
-        let UnitTask { task, partition: from, .. } = &mut self.tasks[slot];
+    fn route(&mut self, routes: &Routes<'_>, slot: usize) {
+        let UnitTask { task, partition: from, is_changed, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
+        self.is_full |= std::mem::take(&mut task.is_full);
+        if routes.skips {
+            self.changed.extend((!std::mem::replace(is_changed, true)).then_some(slot));
+            let failure = |fault| Failure { input: self.input, is_of_timer: true, fault: Box::new(fault) };
+            // They come first, because the last failure tells whether the application ends.
+            if !task.faults.is_empty() {
+                self.failures.splice(..0, task.faults.drain(..).map(failure));
+            }
+        }
         if task.sent.is_empty() {
             return;
         }
-        Order::descend(&mut self.order);
-        for (index, mut message) in task.sent.iter().enumerate() {
+        for mut message in task.sent.iter() {
+            if self.has_failed {
+                break;
+            }
             let topic = &routes.plan.topics[message.topic.0];
-            (message.order, message.is_of_timer) = (&self.order, message.is_of_timer || index >= of_record);
+            message.order = &self.order;
             if topic.is_passed_on {
                 let keyless = || from.unsigned_abs() % topic.partitions;
                 message.partition =
@@ -244,6 +270,14 @@ impl Unit {
             }
             if topic.stored.is_some() {
                 self.results.push(&message);
+                if routes.skips
+                    && !message.is_of_timer
+                    && let Some(error) = outbox::refusal(routes.plan, &message)
+                {
+                    let fault = Box::new(Fault::Refused(error));
+                    self.failures.push(Failure { input: self.input, is_of_timer: false, fault });
+                    self.has_failed = true;
+                }
             }
             Order::advance(&mut self.order);
         }
@@ -251,22 +285,18 @@ impl Unit {
     }
 }
 
-/// Passes a message to its task. Returns the place of the task, and how many of the messages that it has sent follow
-/// from a record and not from a timer.
+/// The error has [`Failure::is_of_timer`] and the fault.
+type Outcome = Result<(), (bool, Box<Fault>)>;
+
+/// Passes a message to its task, and returns the place of the task.
 #[inline(always)]
-fn process(
-    tasks: &mut [UnitTask],
-    failures: &mut Vec<Failure>,
-    routes: &Routes<'_>,
-    message: &Message<'_>,
-) -> (usize, usize) {
+fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -> (usize, Outcome) {
     let (_, slot) = routes.reader(message.topic, message.partition);
     let (task, topology) = (&mut tasks[slot].task, &routes.plan.topology);
     let done = topology.process(task, message).map_err(|fault| (message.is_of_timer, fault));
-    let of_record = if message.is_of_timer { 0 } else { task.sent.len() };
-    let fire = |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
-    if let Err((is_of_timer, fault)) = done.and_then(fire) {
-        failures.push(Failure { input: Order::input(message.order), is_of_timer, fault });
+    if message.is_of_timer {
+        task.sent.detach_from(0);
     }
-    (slot, of_record)
+    let fire = |()| topology.fire(task, TimerClock::Stream, message.time).map_err(|fault| (true, fault));
+    (slot, done.and_then(fire))
 }

@@ -106,6 +106,11 @@ impl Layout {
         }
     }
 
+    /// Whether the rows are the results of windows or sessions.
+    pub(in crate::stream) fn has_windows(self) -> bool {
+        !matches!(self, Layout::Plain | Layout::Spans { of: SpansOf::Records, .. })
+    }
+
     /// How long rows stay after the newest one. `None` if they stay for ever.
     pub(in crate::stream) fn retention(self) -> Option<i64> {
         match self {

@@ -8,8 +8,10 @@ mod changes;
 mod layout;
 mod rows;
 mod spans;
+mod undo;
 mod windows;
 
+use std::panic::catch_unwind;
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -17,9 +19,10 @@ use parking_lot::{Mutex, MutexGuard};
 use super::clock::UNKNOWN;
 use super::fault::{Fault, Refusal, StepResult};
 use super::ids::StateId;
-use super::serde::{Stored, store_row};
+use super::serde::{Stored, bytes_of, store_row};
 use crate::{Error, HandlerError, Offset};
 use changes::Changes;
+use undo::Undo;
 
 pub(super) use builtin::Builtin;
 pub(super) use changes::KeyHasher;
@@ -111,6 +114,8 @@ pub(super) struct LocalState {
     pub(super) sequence: i64,
     key: Vec<u8>,
     value: Vec<u8>,
+    /// `None` if changes are never undone.
+    undo: Option<Undo>,
 }
 
 /// A state that other threads can read while its task runs. It is locked for single rows only, never while a
@@ -132,7 +137,24 @@ impl LocalState {
             sequence: 0,
             key: Vec::new(),
             value: Vec::new(),
+            undo: None,
         }
+    }
+
+    /// From now on, [`LocalState::settle`] can undo changes.
+    pub(super) fn note_changes(&mut self) {
+        self.undo = Some(Undo::new((self.top, self.sequence)));
+    }
+
+    /// Keeps the changes since the last call, or undoes them.
+    pub(super) fn settle(&mut self, keep: bool) -> StepResult {
+        let Some(undo) = &mut self.undo else { return Ok(()) };
+        if !keep {
+            (self.top, self.sequence) =
+                undo.apply(&mut self.rows).map_err(|error| fault(&self.name, &error))?;
+        }
+        undo.clear((self.top, self.sequence));
+        Ok(())
     }
 
     /// Returns the value and the timestamp of the row with this key, if it has not expired.
@@ -250,17 +272,18 @@ impl LocalState {
             write_time(time, &mut self.value);
             store_row(value, &mut self.value)?;
         }
-        self.rows.set(&self.key, value.map(|_| &self.value[..])).map_err(|error| self.fault(&error))
+        let row = value.map(|_| &self.value[..]);
+        undo::set(&mut self.undo, &mut self.rows, &self.key, row, true).map_err(|error| self.fault(&error))
     }
 
     /// Removes a row that has expired.
     fn remove(&mut self, key: &[u8]) -> StepResult {
-        self.rows.set(key, None).map_err(|error| self.fault(&error))
+        undo::set(&mut self.undo, &mut self.rows, key, None, true).map_err(|error| self.fault(&error))
     }
 
     /// Writes or removes a row that the changelog does not need to have.
     fn set_unlogged(&mut self, key: &[u8], value: Option<&[u8]>) -> StepResult {
-        self.rows.set_unlogged(key, value).map_err(|error| self.fault(&error))
+        undo::set(&mut self.undo, &mut self.rows, key, value, false).map_err(|error| self.fault(&error))
     }
 
     /// Calls `visit` with the keys and values from the key in the buffer on, until it returns `false`.
@@ -292,6 +315,15 @@ impl LocalState {
     fn fault(&self, error: &HandlerError) -> Box<Fault> {
         fault(&self.name, error)
     }
+}
+
+/// Whether these are the bytes of a row with these types. A key must also have the bytes under which it is looked up.
+pub(super) fn is_row<K: Stored, V: Stored>(key: &[u8], row: &[u8]) -> bool {
+    let is_found = |loaded: K| !K::IS_CHECKED || bytes_of(&loaded).ok().is_none_or(|bytes| bytes == key);
+    let reads =
+        || K::load(key).is_ok_and(is_found) && read_time(row).and_then(|(_, value)| V::load(value)).is_ok();
+    // The `decode` of a program may panic for the bytes of another type.
+    catch_unwind(reads).unwrap_or(false)
 }
 
 #[cold]

@@ -96,6 +96,21 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(store_row(value, buffer)?)
     }
 
+    /// Returns the smallest first time of a row from this one on.
+    pub(in crate::stream) fn first_from(
+        &self,
+        task: &impl StateLookup,
+        first: i64,
+    ) -> StepResult<Option<i64>> {
+        let (state, mut found) = (&mut *task.state(self.state), None);
+        seek_time(state, first.max(0));
+        state.scan(|row, _| {
+            found = Some(span(&row[1..]).0);
+            Ok(false)
+        })?;
+        Ok(found)
+    }
+
     /// Adds a row after all others with the same key and time, and returns its number.
     pub(in crate::stream) fn add(
         &self,
@@ -185,10 +200,7 @@ impl<K: Stored, V: Stored> Spans<K, V> {
 /// The rows without values whose first time is one of these.
 fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8>>> {
     let mut rows = Vec::new();
-    state.set_key(|out| {
-        out.push(BY_TIME);
-        out.extend(first.to_be_bytes());
-    });
+    seek_time(state, first);
     state.scan(|row, _| {
         let wanted = span(&row[1..]).0 <= last;
         if wanted {
@@ -197,6 +209,14 @@ fn times(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8
         Ok(wanted)
     })?;
     Ok(rows)
+}
+
+/// Makes the next scan begin at the rows without values that have this first time.
+fn seek_time(state: &mut LocalState, first: i64) {
+    state.set_key(|out| {
+        out.push(BY_TIME);
+        out.extend(first.to_be_bytes());
+    });
 }
 
 fn by_key<K: Stored>(out: &mut Vec<u8>, key: &K, Span(first, second): Span) -> Result<(), Refusal> {

@@ -111,3 +111,18 @@ fn a_topic_that_the_application_writes_and_reads_gives_each_record_once() {
     assert_eq!(values(&store, "again")["a"], ["1", "1+", "1++"]);
     assert_eq!(store.group("app").lag().unwrap().total, 0);
 }
+
+#[test]
+fn at_equal_timestamps_a_table_gets_its_record_before_the_stream_that_is_joined_with_it() {
+    let store = store(&[("visits", 2), ("orders", 2), ("prices", 2), ("out", 1)]);
+    for topic in ["prices", "orders", "visits"] {
+        send(&store, topic, &[("a", topic, 5), ("b", topic, 5)]);
+    }
+    let app = Builder::new("app");
+    let [visits, orders] = ["visits", "orders"].map(|topic| app.stream::<String, String>(topic));
+    let join = |a: &String, b: &String| format!("{a} {b}");
+    let priced = orders.join_table(&app.table("prices"), join).repartition().to_table();
+    visits.join_table(&priced, join).to("out");
+    run(app, &store, once()).stop().unwrap();
+    assert_eq!(Vec::from_iter(values(&store, "out").into_values()), [["visits orders prices"]; 2]);
+}

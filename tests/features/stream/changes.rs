@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-use logstead::stream::{self, AppConfig, Builder, StateStore, Tumbling, Windowed};
-use logstead::{ErrorKind, HandlerError, Offset, SimDisk, Store};
+use logstead::stream::{self, AppConfig, Builder, StateStore, Stored, Tumbling, Windowed};
+use logstead::{CleanupPolicy, ErrorKind, HandlerError, Offset, SimDisk, Store};
 
 use super::{DIR, PATIENCE, caught_up, count, counter, once, run, send, store, values, with_topics};
 use crate::common::{cases, seed};
@@ -147,6 +147,65 @@ fn a_lost_changelog_is_rebuilt_and_lost_offsets_are_refused() {
     assert!(refusal(counter(), &store).contains("has lost records"));
     store.group("app").delete().unwrap();
     assert_eq!(counted(), Some(2), "deleting the changelogs and the group is a reset, too");
+}
+
+#[test]
+fn a_changelog_that_has_lost_its_beginning_is_rebuilt_or_refused() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "v", 1); 3]);
+    let counted = || count(&run(counter(), &store, once()), "counts", "a");
+    let cut = |name: &str, policy_afterwards| {
+        let topic = store.topic(name).unwrap();
+        store.alter_topic(name, topic.config().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
+        let partition = topic.partition(0).unwrap();
+        let end = partition.try_log_end_offset().unwrap();
+        partition.wait_committed(end, None).unwrap();
+        store.delete_records(name, 0, end).unwrap();
+        store.alter_topic(name, topic.config().cleanup_policy(policy_afterwards)).unwrap();
+    };
+    assert_eq!(counted(), Some(3));
+    cut("app-counts-changelog", CleanupPolicy::COMPACT);
+    assert_eq!(counted(), Some(3));
+    for topic in ["app-counts-changelog", "app-stream-progress"] {
+        cut(topic, CleanupPolicy::COMPACT_DELETE);
+    }
+    assert_eq!(counted(), Some(3));
+
+    store.delete_records("in", 0, 1).unwrap();
+    send(&store, "in", &[("a", "v", 1)]);
+    assert_eq!(counted(), Some(4));
+    store.compact_now("app-counts-changelog").unwrap();
+    assert_eq!(counted(), Some(4), "compaction loses nothing");
+    cut("app-counts-changelog", CleanupPolicy::COMPACT_DELETE);
+    assert!(refusal(counter(), &store).contains("has lost records"));
+}
+
+/// Counts all records of `in` in the table `counts`, with this key, and in a value that `add` increases.
+fn typed<K: Stored + Clone + Send + Sync, V: Stored + Default>(key: K, add: fn(V) -> V) -> Builder {
+    let app = Builder::new("app");
+    let all = app.stream::<String, String>("in").group_by(move |_, _| key.clone());
+    all.aggregate(V::default, move |_, _, count| add(count)).named("counts");
+    app
+}
+
+#[test]
+fn a_table_with_other_types_is_rebuilt_or_refused_unless_they_read_its_rows() {
+    fn rows<K: Stored, V: Stored>(store: &Store, app: Builder) -> Vec<V> {
+        send(store, "in", &[("a", "v", 1)]);
+        let running = run(app, store, once());
+        running.table::<K, V>("counts").unwrap().rows().unwrap().into_iter().map(|row| row.value).collect()
+    }
+    let store = store(&[("in", 1)]);
+    assert_eq!(rows::<u32, i64>(&store, typed(1_u32, |n: i64| n + 1)), [1]);
+    assert_eq!(rows::<u32, f64>(&store, typed(1_u32, |n: f64| n + 1.0)), [2.0]);
+    assert_eq!(rows::<u64, f64>(&store, typed(1_u64, |n: f64| n + 1.0)), [3.0]);
+    assert_eq!(rows::<u64, (u8,)>(&store, typed(1_u64, |(n,): (u8,)| (n + 1,))), [(4,)]);
+    assert_eq!(rows::<u64, (u8, u8)>(&store, typed(1_u64, |(n, _): (u8, u8)| (n + 1, 0))), [(5, 0)]);
+
+    store.delete_records("in", 0, 1).unwrap();
+    assert!(refusal(typed(1_u64, |(n,): (u8,)| (n + 1,)), &store).contains("types"));
+    assert!(refusal(typed(1_i64, |row: (u8, u8)| row), &store).contains("types"));
+    assert_eq!(rows::<u64, (u64, u8)>(&store, typed(1_u64, |(n, _): (u64, u8)| (n + 1, 0))), [(6, 0)]);
 }
 
 #[test]

@@ -3,12 +3,15 @@
 mod apps;
 mod backlog;
 mod changes;
+mod closing;
 mod counts;
 mod database;
+mod failures;
 mod headers;
 mod nexmark;
 mod old;
 mod ranges;
+mod regrouping;
 mod resume;
 mod space;
 mod stopping;

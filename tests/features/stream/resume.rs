@@ -123,7 +123,7 @@ fn after_an_aborted_transaction_the_application_starts_again_from_its_last_commi
     app.stream("in").peek(abort).to("out");
     let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
     assert!(aborted.load(SeqCst));
-    assert_eq!((count(&running, "counts", "a"), running.dropped().failed), (Some(4), 1));
+    assert_eq!((count(&running, "counts", "a"), running.dropped().failed), (Some(3), 1));
     assert_eq!(values(&store, "out")["a"].len(), 3);
     assert_eq!(values(&store, "dead")["a"], ["bad"]);
 }

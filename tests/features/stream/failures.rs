@@ -1,0 +1,172 @@
+//! A record that fails has no effect, and makes no other record fail.
+
+use logstead::pool::OnError;
+use logstead::stream::{
+    AppConfig, Builder, JoinWithin, Running, Session, Sliding, TestDriver, Tumbling, Windowed,
+};
+use logstead::{Store, TopicConfig};
+
+use super::{count, once, run, send, store, values};
+use crate::common::{Random, cases, seed};
+
+fn skipping() -> AppConfig {
+    once().on_error(OnError::Skip)
+}
+
+fn sum(running: &Running) -> Option<i64> {
+    running.table::<String, i64>("sum").unwrap().get(&"all".to_owned()).unwrap()
+}
+
+fn summing(parse: fn(&str) -> i64) -> Builder {
+    let app = Builder::new("app");
+    let rows = app.table::<String, String>("in").named("rows");
+    let all = rows.group_by(move |_, value| ("all".to_owned(), parse(value)));
+    all.aggregate(|| 0_i64, |value, sum| sum + value, |value, sum| sum - value).named("sum");
+    app
+}
+
+#[test]
+fn a_row_that_a_later_step_refuses_does_not_enter_its_table() {
+    let store = store(&[("in", 2)]);
+    send(&store, "in", &[("a", "7", 1), ("b", "1", 2), ("b", "?", 3), ("b", "2", 4), ("a", "?", 5)]);
+    let running = run(summing(|value| value.parse().unwrap()), &store, skipping());
+    assert_eq!((sum(&running), running.skipped()), (Some(9), 2));
+    assert_eq!(running.table::<String, String>("rows").unwrap().get(&"a".to_owned()).unwrap().unwrap(), "7");
+}
+
+#[test]
+fn a_stored_row_for_which_a_function_panics_can_be_replaced() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("a", "?", 1)]);
+    run(summing(|value| value.parse().unwrap_or(0)), &store, skipping()).stop().unwrap();
+    send(&store, "in", &[("a", "4", 2)]);
+    let running = run(summing(|value| value.parse().unwrap()), &store, skipping());
+    assert_eq!((sum(&running), running.skipped()), (Some(4), 0));
+}
+
+#[test]
+fn a_dead_letter_that_is_sent_back_counts_once() {
+    let store = store(&[("in", 1), ("dead", 1)]);
+    send(&store, "in", &[("a", "good", 1), ("a", "bad", 2), ("a", "good", 3)]);
+    for (is_strict, expected) in [(true, 2), (false, 3)] {
+        let app = Builder::new("app");
+        let records = app.stream::<String, String>("in");
+        records.group_by_key().count().named("counts");
+        records.count_by(|key, _| key.clone()).named("partial");
+        records.repartition().for_each(move |_, value| assert!(!is_strict || value == "good"));
+        let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
+        assert_eq!(["counts", "partial"].map(|table| count(&running, table, "a")), [Some(expected); 2]);
+        running.stop().unwrap();
+        let _ = store.dead_letters("dead").unwrap().send_back().unwrap();
+    }
+}
+
+#[test]
+fn a_record_whose_result_a_topic_refuses_is_not_counted_and_has_no_other_result() {
+    let store = store(&[("in", 1), ("copies", 1)]);
+    store.create_topic("out", TopicConfig::keep_all().max_message_bytes(500)).unwrap();
+    send(&store, "in", &[("a", &"x".repeat(600), 1), ("a", &"y".repeat(400), 2)]);
+    let app = Builder::new("app");
+    let records = app.stream::<String, String>("in");
+    records.group_by_key().count().named("counts");
+    records.to("copies");
+    records.to("out");
+    let running = run(app, &store, skipping());
+    assert_eq!((count(&running, "counts", "a"), running.skipped()), (Some(1), 1));
+    assert_eq!(values(&store, "copies")["a"], ["y".repeat(400)]);
+}
+
+#[test]
+fn a_closed_window_that_fails_takes_neither_other_windows_nor_a_record_with_it() {
+    for suppresses in [false, true] {
+        let store = store(&[("in", 1), ("out", 1), ("dead", 1)]);
+        send(&store, "in", &[("a", "v", 1), ("b", "v", 2), ("c", "v", 10), ("c", "v", 20)]);
+        let app = Builder::new("app");
+        let windows = app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_ms(10));
+        let closed = match suppresses {
+            true => windows.count().suppress_until_window_closes(),
+            false => windows.emit_on_window_close().count(),
+        };
+        let checked = closed.to_stream().peek(|window, _| assert_ne!(window.key, "a"));
+        checked.map(|window, _| ("all".to_owned(), window.key.clone())).to("out");
+        let running = run(app, &store, once().on_error(OnError::dead_letter("dead")));
+        assert_eq!(values(&store, "out")["all"], ["b", "c"]);
+        assert_eq!((running.dropped().failed, values(&store, "dead").len()), (1, 0));
+    }
+}
+
+#[test]
+fn the_test_driver_undoes_a_record_that_fails() {
+    let app = Builder::new("app");
+    let records = app.stream::<String, u8>("in");
+    records.group_by_key().count().named("counts").to_stream().to("out");
+    records.repartition().for_each(|_, value| assert_ne!(*value, 0));
+    let mut driver = TestDriver::new(app).unwrap();
+    assert_eq!(
+        [1_u8, 0, 1].map(|value| driver.push("in", "a".to_owned(), value, 0).is_ok()),
+        [true, false, true]
+    );
+    let counts = driver.read::<String, u64>("out").unwrap();
+    assert_eq!(Vec::from_iter(counts.iter().map(|count| count.value)), [1, 2]);
+}
+
+/// Has each kind of state. A value that begins with `!` and a digit fails after that many repartitions.
+fn every_state() -> Builder {
+    let app = Builder::new("app");
+    let mut records = app.stream::<String, String>("in");
+    for depth in 0..3 {
+        let show = move |key: String, result: String| (format!("{depth} {key}"), result);
+        let groups = records.group_by_key();
+        let windows = [
+            groups.windowed_by(Tumbling::of_ms(7)).count().suppress_until_window_closes(),
+            groups.windowed_by(Sliding::of_ms(5)).emit_on_window_close().count(),
+            groups.by_session(Session::of_ms(4)).count(),
+        ];
+        for (kind, table) in windows.iter().enumerate() {
+            let show = move |window: &Windowed<String>, count: &_| {
+                show(format!("{kind} {window:?}"), format!("{count:?}"))
+            };
+            table.to_stream().map(show).to("out");
+        }
+        let others = records.filter(|_, value| value.ends_with('1'));
+        let pairs = records.left_join(&others, JoinWithin::of_ms(3), |a, b| format!("{a} {b:?}"));
+        pairs.map(move |key, pair| show(key.clone(), pair.clone())).to("out");
+        let latest = records.to_table().suppress_for_ms(5, 3).to_stream();
+        latest.map(move |key, value| show(format!("latest {key}"), format!("{value:?}"))).to("out");
+        records.count_by(|key, _| key.clone()).named(&format!("counts-{depth}"));
+        records.for_each(move |_, value| assert!(!value.starts_with(&format!("!{depth}"))));
+        records =
+            records.select_key(|key, value| format!("k{}", (key.len() + value.len()) % 3)).repartition();
+    }
+    app
+}
+
+#[test]
+fn records_that_fail_anywhere_leave_the_results_of_an_input_without_them() {
+    for seed in (seed()..).take(cases(1, 20)) {
+        let mut random = Random(seed);
+        let record = |time: i64| {
+            let mark = if random.one_in(5) { format!("!{}", random.below(3)) } else { String::new() };
+            (format!("k{}", random.below(4)), format!("{mark}{}", random.below(20)), 10 + 2 * time)
+        };
+        let input: Vec<_> = (0..cases(30, 80) as i64).map(record).collect();
+        let all: Vec<_> = input.iter().map(|(key, value, time)| (&**key, &**value, *time)).collect();
+        let good: Vec<_> = all.iter().copied().filter(|(_, value, _)| !value.starts_with('!')).collect();
+        let outcome = |input: &[(&str, &str, i64)], config: AppConfig| {
+            let store: Store = store(&[("in", 2), ("out", 1)]);
+            let mut counts = Vec::new();
+            for half in input.chunks(35) {
+                send(&store, "in", half);
+                let running = run(every_state(), &store, config.clone());
+                let rows = |depth| running.table::<String, u64>(&format!("counts-{depth}")).unwrap().rows();
+                counts = (0..3).flat_map(|depth| rows(depth).unwrap()).collect();
+                running.stop().unwrap();
+            }
+            (values(&store, "out"), counts)
+        };
+        let expected = outcome(&good, once().threads(2));
+        for threads in [1, 3] {
+            assert_eq!(outcome(&all, skipping().threads(threads)), expected, "LOGSTEAD_SEED={seed}");
+        }
+    }
+}
