@@ -52,8 +52,9 @@ pub fn to_kafka(store: &Path, topic: &str, log_dir: &Path) -> Result<String> {
     let copied = store.hand_to_broker(topic, log_dir)?;
     store.close()?;
     Ok(format!(
-        "{topic}: {copied} are in {}; start the broker: it reads them once, then serves them",
-        log_dir.display()
+        "{topic}: {copied} are in {}; start the broker: it reads them once, then serves them{}",
+        log_dir.display(),
+        doubt(&copied)
     ))
 }
 
@@ -67,7 +68,16 @@ pub fn from_kafka(log_dir: &Path, topic: &str, store: &Path) -> Result<String> {
     // Without this, the default `retention.ms` of seven days would delete old records soon.
     let copied = store.take_from_broker(log_dir, topic, TopicConfig::default().retention_ms(None))?;
     store.close()?;
-    Ok(format!("{topic}: {copied} are in {at}"))
+    Ok(format!("{topic}: {copied} are in {at}{}", doubt(&copied)))
+}
+
+fn doubt(copied: &logstead::admin::TransferReport) -> &'static str {
+    match copied.may_lack_partitions {
+        true => {
+            "\nThe directory does not tell whether the topic has more partitions; ask kafka-topics.sh --describe"
+        }
+        false => "",
+    }
 }
 
 /// The steps with the values of this topic.

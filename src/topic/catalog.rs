@@ -60,6 +60,10 @@ impl TopicId {
         }
     }
 
+    pub(crate) fn of_bytes(bytes: [u8; 16]) -> Self {
+        TopicId(bytes)
+    }
+
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut bits = 0_u128;
         if text.len() != 22 {

@@ -562,3 +562,140 @@ fn taken_records_count_towards_max_store_bytes() {
     let full = append().unwrap_err();
     assert!(matches!(full.kind(), ErrorKind::StoreFull { used_bytes: 8_000..9_000, .. }), "{full}");
 }
+
+/// The id of another topic with the same name.
+const OTHER_ID: &str = "AAAAAAAAAAAAAAAAAAAABw";
+const ID_BITS: u128 = 0x4b8e_0c3a_9f1d_4e27_8a56_1c2d_3e4f_5a6b;
+
+/// Returns the records with which a cluster creates a topic.
+fn creation(name: &str, id: u128, partitions: i32) -> Vec<Vec<u8>> {
+    let id = id.to_be_bytes();
+    let len: &[u8] = if name.len() < 127 { &[name.len() as u8 + 1] } else { &[name.len() as u8 + 1, 1] };
+    let topic = [&[1, 2, 0], len, name.as_bytes(), &id, &[0]].concat();
+    let partition = |number: i32| [&[1, 3, 2][..], &number.to_be_bytes(), &id, &[0; 9]].concat();
+    [topic].into_iter().chain((0..partitions).map(partition)).collect()
+}
+
+fn deletion(id: u128) -> Vec<Vec<u8>> {
+    vec![[&[1, 9, 0][..], &id.to_be_bytes(), &[0]].concat()]
+}
+
+/// Writes a file of the cluster's metadata, with one batch for each record from `first` on.
+fn plant_metadata(disk: &SimDisk, name: &str, first: usize, records: &[Vec<u8>]) {
+    let own = SimDisk::in_memory();
+    let store = open(&own, STORE);
+    let topic = store.create_topic("m", TopicConfig::default()).unwrap();
+    for record in records {
+        topic.partition(0).unwrap().append([Record::to(&topic).value(record)], None, Acks::All).unwrap();
+    }
+    store.close().unwrap();
+    let log = own.read_file(Path::new(STORE).join("m-0/00000000000000000000.log")).unwrap();
+    let size = |at: usize| 12 + u32::from_be_bytes(log[at + 8..at + 12].try_into().unwrap()) as usize;
+    let start = (0..first).fold(0, |at, _| at + size(at));
+    plant(disk, &format!("__cluster_metadata-0/{name}"), &log[start..]);
+}
+
+const FIRST_LOG: &str = "00000000000000000000.log";
+
+/// Copies in both directions, with a broker's directory that has three partitions and this change. The result is the
+/// reason of the refusal, or else whether the report says that partitions may be missing.
+#[track_caller]
+fn both_ways(change: impl Fn(&SimDisk), expected: Result<bool, &str>) {
+    let disk = SimDisk::in_memory();
+    plant_broker(&disk, 3);
+    change(&disk);
+    let (target, source) = (open(&disk, "/t/data"), open(&disk, STORE));
+    source.create_topic("orders", TopicConfig::default().partitions(3)).unwrap();
+    let take = || target.take_from_broker(BROKER, "orders", TopicConfig::default());
+    let hand = || source.hand_to_broker("orders", BROKER);
+    for copy in [&take as &dyn Fn() -> _, &hand] {
+        match expected {
+            Ok(may_lack) => assert_eq!(copy().unwrap().may_lack_partitions, may_lack),
+            Err(reason) => refused(&disk, copy, reason),
+        }
+    }
+}
+
+#[test]
+fn the_first_partitions_of_a_larger_topic_are_refused() {
+    let with =
+        |partitions| [creation("order", 1, 9), creation("orders", ID_BITS, partitions), creation("o", 2, 9)];
+    both_ways(|disk| plant_metadata(disk, FIRST_LOG, 0, &with(3).concat()), Ok(false));
+    both_ways(
+        |disk| plant_metadata(disk, FIRST_LOG, 0, &with(5).concat()),
+        Err("partition 3 is missing, because the topic has 5 partitions"),
+    );
+    for name in ["recovery-point-offset-checkpoint", "replication-offset-checkpoint"] {
+        let names_more = |disk: &SimDisk| plant(disk, name, "0\n2\norders 0 0\norders 3 0\n");
+        both_ways(names_more, Err("names partition 3"));
+        // The line is left from an earlier topic.
+        both_ways(
+            |disk| (names_more(disk), plant_metadata(disk, FIRST_LOG, 0, &with(3).concat())).0,
+            Ok(false),
+        );
+    }
+}
+
+#[test]
+fn the_metadata_of_a_cluster_is_its_newest_snapshot_and_the_log_after_it() {
+    let all = [creation("orders", 7, 1), deletion(7), creation("orders", ID_BITS, 4)].concat();
+    for first in [0, 5, 7] {
+        let change = |disk: &SimDisk| {
+            plant_metadata(disk, "00000000000000000002-0000000001.checkpoint", 0, &all[..2]);
+            plant_metadata(disk, "00000000000000000007-0000000001.checkpoint", 0, &all[3..7]);
+            plant_metadata(disk, &format!("{first:020}.log"), first, &all);
+        };
+        both_ways(change, Err("the topic has 4 partitions"));
+    }
+}
+
+#[test]
+fn a_topic_with_a_long_name_is_found_in_the_metadata_of_a_cluster() {
+    for name in [126, 127, 249].map(|len| "n".repeat(len)) {
+        let disk = SimDisk::in_memory();
+        plant_broker(&disk, 0);
+        plant(&disk, &format!("{name}-0/{FIRST_LOG}"), "");
+        plant_metadata(&disk, FIRST_LOG, 0, &creation(&name, ID_BITS, 1));
+        let store = open(&disk, STORE);
+        assert!(!store.take_from_broker(BROKER, &name, TopicConfig::default()).unwrap().may_lack_partitions);
+        assert_eq!(store.topic(&name).unwrap().id().as_deref(), Some(ID));
+    }
+}
+
+#[test]
+fn the_report_says_if_the_directory_cannot_tell_the_number_of_partitions() {
+    let records = creation("orders", ID_BITS, 3);
+    both_ways(|_| {}, Ok(true));
+    both_ways(|disk| plant(disk, &format!("__cluster_metadata-0/{FIRST_LOG}"), ""), Ok(true));
+    both_ways(|disk| plant_metadata(disk, "00000000000000000001.log", 1, &records), Ok(true));
+    let damage = |disk: &SimDisk| {
+        plant_metadata(disk, FIRST_LOG, 0, &records);
+        disk.rot(Path::new(BROKER).join("__cluster_metadata-0").join(FIRST_LOG), 200, 1).unwrap();
+    };
+    both_ways(damage, Ok(true));
+
+    // A store knows its own topics, also in the directory of a cluster that does not.
+    let disk = SimDisk::in_memory();
+    plant_broker(&disk, 0);
+    plant_metadata(&disk, FIRST_LOG, 0, &creation("other", 1, 1));
+    let there = open(&disk, BROKER);
+    there.create_topic("own", TopicConfig::default().partitions(2)).unwrap();
+    there.close().unwrap();
+    let copied = open(&disk, STORE).take_from_broker(BROKER, "own", TopicConfig::default()).unwrap();
+    assert_eq!((copied.partitions, copied.may_lack_partitions), (2, false));
+}
+
+#[test]
+fn partitions_of_a_deleted_topic_are_refused() {
+    both_ways(
+        |disk| plant(disk, "orders-2/partition.metadata", format!("version: 0\ntopic_id: {OTHER_ID}")),
+        Err(&format!("partition 0 has the topic id {ID} and partition 2 has {OTHER_ID}")),
+    );
+    for later in [Vec::new(), creation("orders", 7, 3)] {
+        let records = [creation("orders", ID_BITS, 3), deletion(ID_BITS), later].concat();
+        both_ways(
+            |disk| plant_metadata(disk, FIRST_LOG, 0, &records),
+            Err("the cluster does not have any more"),
+        );
+    }
+}

@@ -101,6 +101,14 @@ fn topics_move_between_a_store_and_the_directory_of_a_broker() {
         compare(&theirs, &read(topic)).unwrap_or_else(|why| panic!("{topic}: {why}"));
     }
 
+    // The metadata of the cluster tells that the last partition is elsewhere.
+    std::fs::rename(broker.join("data/compacted-1"), broker.join("elsewhere")).unwrap();
+    let other = logstead::Store::open(broker.join("other")).unwrap();
+    let take = || other.take_from_broker(broker.join("data"), "compacted", logstead::TopicConfig::default());
+    assert!(take().unwrap_err().to_string().contains("because the topic has 2 partitions"));
+    std::fs::rename(broker.join("elsewhere"), broker.join("data/compacted-1")).unwrap();
+    assert!(!take().unwrap().may_lack_partitions);
+
     // The broker has an empty topic with this name.
     std::fs::write(broker.join("lines.txt"), "one\ntwo\n").unwrap();
     logstead(&["write", "empty", "lines.txt", "--create"]);

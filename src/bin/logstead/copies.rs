@@ -83,7 +83,7 @@ impl Backup {
   logstead -d data to-kafka orders /var/lib/kafka/data")]
 pub(crate) struct ToKafka {
     topic: String,
-    /// The broker's log.dirs
+    /// The one of the broker's log.dirs that has all partitions of the topic
     log_dir: PathBuf,
 }
 
@@ -109,7 +109,7 @@ impl ToKafka {
   logstead -d data from-kafka orders /var/lib/kafka/data")]
 pub(crate) struct FromKafka {
     topic: String,
-    /// The broker's log.dirs
+    /// The one of the broker's log.dirs that has all partitions of the topic
     log_dir: PathBuf,
 }
 
@@ -176,10 +176,18 @@ fn take<T>(
 }
 
 fn told(common: &Common, copied: &logstead::Transfer, text: String) -> Done {
+    if copied.may_lack_partitions {
+        warn(format_args!(
+            "warning: the broker's directory does not tell how many partitions the topic has; if kafka-topics.sh \
+             --describe shows more than {}, delete the copy, bring all into one directory, and repeat this",
+            copied.partitions
+        ));
+    }
     if !common.json {
         return output::line(text);
     }
     output::json(&json!({
         "partitions": copied.partitions, "segments": copied.segments, "batches": copied.batches, "bytes": copied.bytes,
+        "may_lack_partitions": copied.may_lack_partitions, "has_open_transaction": copied.open_transaction.is_some(),
     }))
 }

@@ -23,7 +23,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::storage::{EntryKind, Open, write_new};
 use crate::store::METADATA;
 use crate::store::Store;
-use crate::store::broker::{Broker, SegmentCopier, SegmentSource, TransferReport};
+use crate::store::broker::{Broker, Found, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::dirs::{list_root, parse_dir};
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::sync::{Arc, callback};
@@ -49,7 +49,8 @@ impl Store {
     /// reaches. The broker then recovers the partitions as after a crash, which reads all copied data once
     /// more.
     ///
-    /// Nothing is lost silently: this returns an error if the broker would not return the same records.
+    /// Nothing is lost silently: this returns an error if the broker would not return the same records. If its
+    /// directory cannot tell how many partitions its topic has, [`TransferReport::may_lack_partitions`] is set.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -77,7 +78,7 @@ impl Store {
     ///   to a broker, or if this process cannot create files that the broker can read
     /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if the broker's topic does not
     ///   exist, has a different number of partitions, has ever contained records, or has a name that collides
-    ///   with another one in Kafka's metrics
+    ///   with another one in Kafka's metrics, or if a partition there is left from a deleted topic
     /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if a batch of the topic is
     ///   damaged, or if a transaction is open
     /// - [`ErrorKind::Locked`](crate::ErrorKind::Locked) if the broker is running
@@ -89,8 +90,7 @@ impl Store {
         self.shared().check_writable()?;
         let topic = self.shared().topics.get(topic)?;
         let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
-        broker.check_target(&topic)?;
-        let mut done = TransferReport { partitions: topic.partitions(), ..TransferReport::default() };
+        let mut done = broker.check_target(&topic)?.report();
         let prepared = broker.prepare(&topic, &mut done);
         if prepared.is_err() {
             broker.remove_copies(topic.partitions());
@@ -112,15 +112,16 @@ struct Prepared {
 
 impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
-    fn check_target(&self, topic: &TopicInner) -> Result<()> {
+    fn check_target(&self, topic: &TopicInner) -> Result<Found> {
         self.expects_no_collision()?;
-        let (there, here) = (self.partitions()?, topic.partitions());
-        if there == 0 {
+        let here = topic.partitions();
+        let Some(found) = self.find_topic()? else {
             return self.refuse(format!(
                 "the broker does not have the topic; start the broker, create the topic with {here} partitions, \
                  and stop the broker"
             ));
-        }
+        };
+        let there = found.partitions;
         if there != here {
             return self.refuse(format!(
                 "the broker's topic has {there} partitions, but this one has {here}; delete it on the broker, \
@@ -141,7 +142,7 @@ impl Broker<'_> {
                  that this process creates; run this as that user or as root"
             ));
         }
-        Ok(())
+        Ok(found)
     }
 
     /// Kafka's metrics replace dots in topic names with `_`. So Kafka rejects a topic whose name differs from

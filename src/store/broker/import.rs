@@ -15,7 +15,7 @@ use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, 
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
-use crate::store::broker::{Broker, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
+use crate::store::broker::{Broker, Found, OpenTransaction, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::dirs::remove_partition_dir;
 use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::partitions::{check_empty, partition_dir};
@@ -35,6 +35,9 @@ impl Store {
     /// directory, so they are taken from `config`. Note that the default `retention.ms` soon deletes records
     /// that are older than seven days. Offsets may have gaps, as in Kafka (transaction markers, compaction).
     /// No topic can be created or deleted during this call.
+    ///
+    /// All partitions must be in this directory. If it cannot tell how many the topic has,
+    /// [`TransferReport::may_lack_partitions`] is set.
     ///
     /// If the directory is that of a store, the topic stays encrypted or append-only, whatever `config` says.
     /// [`Store::restore_topic`] keeps all its settings.
@@ -63,7 +66,8 @@ impl Store {
     /// Nothing is changed if this returns an error:
     ///
     /// - [`TransferRefused`](crate::ErrorKind::TransferRefused) if the directory does not belong to a broker, the
-    ///   broker was not stopped cleanly, the topic or some of its partitions are missing, or a batch is damaged
+    ///   broker was not stopped cleanly, the topic or some of its partitions are missing, a partition is left from a
+    ///   deleted topic, or a batch is damaged
     /// - [`Locked`](crate::ErrorKind::Locked) if the broker is running
     /// - [`TopicExists`](crate::ErrorKind::TopicExists), [`InvalidTopic`](crate::ErrorKind::InvalidTopic),
     ///   [`InvalidConfig`](crate::ErrorKind::InvalidConfig), [`ReadOnly`](crate::ErrorKind::ReadOnly) or
@@ -85,12 +89,11 @@ impl StoreInner {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
         let broker = Broker::lock(&self.env, dir, name)?;
-        let partitions = broker.check_source()?;
+        let found = broker.check_source()?;
+        let (partitions, mut done) = (found.partitions, found.report());
         let config = broker.protected(config.partitions(partitions))?;
         config.validate()?;
-        let id = read_small(broker.storage, &broker.dir(0).join(METADATA))?;
-        let id = id.and_then(|text| TopicId::of_metadata(&text)).map_or_else(TopicId::random, Ok)?;
-        let mut done = TransferReport { partitions, ..TransferReport::default() };
+        let id = found.id.map_or_else(TopicId::random, Ok)?;
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
         let open_transaction = self.import(&mut catalog, name, entry, || {
             let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
@@ -189,12 +192,11 @@ impl Broker<'_> {
         Ok(config)
     }
 
-    /// Checks that the topic can be copied. Returns the number of its partitions.
-    fn check_source(&self) -> Result<u32> {
-        let partitions = self.partitions()?;
-        if partitions == 0 {
+    /// Checks that the topic can be copied.
+    fn check_source(&self) -> Result<Found> {
+        let Some(found) = self.find_topic()? else {
             return self.refuse("the broker does not have the topic");
-        }
+        };
         let entries = self.storage.list(&self.root)?;
         if !entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
             return self.refuse(
@@ -202,7 +204,7 @@ impl Broker<'_> {
                  Store::open, which recovers it",
             );
         }
-        for partition in 0..partitions {
+        for partition in 0..found.partitions {
             let files = self.files(partition)?;
             let kind = |file: &&Entry, kind: fn(SegmentFile) -> bool| {
                 SegmentFile::parse(&file.name).is_some_and(kind)
@@ -218,7 +220,7 @@ impl Broker<'_> {
                 return self.refuse(format!("{}-{partition} has no segment file", self.topic));
             }
         }
-        Ok(partitions)
+        Ok(found)
     }
 
     fn take_one(

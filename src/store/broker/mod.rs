@@ -5,22 +5,26 @@
 //! - The directory is locked in the same way as a broker locks it, before anything is read and until the end.
 //! - Every batch is checked before it is copied. Anything that a broker's recovery would cut off is an error.
 //! - The source of the copy is not changed.
+//! - The partitions in the directory are one whole topic, as far as any file there tells. The report says if none does.
 
+mod cluster;
 mod export;
 mod import;
 
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use super::dirs::{list_root, partition_dirs};
+use self::cluster::InCluster;
+use super::dirs::{METADATA, list_root, partition_dirs};
 use super::meta;
 use super::open::LOCK;
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::offset_files::{HIGH_WATERMARKS, RECOVERY_POINTS, read_offsets};
 use crate::log::{LogEnv, RecoveryEvent};
 use crate::record::move_to_another_cluster;
 use crate::segment::{Scan, Step};
 use crate::storage::{Entry, File, LockGuard, Open, Storage, read_small};
-use crate::topic::catalog::Catalog;
+use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::{Offset, TopicName};
 
 /// How many bytes are written at once.
@@ -41,6 +45,10 @@ pub struct TransferReport {
     pub bytes: u64,
     /// The first open transaction in a topic that was taken from a broker, if there is one.
     pub open_transaction: Option<OpenTransaction>,
+    /// The broker's topic may have more partitions, in other directories or on other brokers. This is `true` if
+    /// the directory has no readable copy of the cluster's metadata. Then compare
+    /// [`partitions`](TransferReport::partitions) with what `kafka-topics.sh --describe` prints.
+    pub may_lack_partitions: bool,
 }
 
 /// A transaction that was open when its broker stopped. Consumers with
@@ -60,13 +68,29 @@ pub struct OpenTransaction {
 
 impl fmt::Display for TransferReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let TransferReport { partitions, segments, batches, bytes, open_transaction } = self;
+        let TransferReport { partitions, segments, batches, bytes, open_transaction, .. } = self;
         write!(f, "{partitions} partitions, {segments} segments, {batches} batches, {bytes} bytes")?;
         open_transaction.iter().try_for_each(|open| {
             let OpenTransaction { partition, producer_id, first_offset } = *open;
             let event = RecoveryEvent::OpenTransaction { producer_id, first_offset };
             write!(f, "; in partition {partition} {event}")
         })
+    }
+}
+
+/// The topic in a broker's directory.
+pub(super) struct Found {
+    pub(super) partitions: u32,
+    pub(super) id: Option<TopicId>,
+    /// Whether it is known that the topic has no other partitions.
+    is_certain: bool,
+}
+
+impl Found {
+    /// Returns the report of a copy that is about to begin.
+    pub(super) fn report(&self) -> TransferReport {
+        let (partitions, may_lack_partitions) = (self.partitions, !self.is_certain);
+        TransferReport { partitions, may_lack_partitions, ..TransferReport::default() }
     }
 }
 
@@ -122,18 +146,75 @@ impl<'s> Broker<'s> {
         Ok(Broker { storage, root, topic: topic.clone(), _lock: lock })
     }
 
-    /// Returns the number of the topic's partitions. They must be numbered from 0 without gaps.
-    pub(super) fn partitions(&self) -> Result<u32> {
+    /// Returns what the directory has of the topic. Refuses a part of a topic, and partitions of an earlier one.
+    pub(super) fn find_topic(&self) -> Result<Option<Found>> {
         let entries = list_root(self.storage, &self.root)?;
         let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root));
-        let found = found.remove(&self.topic).unwrap_or_default();
-        match (0..).zip(&found).find(|(expected, found)| expected != *found) {
-            Some((missing, _)) => self.refuse(format!(
-                "partition {missing} is missing; all partitions must be in this one directory, not on other \
-                 brokers or disks"
-            )),
-            None => Ok(found.len() as u32),
+        let Some(found) = found.remove(&self.topic) else { return Ok(None) };
+        if let Some((missing, _)) = (0..).zip(&found).find(|(expected, found)| expected != *found) {
+            return self.lacks(missing, "");
         }
+        let partitions = found.len() as u32;
+        let mut id = self.common_id(partitions)?;
+        let catalog = Catalog::read(self.storage, &self.root)?;
+        let entry = catalog.topics.get(&self.topic).filter(|entry| id.is_none_or(|id| id == entry.id));
+        // A cluster does not know the topics that a store has created in its directory.
+        let is_of_store = entry.is_some_and(|entry| entry.state == TopicState::Ready);
+        let in_cluster = match cluster::find(self.storage, &self.root, &self.topic)? {
+            InCluster::Exists { id: theirs, partitions } if id.is_none_or(|id| id == theirs) => {
+                id = Some(theirs);
+                Some(partitions)
+            }
+            InCluster::Unknown => None,
+            _ if is_of_store => None,
+            InCluster::Exists { .. } | InCluster::Missing => {
+                return self.refuse(format!(
+                    "its partitions are left from a topic that the cluster does not have any more, according to {}; \
+                     use the directory of a broker that has the present topic",
+                    cluster::DIRECTORY
+                ));
+            }
+        };
+        let is_certain = is_of_store || in_cluster.is_some();
+        let known = in_cluster.max(entry.map(|entry| entry.config.partitions));
+        if let Some(known) = known.filter(|known| *known > partitions) {
+            return self.lacks(partitions, &format!(", because the topic has {known} partitions"));
+        }
+        for name in [RECOVERY_POINTS, HIGH_WATERMARKS].into_iter().filter(|_| !is_certain) {
+            // These files are only hints, so a damaged one is no reason to refuse the copy.
+            let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
+            let is_beyond =
+                |(topic, n): &(String, i32)| topic == self.topic.as_str() && *n >= partitions as i32;
+            if let Some((_, last)) = offsets.keys().filter(|key| is_beyond(key)).last() {
+                return self.lacks(partitions, &format!(", because {name} names partition {last}"));
+            }
+        }
+        Ok(Some(Found { partitions, id, is_certain }))
+    }
+
+    /// Returns the id that the partitions have, unless none has one.
+    fn common_id(&self, partitions: u32) -> Result<Option<TopicId>> {
+        let mut first = None;
+        for partition in 0..partitions {
+            let text = read_small(self.storage, &self.dir(partition).join(METADATA))?;
+            let Some(id) = text.and_then(|text| TopicId::of_metadata(&text)) else { continue };
+            let (other, expected) = *first.get_or_insert((partition, id));
+            if id != expected {
+                return self.refuse(format!(
+                    "partition {other} has the topic id {expected} and partition {partition} has {id}, so one is left \
+                     from a deleted topic of this name; start the broker once, or move that partition away"
+                ));
+            }
+        }
+        Ok(first.map(|(_, id)| id))
+    }
+
+    #[cold]
+    fn lacks<T>(&self, partition: u32, because: &str) -> Result<T> {
+        self.refuse(format!(
+            "partition {partition} is missing{because}; all partitions must be in this one directory, not on other \
+             brokers or disks"
+        ))
     }
 
     pub(super) fn dir(&self, partition: u32) -> PathBuf {

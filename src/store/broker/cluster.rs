@@ -1,0 +1,109 @@
+//! Finds a topic in the metadata log of a Kafka cluster, of which each broker has a copy in one of its directories.
+//!
+//! The value of each record begins with three bytes: 1, the type of the record, and the version of that type. The
+//! fields that are read here come first in all versions.
+
+use std::path::Path;
+
+use crate::error::Result;
+use crate::record::{RecordIter, decompress};
+use crate::segment::name::SegmentFile;
+use crate::segment::{Scan, Step};
+use crate::sorted::sort_by_key;
+use crate::storage::{Entry, Open, Storage};
+use crate::topic::catalog::TopicId;
+use crate::types::{Offset, TopicName};
+
+pub(super) const DIRECTORY: &str = "__cluster_metadata-0";
+
+/// The types of the records that create a topic, create a partition, and delete a topic.
+const TOPIC: u8 = 2;
+const PARTITION: u8 = 3;
+const DELETION: u8 = 9;
+
+/// What the metadata log says about a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InCluster {
+    /// The directory has no metadata log, or it is damaged or incomplete.
+    Unknown,
+    Missing,
+    Exists {
+        id: TopicId,
+        partitions: u32,
+    },
+}
+
+/// Reads the newest snapshot of the metadata, and the log from there on.
+pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Result<InCluster> {
+    let dir = root.join(DIRECTORY);
+    let files = match storage.list(&dir) {
+        Err(error) if error.is_not_found() => return Ok(InCluster::Unknown),
+        files => files?,
+    };
+    let snapshot = files.iter().filter_map(|file| Some((end_of_snapshot(&file.name)?, file)));
+    let snapshot = snapshot.max_by_key(|(end, _)| *end);
+    let mut logs: Vec<(Offset, &Entry)> = Vec::new();
+    for file in &files {
+        if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&file.name) {
+            logs.push((base, file));
+        }
+    }
+    sort_by_key(&mut logs, |(base, _)| *base);
+
+    let (name, mut found) = (as_stored(topic), InCluster::Missing);
+    let mut next = snapshot.map_or(0, |(end, _)| end);
+    let logs = logs.into_iter().map(|(_, file)| (file, true));
+    for (entry, is_log) in snapshot.map(|(_, file)| (file, false)).into_iter().chain(logs) {
+        let file = storage.open(&dir.join(&entry.name), Open::Read)?;
+        let mut scan = Scan::new(file.as_ref(), 0, entry.len);
+        loop {
+            let (position, header) = match scan.next(true)? {
+                Step::Batch { position, header } => (position, header),
+                Step::End => break,
+                Step::Bad { .. } => return Ok(InCluster::Unknown),
+            };
+            if is_log && header.next_offset() <= next {
+                continue;
+            } else if is_log && header.base_offset > next {
+                return Ok(InCluster::Unknown);
+            } else if is_log {
+                next = header.next_offset();
+            }
+            let Ok(records) = decompress(&header, scan.batch(position, &header)?) else {
+                return Ok(InCluster::Unknown);
+            };
+            for record in RecordIter::new(&records).filter(|_| !header.is_control()) {
+                found = record.value.and_then(|value| changed(found, &name, value)).unwrap_or(found);
+            }
+        }
+    }
+    Ok(if next == 0 { InCluster::Unknown } else { found })
+}
+
+/// A snapshot has the name `END-EPOCH.checkpoint`.
+fn end_of_snapshot(name: &str) -> Option<Offset> {
+    name.strip_suffix(".checkpoint")?.split_once('-')?.0.parse().ok()
+}
+
+/// Returns the name after its length plus one, which is a variable-length integer. A name has at most 249 bytes.
+fn as_stored(topic: &TopicName) -> Vec<u8> {
+    let name = topic.as_str().as_bytes();
+    let len = [name.len() as u8 + 1, 1];
+    [&len[..if len[0] < 0x80 { 1 } else { 2 }], name].concat()
+}
+
+/// Returns the state of the topic after a record, or `None` if the record is about something else.
+fn changed(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
+    let ([1, kind, _], fields) = value.split_first_chunk()? else { return None };
+    let id_in = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
+    match (*kind, before) {
+        (TOPIC, _) => Some(InCluster::Exists { id: id_in(fields.strip_prefix(name)?)?, partitions: 0 }),
+        (PARTITION, InCluster::Exists { id, partitions }) => {
+            let (number, rest) = fields.split_first_chunk()?;
+            let partitions = partitions.max(u32::from_be_bytes(*number).saturating_add(1));
+            (id_in(rest)? == id).then_some(InCluster::Exists { id, partitions })
+        }
+        (DELETION, InCluster::Exists { id, .. }) => (id_in(fields)? == id).then_some(InCluster::Missing),
+        _ => None,
+    }
+}
