@@ -113,6 +113,8 @@ offsets = lambda: shown(only(admin.list_consumer_group_offsets([ConsumerGroupTop
 print(offsets())
 until(lambda: only(admin.describe_consumer_groups(["python"])).state == kafka.ConsumerGroupState.EMPTY)
 print(shown(only(admin.alter_consumer_group_offsets(moved)).topic_partitions), offsets())
+print("delete the group", [outcome(lambda: only(admin.delete_consumer_groups(["python"]))) for _ in range(2)])
+print(only(admin.describe_consumer_groups(["python"])).state)
 for spec in (OffsetSpec.earliest(), OffsetSpec.latest(), OffsetSpec.for_timestamp(1002), OffsetSpec.for_timestamp(9999)):
     found = only(admin.list_offsets({TopicPartition("events", 0): spec}))
     print(found.offset, found.timestamp)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use logstead::groups::{GroupDescription, GroupState};
 use logstead::{IsolationLevel, Store, TopicConfig};
 
-use crate::base::Base;
+use crate::base::{Base, check_collision};
 use crate::error::{Code, Error, Result};
 use crate::offsets::{self, Entry};
 
@@ -18,12 +18,23 @@ pub(crate) const HOST: &std::ffi::CStr = c"logstead";
 pub(crate) const RESOURCE_TOPIC: i32 = 2;
 
 /// Settings of Kafka's topics that make no difference to a store, with the only value that is accepted, if any.
-const WITHOUT_EFFECT: [(&str, Option<&str>); 5] = [
+const WITHOUT_EFFECT: [(&str, Option<&str>); 15] = [
+    ("compression.gzip.level", None),
+    ("compression.lz4.level", None),
+    ("compression.zstd.level", None),
     // A store syncs before it acknowledges, unless logstead.durability says otherwise.
     ("flush.messages", None),
+    ("follower.replication.throttled.replicas", None),
+    ("leader.replication.throttled.replicas", None),
+    // Without tiered storage, a broker ignores these too.
+    ("local.retention.bytes", None),
+    ("local.retention.ms", None),
     ("message.downconversion.enable", None),
     ("min.insync.replicas", Some("1")),
     ("preallocate", None),
+    ("remote.log.copy.disable", None),
+    ("remote.log.delete.on.disable", None),
+    ("remote.storage.enable", Some("false")),
     ("unclean.leader.election.enable", None),
 ];
 
@@ -109,6 +120,7 @@ pub(crate) enum Detail {
     /// An offset and its timestamp.
     Offset(Entry, i64),
     Group(GroupDescription),
+    MissingGroup,
 }
 
 /// Returns the number that librdkafka has for the state of a group.
@@ -121,6 +133,9 @@ pub(crate) fn state_number(state: GroupState) -> i32 {
         _ => 0,
     }
 }
+
+/// The number of the state of a group that does not exist.
+pub(crate) const DEAD_GROUP: i32 = 4;
 
 /// The number of the type that all groups have here.
 pub(crate) const CLASSIC_GROUP: i32 = 2;
@@ -154,7 +169,9 @@ impl Request {
                 IncrementalAlterConfigs => nothing(alter_settings(&store, subject, true, checks)),
                 DeleteRecords => Ok(delete_records(base, &store, subject)),
                 ListOffsets => list_offset(base, subject, self.options.reads_committed),
-                ListGroups | DescribeGroups => Ok(Detail::Group(store.group(name).describe()?)),
+                ListGroups | DescribeGroups => {
+                    Ok(describe_groups(&store, Some(name))?.pop().map_or(Detail::MissingGroup, Detail::Group))
+                }
                 DeleteGroups => nothing(store.group(name).delete().map_err(Error::from)),
                 ListGroupOffsets => list_group_offsets(&store, subject),
                 AlterGroupOffsets => Ok(alter_group_offsets(&store, subject)),
@@ -252,6 +269,7 @@ fn create_topic(store: &Store, subject: &Subject, validates_only: bool) -> Resul
     let mut settings = BTreeMap::new();
     edit(&mut settings, subject);
     let config = config(&settings, partitions)?;
+    check_collision(store, &subject.name)?;
     if !validates_only {
         return Ok(store.create_topic(&subject.name, config).map(drop)?);
     }
@@ -340,10 +358,8 @@ fn alter_group_offsets(store: &Store, subject: &Subject) -> Detail {
     let (group, mut entries) = (store.group(&subject.name), subject.offsets.clone().unwrap_or_default());
     let commit =
         |entries: &[Entry]| group.commit_offsets(offsets::to_commit(entries)).map_err(offsets::commit_error);
-    // The store returns only the first error, so after one each entry is committed alone.
-    if commit(&entries).is_err() {
-        entries.iter_mut().for_each(|entry| entry.error = Code::of(&commit(std::slice::from_ref(entry))));
-    }
+    // The answer has only the errors of the entries.
+    let _ = offsets::commit(&mut entries, commit);
     for entry in entries.iter_mut().filter(|entry| entry.offset < 0) {
         entry.error = Code::_INVALID_ARG;
     }

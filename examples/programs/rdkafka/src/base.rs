@@ -142,7 +142,13 @@ impl Base {
         let (store, setting) = (self.store()?, "allow.auto.create.topics");
         let creates =
             self.settings.flag(setting) || self.kind == Kind::Producer && !self.settings.is_set(setting);
-        Ok(if creates { store.open_topic(name, TopicConfig::default()) } else { store.topic(name) }?)
+        match store.topic(name) {
+            Err(_) if creates => {
+                check_collision(&store, name)?;
+                Ok(store.open_topic(name, TopicConfig::default())?)
+            }
+            found => Ok(found?),
+        }
     }
 
     pub(crate) fn isolation_level(&self) -> IsolationLevel {
@@ -152,8 +158,9 @@ impl Base {
         }
     }
 
-    /// Returns the offset and the timestamp of the first record at or after a time, or the offset of
-    /// [`offsets::BEGINNING`] or [`offsets::END`]. What does not exist is -1, as in Kafka's protocol.
+    /// Returns the offset and the timestamp of the first record at or after a time, or those of
+    /// [`offsets::BEGINNING`], [`offsets::END`] or [`offsets::NEWEST`]. What does not exist is -1, as in Kafka's
+    /// protocol.
     pub(crate) fn offset_at(&self, key: &Key, time: i64, level: IsolationLevel) -> Result<(i64, i64)> {
         let partition = self.store()?.topic(&key.0)?.partition(key.1)?.isolation_level(level);
         Ok(match time {
@@ -161,7 +168,21 @@ impl Base {
             offsets::END if level == IsolationLevel::ReadCommitted => (partition.last_stable_offset()?, -1),
             offsets::END => (partition.try_high_watermark()?, -1),
             0.. => partition.offset_for_time(time)?.unwrap_or((-1, -1)),
-            _ => return Err(Error::unsupported(&format!("the search for the special timestamp {time}"))),
+            offsets::NEWEST => {
+                // This finds the highest time at or after which there is a record, one bit after the other.
+                let (mut highest, mut found) = (0, partition.offset_for_time(0)?);
+                for bit in (0..63).rev() {
+                    if let Some(later) = partition.offset_for_time(highest | 1 << bit)? {
+                        (highest, found) = (highest | 1 << bit, Some(later));
+                    }
+                }
+                found.unwrap_or((-1, -1))
+            }
+            _ => {
+                return Err(
+                    Code::UNSUPPORTED_VERSION.because(format!("{time} is no time; use one from 0 on"))
+                );
+            }
         })
     }
 
@@ -215,6 +236,16 @@ impl Base {
             );
         }
         done
+    }
+}
+
+/// A broker refuses a new topic whose name differs from another one only in `.` and `_`.
+pub(crate) fn check_collision(store: &Store, name: &str) -> Result<()> {
+    let plain = name.replace('.', "_");
+    match store.topic_names().into_iter().find(|other| other != name && other.replace('.', "_") == plain) {
+        Some(other) => Err(Code::TOPIC_EXCEPTION
+            .because(format!("topic {name:?} collides with {other:?}; choose another name"))),
+        None => Ok(()),
     }
 }
 

@@ -83,6 +83,19 @@ impl Client {
         }
     }
 
+    /// Returns the next event of a queue, and leaves the records for a caller that can take them.
+    pub(crate) fn poll_events(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
+        let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
+        loop {
+            let queue = queue.target();
+            match queue.pop() {
+                Ok(event) => return Some(event),
+                Err(seen) if queue.wait(seen, deadline) => {}
+                Err(_) => return None,
+            }
+        }
+    }
+
     /// Returns the next record or error of a queue, but nothing if another event waits.
     pub(crate) fn poll_records(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
         let consumer = self.consumer.as_ref()?;

@@ -4,8 +4,8 @@
 //! hands a rebalance to the program as an event and gets the answer later, while a store's listener must wait for it.
 //!
 //! Invariants:
-//! - No record is returned during a rebalance, after `unsubscribe`, or after closing has begun. Programs discard what
-//!   they poll while they close, and its offsets would be committed.
+//! - No record is returned during a rebalance, of an earlier subscription, or after closing has begun. Programs discard
+//!   what they poll while they close, and its offsets would be committed.
 //! - All commits and reads of committed offsets run on the member's thread, in the order of the calls.
 //! - The lock of the state is not held while a call waits for the member, or while a queue is signalled.
 
@@ -19,11 +19,12 @@ use parking_lot::Mutex;
 
 use crate::base::{Base, Thread, WARNING};
 use crate::error::{Code, Error, Result};
-use crate::member::{self, Command, Protocol, Subscription};
+use crate::member::{self, Command, Protocol};
 use crate::offsets::{self, Entry, Key};
 use crate::queue::{Deadline, Event, Queue};
 use crate::readers::Readers;
 use crate::stores::Cluster;
+use crate::subscription::Subscription;
 
 /// Asks the program to take partitions, or to give them back.
 pub(crate) struct Rebalance {
@@ -131,8 +132,8 @@ pub(crate) struct State {
     pub(crate) subscription: Vec<String>,
     pub(crate) membership: Membership,
     pub(crate) life: Life,
-    /// The number of calls of `unsubscribe` that the member has not finished.
-    pub(crate) leaving: usize,
+    /// The number of calls of `subscribe` and `unsubscribe` that the member has not finished.
+    pub(crate) changing: usize,
     /// Other members may have the partitions.
     pub(crate) is_lost: bool,
     /// The member has shown a rebalance since the program subscribed.
@@ -181,7 +182,7 @@ impl Consumer {
             subscription: Vec::new(),
             membership: Membership { instance_id, ..Membership::outside(group) },
             life: Life::Open,
-            leaving: 0,
+            changing: 0,
             is_lost: false,
             has_joined: false,
             rebalances: 0,
@@ -222,7 +223,7 @@ impl Consumer {
     pub(crate) fn read(&self, queue: &Queue) -> Option<Event> {
         let mut state = self.state.lock();
         let is_held =
-            state.life != Life::Open || state.pending.is_some() || state.leaving > 0 || state.is_lost;
+            state.life != Life::Open || state.pending.is_some() || state.changing > 0 || state.is_lost;
         if is_held || self.base.fatal().is_some() {
             return None;
         }
@@ -270,14 +271,14 @@ impl Consumer {
         if let Some(fatal) = self.base.fatal() {
             return Err(Error { code: Code::_FATAL, ..fatal.clone() });
         }
-        let subscription = Subscription::new(&topics)?;
+        let subscription = Subscription::new(&topics, self.protocol)?;
         let mut state = self.state.lock();
         if state.life != Life::Open {
             return Err(self.no_member());
         }
         state.subscription = topics;
         // Without a store there is no member, and the consumer waits like one whose broker is down.
-        let _ = self.commands.send(Command::Subscribe(subscription));
+        state.changing += usize::from(self.commands.send(Command::Subscribe(subscription)).is_ok());
         Ok(())
     }
 
@@ -286,7 +287,7 @@ impl Consumer {
         if !std::mem::take(&mut state.subscription).is_empty()
             && self.commands.send(Command::Unsubscribe).is_ok()
         {
-            state.leaving += 1;
+            state.changing += 1;
         }
     }
 
@@ -439,20 +440,21 @@ impl Consumer {
     }
 
     fn write(&self, source: &mut logstead::Consumer, mut entries: Vec<Entry>, syncs: bool) -> Committed {
-        let outcome = if self.state.lock().is_lost {
-            Err(Code::_ASSIGNMENT_LOST
-                .because("the consumer has lost its partitions; poll to join the group again"))
-        } else if offsets::to_commit(&entries).next().is_none() {
-            Err(Code::_NO_OFFSET.because("there is no offset to commit"))
-        } else if syncs {
-            source.commit_offsets(offsets::to_commit(&entries)).map_err(offsets::commit_error)
-        } else {
-            source.commit_offsets_async(offsets::to_commit(&entries)).map_err(offsets::commit_error)
-        };
+        let is_lost = self.state.lock().is_lost;
+        let outcome = offsets::commit(&mut entries, |entries| {
+            if is_lost {
+                Err(Code::_ASSIGNMENT_LOST.because("the consumer has lost partitions; poll to get new ones"))
+            } else if offsets::to_commit(entries).next().is_none() {
+                Err(Code::_NO_OFFSET.because("there is no offset to commit"))
+            } else if syncs {
+                source.commit_offsets(offsets::to_commit(entries)).map_err(offsets::commit_error)
+            } else {
+                source.commit_offsets_async(offsets::to_commit(entries)).map_err(offsets::commit_error)
+            }
+        });
         let mut state = self.state.lock();
-        for entry in entries.iter_mut().filter(|entry| entry.offset >= 0) {
-            entry.error = Code::of(&outcome);
-            if let (Ok(()), Ok(reader)) = (&outcome, state.readers.get(&entry.key)) {
+        for entry in entries.iter().filter(|entry| entry.offset >= 0 && entry.error == Code::NO_ERROR) {
+            if let Ok(reader) = state.readers.get(&entry.key) {
                 reader.committed = Some(entry.offset);
             }
         }

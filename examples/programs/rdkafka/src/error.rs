@@ -115,6 +115,11 @@ impl Error {
             .because(format!("logstead-rdkafka does not support {what}; use librdkafka for it"))
     }
 
+    /// Returns the error for a transaction that was aborted, but not by its producer.
+    pub(crate) fn fenced(why: &str) -> Error {
+        Code::_FENCED.because(format!("the transaction was aborted: {why}; create a new producer"))
+    }
+
     pub(crate) fn with(self, consequence: Consequence) -> Error {
         Error { consequence, ..self }
     }
@@ -139,9 +144,9 @@ impl From<logstead::Error> for Error {
             ErrorKind::OffsetOutOfRange { .. } => Code::OFFSET_OUT_OF_RANGE,
             ErrorKind::OutOfOrderSequence { .. } => Code::OUT_OF_ORDER_SEQUENCE_NUMBER,
             ErrorKind::ProducerFenced { .. } | ErrorKind::InvalidProducerEpoch { .. } => Code::_FENCED,
-            ErrorKind::TransactionAborted { .. } | ErrorKind::InvalidTxnState { .. } => {
-                Code::INVALID_TXN_STATE
-            }
+            // A broker fences the producer of a transaction that it aborts.
+            ErrorKind::TransactionAborted { why, .. } => return Error::fenced(why),
+            ErrorKind::InvalidTxnState { .. } => Code::INVALID_TXN_STATE,
             ErrorKind::TransactionInDoubt { .. } => Code::_INCONSISTENT,
             ErrorKind::BufferFull { .. } | ErrorKind::TimedOut { .. } => Code::_MSG_TIMED_OUT,
             ErrorKind::Corrupt { .. } | ErrorKind::Forged { .. } => Code::_BAD_MSG,

@@ -6,6 +6,8 @@
 //!
 //! The module `ffi` converts between C and Rust, and has all unsafe code. The other modules are the client itself.
 
+#![warn(clippy::undocumented_unsafe_blocks)]
+
 #[cfg(not(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64"))))]
 compile_error!("logstead-rdkafka supports only Linux on x86-64 and AArch64");
 
@@ -27,6 +29,7 @@ mod readers;
 mod settings;
 mod statistics;
 mod stores;
+mod subscription;
 #[cfg(test)]
 mod tests;
 mod transactions;

@@ -19,7 +19,6 @@ use logstead::assignor::AssignmentStrategy;
 use logstead::groups::RebalanceListener;
 use logstead::{AutoOffsetReset, ConsumerConfig, TopicPartition};
 use parking_lot::Mutex;
-use regex_lite::Regex;
 
 use crate::consumer::{Consumer, Life};
 use crate::error::{Code, Error, Result};
@@ -28,6 +27,7 @@ use crate::offsets::Key;
 use crate::queue::Event;
 use crate::settings::{Settings, require};
 use crate::stores::Cluster;
+use crate::subscription::Subscription;
 
 /// The store's consumer that is the member.
 type Source = logstead::Consumer;
@@ -55,6 +55,10 @@ pub(crate) enum Command {
 
 /// Returns the protocol, and the settings of the store's consumer.
 pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> {
+    let bytes = |name| settings.number::<u64>(name);
+    let is_enough =
+        !settings.is_set("fetch.max.bytes") || bytes("fetch.max.bytes") >= bytes("message.max.bytes");
+    require(is_enough, "fetch.max.bytes must be at least message.max.bytes")?;
     let (protocol, strategies) = if settings.is("group.protocol", "consumer") {
         let classic = ["partition.assignment.strategy", "session.timeout.ms", "heartbeat.interval.ms"];
         let why = format!("with group.protocol=consumer, leave out {}", classic.join(", "));
@@ -102,44 +106,6 @@ fn classic_strategies(names: &str) -> Result<(Protocol, Vec<AssignmentStrategy>)
     let why = "partition.assignment.strategy cannot combine cooperative-sticky with other strategies";
     require(!is_cooperative || strategies.len() == 1, why)?;
     Ok((if is_cooperative { Protocol::Cooperative } else { Protocol::Eager }, strategies))
-}
-
-/// The topics that a program has subscribed to.
-#[derive(Clone, Debug)]
-pub(crate) struct Subscription {
-    names: BTreeSet<String>,
-    patterns: Vec<Regex>,
-}
-
-impl Subscription {
-    /// A topic that begins with `^` is a pattern.
-    pub(crate) fn new(topics: &[String]) -> Result<Subscription> {
-        let distinct: BTreeSet<&String> = topics.iter().collect();
-        let is_valid =
-            !topics.is_empty() && distinct.len() == topics.len() && !topics.contains(&String::new());
-        require(is_valid, "a subscription needs at least one topic, and no empty or repeated one")?;
-        let (patterns, names): (Vec<_>, Vec<_>) =
-            distinct.into_iter().partition(|topic| topic.starts_with('^'));
-        let compile = |pattern: &String| {
-            Regex::new(pattern)
-                .map_err(|error| Code::_INVALID_ARG.because(format!("{pattern} is invalid: {error}")))
-        };
-        let patterns = patterns.into_iter().map(compile).collect::<Result<_>>()?;
-        Ok(Subscription { names: names.into_iter().cloned().collect(), patterns })
-    }
-
-    fn matches(&self, topic: &str) -> bool {
-        self.names.contains(topic) || self.patterns.iter().any(|pattern| pattern.is_match(topic))
-    }
-
-    fn apply(&self, source: &mut Source) -> Result<()> {
-        // An invalid name is treated like that of a missing topic, so that the other topics are read.
-        if self.patterns.is_empty() && source.subscribe(self.names.iter().map(String::as_str)).is_ok() {
-            return Ok(());
-        }
-        let own = self.clone();
-        Ok(source.subscribe_matching(move |topic| own.matches(topic))?)
-    }
 }
 
 /// The member's exchange with the program. Both the loop of the thread and the store's listener use it.
@@ -208,7 +174,21 @@ impl Dialog {
                 chosen
             }
         };
-        if !partitions.is_empty() || self.consumer.protocol == Protocol::Eager {
+        // Only with this protocol does librdkafka count the partitions of a deleted topic as lost.
+        let store =
+            self.consumer.base.store().ok().filter(|_| self.consumer.protocol == Protocol::Cooperative);
+        let is_deleted = |key: &Key| store.as_ref().is_some_and(|store| store.topic(&key.0).is_err());
+        let (deleted, partitions): (BTreeSet<Key>, _) = partitions.into_iter().partition(is_deleted);
+        if !deleted.is_empty() {
+            let was_lost = std::mem::replace(&mut self.consumer.state.lock().is_lost, true);
+            self.consumer.show(false, &deleted);
+            self.wait(source);
+            self.consumer.change(|state| state.is_lost = was_lost || self.is_overdue);
+        }
+        if self.is_overdue {
+            // They are revoked as lost when the member has left.
+            self.shown.get_or_insert_default().extend(partitions);
+        } else if !partitions.is_empty() || self.consumer.protocol == Protocol::Eager {
             self.consumer.show(false, &partitions);
             self.wait(source);
         }
@@ -259,6 +239,8 @@ struct Member {
     published: Option<(String, String)>,
     /// The topics and patterns that the program knows to be missing.
     missing: BTreeSet<String>,
+    /// The topics that the patterns have found last.
+    matched: BTreeSet<String>,
     last_error: Option<Error>,
 }
 
@@ -291,6 +273,7 @@ pub(crate) fn run(
         epoch: None,
         published: None,
         missing: BTreeSet::new(),
+        matched: BTreeSet::new(),
         last_error: None,
     };
     consumer.base.guarded(move || member.work());
@@ -311,10 +294,14 @@ impl Member {
             match command {
                 Some(Command::Call(call)) => call(&mut self.source),
                 Some(Command::Wake) | None => {}
-                Some(Command::Subscribe(subscription)) => self.subscribe(subscription),
+                Some(Command::Subscribe(subscription)) => {
+                    self.subscribe(subscription);
+                    self.step();
+                    self.consumer.change(|state| state.changing -= 1);
+                }
                 Some(Command::Unsubscribe) => {
                     self.unsubscribe();
-                    self.consumer.change(|state| state.leaving -= 1);
+                    self.consumer.change(|state| state.changing -= 1);
                 }
                 Some(Command::Close) => return self.close(),
             }
@@ -333,13 +320,46 @@ impl Member {
     }
 
     fn subscribe(&mut self, subscription: Subscription) {
+        self.dialog.lock().polls.1 = Instant::now();
+        if let Err(error) = self.check_instance() {
+            self.consumer.base.raise_fatal(error);
+            return;
+        }
+        // Each subscription begins with a rebalance, also one that changes nothing.
+        if self.consumer.protocol == Protocol::Eager {
+            self.dialog.lock().revoke(&mut self.source, |_| true);
+            self.epoch = None;
+        }
         if let Err(error) = subscription.apply(&mut self.source) {
             return self.report(error);
         }
-        self.dialog.lock().polls.1 = Instant::now();
         (self.subscription, self.is_dormant) = (Some(subscription), false);
         self.missing.clear();
+        self.matched.clear();
         self.check_topics();
+    }
+
+    /// With `group.protocol=consumer`, a static member is not fenced by a second one. That one is refused instead.
+    fn check_instance(&self) -> Result<()> {
+        let settings = &self.consumer.base.settings;
+        let (Some(group), Some(instance), Protocol::Incremental, None) = (
+            settings.text("group.id"),
+            settings.text("group.instance.id"),
+            self.consumer.protocol,
+            &self.published,
+        ) else {
+            return Ok(());
+        };
+        let members =
+            self.cluster.store.group(group).describe().map(|group| group.members).unwrap_or_default();
+        let holder = members.into_iter().find(|member| member.instance_id.as_deref() == Some(instance));
+        if holder.is_some_and(|holder| {
+            self.cluster.members.lock().contains_key(&(group.to_owned(), holder.member_id))
+        }) {
+            let why = format!("another consumer has group.instance.id = {instance:?}; close it first");
+            return Err(Code::UNRELEASED_INSTANCE_ID.because(why));
+        }
+        Ok(())
     }
 
     fn unsubscribe(&mut self) {
@@ -444,12 +464,12 @@ impl Member {
         let Some(epoch) = self.source.group_epoch().filter(|epoch| Some(*epoch) != self.epoch) else {
             return false;
         };
-        // The program is about to get a revocation of everything.
-        let is_leaving = {
+        // The assignment is about to change again.
+        let is_changing = {
             let state = self.consumer.state.lock();
-            state.leaving > 0 || state.life != Life::Open
+            state.changing > 0 || state.life != Life::Open
         };
-        if is_leaving {
+        if is_changing {
             return false;
         }
         self.epoch = Some(epoch);
@@ -466,26 +486,41 @@ impl Member {
         true
     }
 
-    /// Tells the program once about each topic or pattern that finds nothing. Returns whether any finds a topic.
+    /// Tells the program once about each topic or pattern that finds nothing, and about each deleted topic of a pattern.
+    /// Returns whether any finds a topic.
     fn check_topics(&mut self) -> bool {
         let Some(subscription) = &self.subscription else { return false };
         let base = &self.consumer.base;
         let all =
             if subscription.patterns.is_empty() { Vec::new() } else { self.cluster.store.topic_names() };
+        let is_matched = |name: &String| {
+            !name.starts_with("__") && !subscription.names.contains(name) && subscription.matches(name)
+        };
+        let before =
+            std::mem::replace(&mut self.matched, all.iter().filter(|n| is_matched(n)).cloned().collect());
+        let deleted = before.difference(&self.matched).map(|name| {
+            (name.as_str(), Err(Code::UNKNOWN_TOPIC_OR_PART.because(format!("topic {name:?} was deleted"))))
+        });
+        self.missing.retain(|name| !self.matched.contains(name));
         let names =
             subscription.names.iter().map(|name| (name.as_str(), base.find_or_create(name).map(drop)));
-        let patterns = subscription.patterns.iter().map(|pattern| {
+        let patterns = subscription.patterns.iter().map(|(text, pattern)| {
             let is_found = all.iter().any(|name| !name.starts_with("__") && pattern.is_match(name));
-            let none = || Code::UNKNOWN_TOPIC_OR_PART.because(format!("no topic matches {pattern}"));
-            (pattern.as_str(), is_found.then_some(()).ok_or_else(none))
+            let none = || {
+                Code::UNKNOWN_TOPIC_OR_PART.because(format!("no topic matches the POSIX expression {text}"))
+            };
+            (text.as_str(), is_found.then_some(()).ok_or_else(none))
         });
         let mut has_topics = false;
-        for (name, found) in names.chain(patterns) {
+        for (name, found) in names.chain(deleted).chain(patterns) {
             match found {
                 Ok(()) => {
                     has_topics = true;
                     self.missing.remove(name);
                 }
+                // With this protocol the broker resolves the subscription, and names no missing topic.
+                Err(Error { code: Code::UNKNOWN_TOPIC_OR_PART, .. })
+                    if self.consumer.protocol == Protocol::Incremental => {}
                 Err(error) if self.missing.insert(name.to_owned()) => {
                     let place = Message::new(base.topic(name, None), ANY_PARTITION);
                     self.consumer.queue.push(Event::ConsumerError(error, Some(place)));

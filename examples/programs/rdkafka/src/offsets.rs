@@ -6,6 +6,8 @@ use crate::error::{Code, Result};
 
 pub(crate) const END: i64 = -1;
 pub(crate) const BEGINNING: i64 = -2;
+/// In a search by time, the record with the highest timestamp.
+pub(crate) const NEWEST: i64 = -3;
 /// The committed offset of the group.
 pub(crate) const STORED: i64 = -1000;
 /// No offset.
@@ -49,6 +51,24 @@ pub(crate) fn to_commit(entries: &[Entry]) -> impl Iterator<Item = (&str, i32, O
     entries.iter().filter(|entry| entry.offset >= 0).map(|entry| {
         (entry.key.0.as_str(), entry.key.1, OffsetAndMetadata::from(entry.offset).metadata(&entry.metadata))
     })
+}
+
+/// Commits the entries that have an offset, and gives each its own error. Returns the first error.
+pub(crate) fn commit(entries: &mut [Entry], mut commit: impl FnMut(&[Entry]) -> Result<()>) -> Result<()> {
+    const OF_ONE: [Code; 4] = [
+        Code::UNKNOWN_TOPIC_OR_PART,
+        Code::OFFSET_OUT_OF_RANGE,
+        Code::OFFSET_METADATA_TOO_LARGE,
+        Code::ILLEGAL_GENERATION,
+    ];
+    let outcome = commit(entries);
+    let code = Code::of(&outcome);
+    for entry in entries.iter_mut().filter(|entry| entry.offset >= 0) {
+        // The store commits the valid entries and returns only the first error, so each is tried alone.
+        entry.error =
+            if OF_ONE.contains(&code) { Code::of(&commit(std::slice::from_ref(entry))) } else { code };
+    }
+    outcome
 }
 
 /// Converts the error of a commit. A broker answers some of these cases with other codes than it does elsewhere.

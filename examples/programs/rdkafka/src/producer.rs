@@ -122,6 +122,17 @@ fn check(settings: &Settings) -> Result<()> {
         !(is_transactional || is_idempotent) || settings.is("acks", "-1"),
         "enable.idempotence and transactional.id need acks=all",
     )?;
+    let in_flight = "max.in.flight.requests.per.connection";
+    require(
+        !(is_transactional || is_idempotent)
+            || (!settings.is_set(in_flight) || settings.number::<u32>(in_flight) <= 5)
+                && !settings.is("retries", "0"),
+        "enable.idempotence and transactional.id need max.in.flight of at most 5, and retries of at least 1",
+    )?;
+    require(
+        is_transactional || is_idempotent || !settings.flag("enable.gapless.guarantee"),
+        "enable.gapless.guarantee needs enable.idempotence",
+    )?;
     require(
         !(is_transactional && settings.is_set("message.timeout.ms"))
             || settings.duration("message.timeout.ms") <= settings.duration("transaction.timeout.ms"),
@@ -168,7 +179,7 @@ impl Producer {
             return Err(Error { code: Code::_FATAL, ..fatal.clone() });
         }
         let size = message.size();
-        if size + RECORD_OVERHEAD > self.message_max || size > self.limits.1 {
+        if size + RECORD_OVERHEAD > self.message_max {
             let why = format!(
                 "a message of {size} bytes is too large; make it smaller, or raise message.max.bytes"
             );
@@ -180,7 +191,7 @@ impl Producer {
         }
         let mut amount = self.load.amount.lock();
         let fits = |amount: &(usize, usize)| amount.0 < self.limits.0 && amount.1 + size <= self.limits.1;
-        if !space.wait(&self.load.changed, &mut amount, fits) {
+        if size > self.limits.1 || !space.wait(&self.load.changed, &mut amount, fits) {
             return Err(Code::_QUEUE_FULL.because("the queue is full; poll for reports, and send again"));
         }
         let mut state = self.state.lock();

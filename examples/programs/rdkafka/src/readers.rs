@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use logstead::writing::TimestampType;
-use logstead::{AutoOffsetReset, ConsumerConfig, Records};
+use logstead::{AutoOffsetReset, ConsumerConfig, IsolationLevel, Records};
 
 use crate::base::Base;
 use crate::error::{Code, Error, Result};
@@ -43,6 +43,8 @@ pub(crate) struct Readers {
     queues: HashMap<Key, Arc<Queue>>,
     /// As in librdkafka, a partition stays paused when it is revoked and assigned again.
     paused: BTreeSet<Key>,
+    /// The watermarks that partitions had when they were paused or removed.
+    watermarks: HashMap<Key, (i64, i64)>,
     /// The records and bytes that were returned, of all partitions that were ever assigned.
     pub(crate) returned: (u64, u64),
     /// Lines for the log, which must not be written under a lock.
@@ -117,8 +119,9 @@ impl Readers {
             reports_end: settings.flag("enable.partition.eof"),
             backoff: settings.duration("fetch.error.backoff.ms"),
         };
-        let (readers, queues, paused, returned, warnings) = Default::default();
-        Readers { rules, readers, turn: 0, common: Arc::clone(common), queues, paused, returned, warnings }
+        let (readers, queues, paused, watermarks, returned, warnings) = Default::default();
+        let common = Arc::clone(common);
+        Readers { rules, readers, turn: 0, common, queues, paused, watermarks, returned, warnings }
     }
 
     pub(crate) fn all(&self) -> &[Reader] {
@@ -194,10 +197,17 @@ impl Readers {
 
     /// Ends the reading of partitions. Returns their stored offsets.
     pub(crate) fn remove(&mut self, is_chosen: impl Fn(&Key) -> bool) -> Vec<Entry> {
-        self.readers
-            .extract_if(.., |reader| is_chosen(&reader.key))
-            .map(|reader| reader.to_commit())
-            .collect()
+        let removed: Vec<Reader> = self.readers.extract_if(.., |reader| is_chosen(&reader.key)).collect();
+        let last = |reader: &Reader| Some((reader.key.clone(), reader.watermarks(&self.rules)?));
+        self.watermarks.extend(removed.iter().filter_map(last));
+        removed.iter().map(Reader::to_commit).collect()
+    }
+
+    /// Returns the first offset and the high watermark, as librdkafka knows them from its last fetch. It fetches all the
+    /// time from a partition that is assigned and not paused.
+    pub(crate) fn watermarks(&self, key: &Key) -> Option<(i64, i64)> {
+        let present = self.index(key).ok().and_then(|at| self.readers[at].watermarks(&self.rules));
+        present.or_else(|| self.watermarks.get(key).copied())
     }
 
     pub(crate) fn seek(&mut self, key: &Key, offset: i64) -> Result<()> {
@@ -221,12 +231,17 @@ impl Readers {
             return Err(self.not_assigned(key));
         }
         if is_paused {
+            self.watermarks.extend(self.watermarks(key).map(|marks| (key.clone(), marks)));
             self.paused.insert(key.clone());
         } else {
             self.paused.remove(key);
         }
         if let Ok(reader) = self.get(key) {
-            reader.is_paused = is_paused;
+            if std::mem::replace(&mut reader.is_paused, is_paused) && !is_paused {
+                // librdkafka starts to fetch again, and so it reports the end again.
+                reader.end_reported = None;
+                reader.signal.is_ready.store(true, Ordering::SeqCst);
+            }
         }
         Ok(())
     }
@@ -278,6 +293,11 @@ impl Reader {
     pub(crate) fn to_commit(&self) -> Entry {
         let stored = self.stored.clone().filter(|stored| Some(stored.offset) > self.committed);
         stored.unwrap_or_else(|| Entry::new(self.key.clone(), offsets::INVALID))
+    }
+
+    fn watermarks(&self, rules: &Rules) -> Option<(i64, i64)> {
+        let is_fetching = matches!(self.fetch, Fetch::At(_)) && !self.is_paused;
+        is_fetching.then(|| rules.base.watermarks(&self.key, IsolationLevel::ReadUncommitted).ok())?
     }
 
     fn has_work(&self) -> bool {

@@ -3,8 +3,10 @@
 //! Invariants:
 //! - Messages are accepted only while a transaction is open, and it ends only when all of them are written.
 //! - A transaction with a failed message is never committed.
+//! - A transaction that times out fences its producer, whichever call comes next.
 
 use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use logstead::{Delivery, Record, Transaction};
 
@@ -15,6 +17,9 @@ use crate::message::Message;
 use crate::offsets::{self, Entry, Key};
 use crate::producer::{self, Producer};
 use crate::queue::Deadline;
+
+/// The default of a broker's `transaction.max.timeout.ms`.
+const TIMEOUT_MAX: Duration = Duration::from_secs(900);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
@@ -58,6 +63,8 @@ impl Phase {
 #[derive(Default)]
 pub(crate) struct Session {
     transaction: Option<Transaction>,
+    /// When it got its first record or offset. Its timeout counts from then.
+    began: Option<Instant>,
     /// The partitions of the transaction.
     written: BTreeSet<Key>,
     /// `None` before the first message, or before `init_transactions`.
@@ -67,6 +74,7 @@ pub(crate) struct Session {
 impl Session {
     pub(crate) fn send(&mut self, base: &Base, record: Record<'_>) -> Result<Delivery> {
         if let Some(transaction) = &self.transaction {
+            self.began.get_or_insert_with(Instant::now);
             return Ok(transaction.send(record)?);
         }
         let producer = match &mut self.producer {
@@ -74,6 +82,19 @@ impl Session {
             none => none.insert(base.store()?.producer_with(producer::config(&base.settings)?)?),
         };
         Ok(producer.send(record)?)
+    }
+
+    /// Aborts the transaction. For the store it is no error if a timeout or another producer has done that before.
+    fn abort(&mut self, timeout: Duration) -> Result<()> {
+        let Some(transaction) = self.transaction.take() else { return Ok(()) };
+        let aborted = transaction.abort();
+        if self.began.is_some_and(|began| began.elapsed() >= timeout) {
+            return Err(Error::fenced("it was open for longer than transaction.timeout.ms"));
+        }
+        aborted?;
+        // An empty transaction writes nothing, and it fails if the producer is fenced.
+        let probe = self.producer.as_ref().filter(|_| self.began.is_some()).map(logstead::Producer::begin);
+        Ok(probe.transpose().map(drop)?)
     }
 
     /// Ends a round of these messages.
@@ -127,6 +148,12 @@ impl Producer {
     pub(crate) fn init_transactions(&self) -> Result<()> {
         let mut session = self.session.lock();
         self.enter("initialize transactions", |phase| (*phase == Phase::New).then_some(Phase::New))?;
+        if self.base.settings.duration("transaction.timeout.ms") > TIMEOUT_MAX {
+            drop(session);
+            let why =
+                "transaction.timeout.ms must be at most 900000, as on a broker with its default settings";
+            return Err(self.base.raise_fatal(Code::INVALID_TRANSACTION_TIMEOUT.because(why)));
+        }
         let retry = |error: Error| Error { code: Code::_TIMED_OUT, ..error }.with(Consequence::Retry);
         let id = self.base.settings.text("transactional.id").unwrap_or_default();
         let config = producer::config(&self.base.settings)?.transactional_id(id);
@@ -139,7 +166,7 @@ impl Producer {
         let mut session = self.session.lock();
         self.enter("begin a transaction", |phase| (*phase == Phase::Ready).then_some(Phase::Ready))?;
         match session.producer.as_ref().map(logstead::Producer::begin).transpose().map_err(Error::from) {
-            Ok(transaction) => session.transaction = transaction,
+            Ok(transaction) => (session.transaction, session.began) = (transaction, None),
             Err(error) if error.code == Code::_FENCED => {
                 drop(session);
                 return Err(self.base.raise_fatal(error));
@@ -157,7 +184,8 @@ impl Producer {
         }
         let send = || {
             let member = member.resolve(&*self.base.cluster()?)?;
-            let session = self.session.lock();
+            let mut session = self.session.lock();
+            session.began.get_or_insert_with(Instant::now);
             let transaction =
                 session.transaction.as_ref().ok_or_else(|| Phase::Ready.refuse("send offsets"))?;
             transaction.commit_offsets_of(&member, offsets::to_commit(entries)).map_err(offsets::commit_error)
@@ -190,12 +218,12 @@ impl Producer {
         self.enter("abort a transaction", |phase| is_begun(phase).then_some(Phase::Aborting))?;
         self.purge();
         self.finish_messages(deadline, flush)?;
-        let transaction = self.session.lock().transaction.take();
-        match transaction.map(Transaction::abort).transpose().map_err(Error::from) {
+        let aborted = self.session.lock().abort(self.base.settings.duration("transaction.timeout.ms"));
+        match aborted {
             Err(error) if error.code == Code::_FENCED => return Err(self.base.raise_fatal(error)),
             // The transaction is aborted, and the store tries again to write its end.
             Err(error) => self.base.log(ERROR, "STORE", &error.text),
-            Ok(_) => {}
+            Ok(()) => {}
         }
         self.end();
         Ok(())

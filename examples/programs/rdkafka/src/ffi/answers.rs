@@ -12,7 +12,9 @@ use super::events::ShownEvent;
 use super::lists::{Element, List};
 use super::metadata::name_in;
 use super::raw::{Opaque, Out, Pointers, put};
-use crate::admin::{self, BROKER_ID, CLASSIC_GROUP, Detail, HOST, RESOURCE_TOPIC, Subject, state_number};
+use crate::admin::{
+    self, BROKER_ID, CLASSIC_GROUP, DEAD_GROUP, Detail, HOST, RESOURCE_TOPIC, Subject, state_number,
+};
 use crate::error::{Code, Result};
 use crate::message::c_text;
 use crate::offsets::{Entry, INVALID};
@@ -96,6 +98,7 @@ impl Item {
         match outcome {
             Err(error) => item.error = Some(error.clone().into()),
             Ok(Detail::Nothing) => {}
+            Ok(Detail::MissingGroup) => item.state = DEAD_GROUP,
             Ok(Detail::Offsets(entries)) => item.offsets = Some(List::new(entries)),
             Ok(Detail::Offset(entry, timestamp)) => item.offset = Some((Element::new(entry), *timestamp)),
             Ok(Detail::Topic { partitions, id }) => {
@@ -185,6 +188,8 @@ alike! {
     | rd_kafka_IncrementalAlterConfigs_result_resources
     | rd_kafka_DescribeConfigs_result_resources
     | rd_kafka_DeleteGroups_result_groups
+    // Python's client reads the result of DeleteGroups with this function.
+    | rd_kafka_DeleteConsumerGroupOffsets_result_groups
     | rd_kafka_DescribeConsumerGroups_result_groups
     | rd_kafka_ListConsumerGroupOffsets_result_groups
     | rd_kafka_AlterConsumerGroupOffsets_result_groups

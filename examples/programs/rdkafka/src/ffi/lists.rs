@@ -59,10 +59,10 @@ impl Element {
     }
 
     fn metadata(&self) -> &[u8] {
-        // SAFETY: by the contract, the element owns this many bytes there.
         if self.metadata.is_null() {
             &[]
         } else {
+            // SAFETY: by the contract, the element owns this many bytes there.
             unsafe { std::slice::from_raw_parts(self.metadata, self.metadata_size) }
         }
     }

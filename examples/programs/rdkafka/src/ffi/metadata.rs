@@ -13,6 +13,7 @@ use super::raw::{Out, Text, put};
 use crate::admin::{self, BROKER_ID, HOST, state_number};
 use crate::error::{Code, Result};
 use crate::message::{Topic, c_text};
+use crate::offsets::INVALID;
 
 /// Owns what the pointers of a structure point to.
 #[derive(Default)]
@@ -191,17 +192,6 @@ fn show_groups(groups: &[GroupDescription]) -> Box<Groups> {
     Box::new(Groups { groups, count, owner })
 }
 
-impl Handle {
-    fn watermarks(&self, topic: Text, partition: i32, low: Out<'_, i64>, high: Out<'_, i64>) -> Code {
-        let base = &self.client.base;
-        let marks = base.watermarks(&(topic.string(), partition), base.isolation_level());
-        match self.code(marks.map(|marks| (put(low, marks.0), put(high, marks.1)))) {
-            Code::UNKNOWN_TOPIC_OR_PART => Code::_UNKNOWN_PARTITION,
-            code => code,
-        }
-    }
-}
-
 exports!(
     /// Without a topic this returns all, also if the program asks only for those that it has used.
     fn rd_kafka_metadata(
@@ -261,7 +251,12 @@ exports!(
         high: Out<'_, i64>,
         _timeout_ms: i32,
     ) -> Code {
-        handle.watermarks(topic, partition, low, high)
+        let base = &handle.client.base;
+        let marks = base.watermarks(&(topic.string(), partition), base.isolation_level());
+        match handle.code(marks.map(|marks| (put(low, marks.0), put(high, marks.1)))) {
+            Code::UNKNOWN_TOPIC_OR_PART => Code::_UNKNOWN_PARTITION,
+            code => code,
+        }
     }
 
     fn rd_kafka_get_watermark_offsets(
@@ -271,7 +266,11 @@ exports!(
         low: Out<'_, i64>,
         high: Out<'_, i64>,
     ) -> Code {
-        handle.watermarks(topic, partition, low, high)
+        let (consumer, key) = (handle.client.consumer.as_ref(), (topic.string(), partition));
+        let marks = consumer.and_then(|consumer| consumer.state.lock().readers.watermarks(&key));
+        put(low, marks.map_or(INVALID, |marks| marks.0));
+        put(high, marks.map_or(INVALID, |marks| marks.1));
+        Code::NO_ERROR
     }
 
     fn rd_kafka_offsets_for_times(handle: &Handle, list: &mut List, _timeout_ms: i32) -> Code {

@@ -12,6 +12,7 @@ use super::lists::List;
 use super::messages::Shown;
 use super::raw::{Array, Opaque, Text, allocated};
 use crate::base::{ERROR, WARNING};
+use crate::client::Client;
 use crate::consumer::Committed;
 use crate::error::{Code, Error, Result};
 use crate::message::c_text;
@@ -161,16 +162,20 @@ impl Handle {
 
     /// Waits for an event, and then serves those that are there. Returns their number.
     pub(super) fn poll(&self, queue: &Arc<Queue>, mut deadline: Deadline) -> i32 {
-        let mut served = 0;
+        // Otherwise the call would not return while events arrive faster than the callbacks handle them.
+        const LATER_MAX: usize = 100;
+        let (mut served, most) = (0, queue.target().count(|_| true) + LATER_MAX);
+        // Without a callback, a record would be dropped after its offset was stored.
+        let next = if self.conf.on_record.is_some() { Client::poll } else { Client::poll_events };
         YIELDS.set(false);
-        while let Some(event) = self.client.poll(queue, deadline) {
+        while let Some(event) = next(&self.client, queue, deadline) {
             self.serve_all(event, queue);
             (served, deadline) = (served + 1, Deadline::Now);
-            if YIELDS.get() {
+            if YIELDS.get() || served == most {
                 break;
             }
         }
-        served
+        i32::try_from(served).unwrap_or(i32::MAX)
     }
 
     /// Returns whether a callback of the last poll on this thread has ended it.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::*;
 use crate::consumer::Membership;
-use crate::offsets::BEGINNING;
+use crate::offsets::{BEGINNING, NEWEST};
 use crate::queue::Queue;
 
 #[test]
@@ -217,4 +217,75 @@ fn a_membership_is_read_back_the_same_and_other_bytes_are_refused() {
     assert_eq!(Membership::from_bytes(&bytes), Ok(member));
     assert!((0..bytes.len()).all(|len| Membership::from_bytes(&bytes[..len]).is_err()));
     assert!(Membership::from_bytes(b"\xff\0\0\0\0").is_err());
+}
+
+#[test]
+fn cached_watermarks_are_those_of_the_last_fetch_and_include_open_transactions() {
+    let bench = Bench::new(1);
+    bench.fill(2);
+    let producer = bench.producer(&[("transactional.id", "p")]);
+    producer.sender().init_transactions().unwrap();
+    producer.sender().begin_transaction().unwrap();
+    producer.send(b"open").unwrap();
+    producer.reports(1);
+    let client = bench.consumer(&[]);
+    let cached = || client.member().state.lock().readers.watermarks(&key(0));
+    let pause = |is_paused| client.member().change(|state| state.readers.pause(&key(0), is_paused)).unwrap();
+    assert_eq!(cached(), None);
+    client.assign(BEGINNING);
+    assert_eq!(cached(), Some((0, 3)));
+    pause(true);
+    bench.fill(1);
+    assert_eq!(cached(), Some((0, 3)));
+    pause(false);
+    client.member().assign(Change::Replace(Vec::new())).unwrap();
+    bench.fill(1);
+    assert_eq!(cached(), Some((0, 4)));
+}
+
+#[test]
+fn a_commit_reports_an_error_only_for_the_partitions_that_it_has_not_stored() {
+    let bench = Bench::new(1);
+    bench.fill(1);
+    let client = bench.consumer(&[]);
+    let committed = client.member().commit(Some(vec![Entry::new(key(5), 0), Entry::new(key(0), 1)]));
+    let codes: Vec<Code> = committed.entries.iter().map(|entry| entry.error).collect();
+    assert_eq!((codes, bench.committed()), (vec![Code::UNKNOWN_TOPIC_OR_PART, Code::NO_ERROR], vec![1]));
+}
+
+#[test]
+fn the_first_record_with_the_highest_timestamp_is_found() {
+    let bench = Bench::new(1);
+    let client = bench.consumer(&[]);
+    let newest = || client.base.offset_at(&key(0), NEWEST, client.base.isolation_level());
+    assert_eq!(newest(), Ok((-1, -1)));
+    let producer = bench.store.producer().unwrap();
+    for time in [700, 901, 901, 900] {
+        producer.send(Record::to("t").value("v").timestamp_ms(time)).unwrap().wait().unwrap();
+    }
+    assert_eq!(newest(), Ok((1, 901)));
+}
+
+#[test]
+fn a_poll_for_events_alone_takes_no_record() {
+    let bench = Bench::new(1);
+    bench.fill(1);
+    let client = bench.consumer(&[]);
+    client.assign(BEGINNING);
+    assert!(client.poll_events(&client.member().queue, Deadline::Now).is_none());
+    assert_eq!(client.record().offset, 0);
+}
+
+#[test]
+fn the_end_of_a_partition_is_reported_again_after_a_pause() {
+    let bench = Bench::new(1);
+    let client = bench.consumer(&[("enable.partition.eof", "true")]);
+    let pause = |is_paused| client.member().change(|state| state.readers.pause(&key(0), is_paused)).unwrap();
+    client.assign(BEGINNING);
+    assert_eq!(client.error().code, Code::_PARTITION_EOF);
+    pause(false);
+    assert!(client.next(Deadline::Now).is_none());
+    pause(true);
+    pause(false);
+    assert_eq!(client.error().code, Code::_PARTITION_EOF);
 }

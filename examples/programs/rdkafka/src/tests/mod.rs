@@ -3,6 +3,7 @@
 mod consuming;
 mod producing;
 mod stores;
+mod subscribing;
 
 use std::ops::Deref;
 use std::sync::Arc;

@@ -92,3 +92,60 @@ fn murmur2_puts_keys_where_the_store_looks_for_them() {
         assert_eq!(Partitioner::WithKey(Hash::Murmur2).of_key(Some(&key), 7), topic.partition_for_key(&key));
     }
 }
+
+#[test]
+fn a_transaction_that_has_timed_out_fences_its_producer() {
+    let bench = Bench::new(1);
+    let clients = ["commits", "aborts", "sends"].map(|id| {
+        let client = bench.producer(&[("transactional.id", id), ("transaction.timeout.ms", "1000")]);
+        client.sender().init_transactions().unwrap();
+        client.sender().begin_transaction().unwrap();
+        client.send(b"late").unwrap();
+        assert!(client.sender().wait_until_written(soon()));
+        client
+    });
+    // This record can be read when all three are aborted.
+    bench.fill(1);
+    let reader = bench.consumer(&[]);
+    reader.assign(0);
+    assert_eq!(reader.record().value.unwrap(), b"value");
+
+    let _ = clients[2].send(b"later");
+    for (at, client) in clients.iter().enumerate() {
+        let end = if at == 1 { Producer::abort_transaction } else { Producer::commit_transaction };
+        let error = end(client.sender(), soon(), || true).unwrap_err();
+        assert_eq!((error.code, error.consequence), (Code::_FENCED, Consequence::Fatal), "{at}");
+        assert_eq!(client.sender().begin_transaction(), Err(error));
+    }
+}
+
+#[test]
+fn a_producer_that_was_replaced_cannot_abort() {
+    let bench = Bench::new(1);
+    let [old, new] = [(); 2].map(|()| bench.producer(&[("transactional.id", "p")]));
+    old.sender().init_transactions().unwrap();
+    old.sender().begin_transaction().unwrap();
+    old.send(b"value").unwrap();
+    old.reports(1);
+    new.sender().init_transactions().unwrap();
+    let error = old.sender().abort_transaction(soon(), || true).unwrap_err();
+    assert_eq!((error.code, error.consequence), (Code::_FENCED, Consequence::Fatal));
+}
+
+#[test]
+fn settings_that_fail_on_a_cluster_fail_here() {
+    let bench = Bench::new(1);
+    let idempotent = ("enable.idempotence", "true");
+    for (kind, settings) in [
+        (Kind::Producer, [idempotent, ("max.in.flight", "6")]),
+        (Kind::Producer, [idempotent, ("retries", "0")]),
+        (Kind::Producer, [("enable.idempotence", "false"), ("enable.gapless.guarantee", "true")]),
+        (Kind::Consumer, [("group.id", "g"), ("fetch.max.bytes", "1000")]),
+    ] {
+        assert_eq!(Code::of(&start(kind, &bench.address, &settings)), Code::_INVALID_ARG, "{settings:?}");
+    }
+    let slow = bench.producer(&[("transactional.id", "p"), ("transaction.timeout.ms", "900001")]);
+    assert_eq!(Code::of(&slow.sender().init_transactions()), Code::INVALID_TRANSACTION_TIMEOUT);
+    let small = bench.producer(&[("queue.buffering.max.kbytes", "1")]);
+    assert_eq!(Code::of(&small.send(&[0; 2_000])), Code::_QUEUE_FULL);
+}

@@ -65,3 +65,11 @@ fn replacing_the_settings_of_a_topic_keeps_those_that_kafka_does_not_have() {
     assert_eq!(alter(4, "retention.ms", "8"), Code::_NOT_IMPLEMENTED);
     assert_eq!(bench.store.topic("t").unwrap().config(), own.retention_ms(7));
 }
+
+#[test]
+fn a_new_topic_must_differ_from_others_in_more_than_dots_and_underscores() {
+    let bench = Bench::new(1);
+    let client = bench.producer(&[]);
+    let create = |name| Code::of(&client.base.find_or_create(name));
+    assert_eq!(["a.b", "a_b", "a.b"].map(create), [Code::NO_ERROR, Code::TOPIC_EXCEPTION, Code::NO_ERROR]);
+}
