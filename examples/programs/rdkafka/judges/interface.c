@@ -138,6 +138,8 @@ static void check_sending(void) {
 static void check_reading(void) {
     rd_kafka_conf_t *conf = conf_with("group.id", "g");
     assert(!rd_kafka_conf_set(conf, "auto.offset.reset", "earliest", NULL, 0));
+    /* In a slow run, an automatic commit would replace the one below. */
+    assert(!rd_kafka_conf_set(conf, "enable.auto.commit", "false", NULL, 0));
     rd_kafka_t *client = rd_kafka_new(RD_KAFKA_CONSUMER, conf, text, sizeof text);
     rd_kafka_queue_t *queue = rd_kafka_queue_get_consumer(client);
     int pipe_ends[2];

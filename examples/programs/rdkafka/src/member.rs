@@ -486,8 +486,8 @@ impl Member {
         true
     }
 
-    /// Tells the program once about each topic or pattern that finds nothing, and about each deleted topic of a pattern.
-    /// Returns whether any finds a topic.
+    /// Tells the program once about each topic or pattern that finds nothing, and about each deleted topic of a
+    /// pattern. Returns whether any finds a topic.
     fn check_topics(&mut self) -> bool {
         let Some(subscription) = &self.subscription else { return false };
         let base = &self.consumer.base;

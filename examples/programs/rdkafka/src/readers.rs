@@ -203,8 +203,8 @@ impl Readers {
         removed.iter().map(Reader::to_commit).collect()
     }
 
-    /// Returns the first offset and the high watermark, as librdkafka knows them from its last fetch. It fetches all the
-    /// time from a partition that is assigned and not paused.
+    /// Returns the first offset and the high watermark, as librdkafka knows them from its last fetch. It fetches all
+    /// the time from a partition that is assigned and not paused.
     pub(crate) fn watermarks(&self, key: &Key) -> Option<(i64, i64)> {
         let present = self.index(key).ok().and_then(|at| self.readers[at].watermarks(&self.rules));
         present.or_else(|| self.watermarks.get(key).copied())
