@@ -236,12 +236,11 @@ impl Readers {
         } else {
             self.paused.remove(key);
         }
-        if let Ok(reader) = self.get(key) {
-            if std::mem::replace(&mut reader.is_paused, is_paused) && !is_paused {
-                // librdkafka starts to fetch again, and so it reports the end again.
-                reader.end_reported = None;
-                reader.signal.is_ready.store(true, Ordering::SeqCst);
-            }
+        let Ok(reader) = self.get(key) else { return Ok(()) };
+        if std::mem::replace(&mut reader.is_paused, is_paused) && !is_paused {
+            // librdkafka starts to fetch again, and so it reports the end again.
+            reader.end_reported = None;
+            reader.signal.is_ready.store(true, Ordering::SeqCst);
         }
         Ok(())
     }
