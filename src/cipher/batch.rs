@@ -111,6 +111,13 @@ impl LogCipher {
         Ok(sealed)
     }
 
+    /// Returns the size of a batch after its encryption. That is the same with each key, so the keyring is not asked.
+    pub(crate) fn sealed_len(&self, batch: &Sealed) -> Result<usize> {
+        let count = usize::try_from(batch.header().count).unwrap_or(0);
+        let keys = Chosen(vec![Key::from_bytes([0; 32]); count]);
+        Ok(self.seal(std::slice::from_ref(batch), &keys, 0)?.iter().map(|sealed| sealed.bytes().len()).sum())
+    }
+
     /// Keeps the buffers of encrypted batches that were written.
     pub(crate) fn recycle(&self, sealed: Vec<Sealed>) {
         let mut kept = self.keyring.buffers.0.lock();

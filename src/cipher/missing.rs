@@ -67,6 +67,10 @@ impl LogCipher {
         match *keys {}
     }
 
+    pub(crate) fn sealed_len(&self, _: &Sealed) -> Result<usize> {
+        self.refuse()
+    }
+
     pub(crate) fn recycle(&self, _: Vec<Sealed>) {}
 
     pub(crate) fn open(&self, _: &BatchHeader, _: &[u8], _: Range<Offset>) -> Result<Opened> {

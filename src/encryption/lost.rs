@@ -7,6 +7,9 @@ use crate::sorted::SortedSet;
 /// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
 /// store, so the records can be read again if a key is found.
 ///
+/// The version of an event is encrypted with it, so a stream whose events are lost begins again at version 1. Call
+/// `Events::erase` for such a stream before you append to it. Otherwise it has versions twice if the key is found.
+///
 /// ```
 /// use logstead::Store;
 /// use logstead::encryption::{Key, LostKeys};

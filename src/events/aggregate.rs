@@ -389,6 +389,8 @@ impl<A: Aggregate> Aggregates<A> {
     /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
     /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
+    /// A snapshot has only what the codec is shown. A field with `#[serde(skip)]` gets its default when it is loaded.
+    ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
     pub fn snapshots_with(self, name: &str, every: u64, codec: impl Codec<A>) -> Result<Self> {

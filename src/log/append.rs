@@ -207,9 +207,9 @@ impl Log {
         }
     }
 
-    /// Returns an error if the batch is larger than the topic allows.
+    /// Returns an error if the batch, in the form in which it would be stored, is larger than the topic allows.
     pub(crate) fn check_size(&self, batch: &Sealed) -> Result<()> {
-        check_size(&self.config(), batch.bytes().len())
+        check_size(&self.config(), self.stored_len(batch)?)
     }
 
     fn append_to_tail(

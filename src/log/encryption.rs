@@ -75,6 +75,14 @@ impl Log {
         self.encryption.is_some()
     }
 
+    /// Returns the size that a plain batch has in this log.
+    pub(super) fn stored_len(&self, batch: &Sealed) -> Result<usize> {
+        match &self.encryption {
+            Some(encryption) => encryption.cipher.sealed_len(batch),
+            None => Ok(batch.bytes().len()),
+        }
+    }
+
     /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
     #[cfg(feature = "encryption")]
     pub(crate) fn check_keyring(&self) -> Result<()> {

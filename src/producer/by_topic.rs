@@ -116,6 +116,11 @@ impl ByTopic {
             return Ok(Arc::clone(queues));
         }
         topic.check_user_topic()?;
+        if shared.slot.is_some() && topic.config().is_event_store() {
+            let why = "it is an event store, whose readers would take an aborted record for an event; append events \
+                       with Events::append, or with Command::once if that can be repeated";
+            return Err(ErrorKind::InvalidTopic { topic: topic.name.to_string(), why }.into());
+        }
         // The clock may be the user's code and may send to the same topic. So it is read before the table is
         // used.
         let now_ms = shared.clock.now_ms();

@@ -44,6 +44,7 @@ pub(super) fn is_neutral(name: &str) -> bool {
 pub(super) fn may_be_beside_new_store(storage: &dyn Storage, root: &Path, entry: &Entry) -> bool {
     let is_store = |files: &[Entry]| files.iter().any(|file| file.name == meta::FILE_NAME);
     entry.kind == EntryKind::Directory
+        && entry.name != crate::log::journal::DIR_NAME
         && storage.list(&root.join(&entry.name)).is_ok_and(|files| is_of_user(&files) && !is_store(&files))
 }
 

@@ -27,7 +27,7 @@ impl Default for JournalLock {
 /// or damaged. A partition that cannot be written returns the error when it is opened.
 pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
     if !entries.iter().any(|entry| entry.name == DIR_NAME) {
-        return Ok(vec![env.root.join(DIR_NAME)]);
+        return Ok(Vec::new());
     }
     let replayed = match env.journal.replays() {
         true => replay_all(env.storage.as_ref(), &env.root, env.pool.threads_max())?,
@@ -47,6 +47,7 @@ pub(super) fn remove_replayed(
     if catalog.has_journal() {
         report.unreadable_files.extend(damaged);
         if !env.journal.exists() {
+            report.unreadable_files.push(env.root.join(DIR_NAME));
             env.journal.take_over(Vec::new());
         }
     }

@@ -14,6 +14,7 @@ use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
+use crate::log::journal::{DIR_NAME as JOURNAL_DIR, has_entries};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
@@ -157,6 +158,7 @@ pub(super) fn lock_within(
 /// Returns an error if the directory contains something other than a store. This runs before anything is
 /// written.
 pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) -> Result<()> {
+    check_journal_belongs(storage, root, entries)?;
     let ours = |entry: &Entry| {
         [catalog::FILE_NAME, catalog::COPY_NAME, meta::FILE_NAME, RECOVERY_POINTS, LOG_STARTS]
             .contains(&entry.name.as_str())
@@ -175,6 +177,29 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
     let name =
         entries.iter().find(|entry| !neutral(entry)).map(|entry| entry.name.clone()).unwrap_or_default();
     let why = format!("it contains {name:?} but no log; use an empty or a new directory");
+    Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into())
+}
+
+/// Returns an error if a journal with entries lies among the files of a checkpoint or of a closed store. These have
+/// none, so they were copied over another store, and the entries would damage them.
+fn check_journal_belongs(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<()> {
+    let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+    if has(JOURNAL_DIR) && (has(CLEAN_SHUTDOWN) || has(marker::FILE_NAME)) && has_entries(storage, root)? {
+        let why = format!(
+            "it has the files of a backup or of a closed store, and the {JOURNAL_DIR} of another store; copy the backup \
+             to an empty directory"
+        );
+        return Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into());
+    }
+    Ok(())
+}
+
+/// Returns an error if the directory has no files of a store. A check or a copy of it would succeed and mean nothing.
+pub(super) fn check_not_empty(entries: &[Entry], root: &Path) -> Result<()> {
+    if entries.iter().any(|entry| !dirs::is_neutral(&entry.name)) {
+        return Ok(());
+    }
+    let why = "it is empty; is its volume mounted?".to_owned();
     Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into())
 }
 

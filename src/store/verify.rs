@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
-use super::open::{CLEAN_SHUTDOWN, check_ours, lacks_catalog};
+use super::open::{CLEAN_SHUTDOWN, LOCK, check_not_empty, check_ours, lacks_catalog};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::{ErrorKind, Result};
 use crate::log::journal::{self, JournalView};
@@ -42,8 +42,8 @@ impl Store {
     /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::NotAStore`] if the directory contains something else, or an error if it cannot be
-    /// read. Damage is not an error, but part of the report.
+    /// Returns [`ErrorKind::NotAStore`] if the directory is empty or contains something else, or an error if it cannot
+    /// be read. Damage is not an error, but part of the report.
     pub fn verify(dir: impl AsRef<Path>) -> Result<VerifyReport> {
         StoreOptions::default().verify(dir)
     }
@@ -98,11 +98,16 @@ impl Root<'_> {
             false => error,
         })?;
         check_ours(&entries, storage, root)?;
+        check_not_empty(&entries, root)?;
         let marker =
             readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
         if marker.as_ref().is_some_and(|marker| !marker.complete) {
             let why = "the checkpoint in it is not finished; repeat the checkpoint or the restore, or delete the directory";
             return Err(ErrorKind::NotAStore { path: root.to_owned(), why: why.to_owned() }.into());
+        }
+        if marker.as_ref().is_some_and(Marker::is_mixed) && !storage.may_be_locked(&root.join(LOCK)) {
+            let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
+            self.report.damage(&root.join(marker::FILE_NAME), 0, why);
         }
         let clean = entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN);
         if lacks_catalog(storage, root, &entries) {
@@ -147,9 +152,11 @@ impl Root<'_> {
         if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);
         }
-        if topics.as_ref().is_some_and(Catalog::has_journal) && self.lacks_journal()? {
+        if topics.as_ref().is_some_and(Catalog::has_journal)
+            && let Some(state) = self.journal_fault()?
+        {
             let why =
-                "it is missing, so records that were committed just before the crash may be missing too";
+                format!("it is {state}, so records that were committed just before the crash may be missing");
             self.report.damage(&root.join(journal::DIR_NAME), 0, why);
         }
         let mut offsets = |name: &str| -> Result<Offsets> {
@@ -169,13 +176,20 @@ impl Root<'_> {
         Ok(RootFiles { clean, marker, catalog: topics, recovery_points, log_starts })
     }
 
-    /// Returns true if the catalog names a journal that does not exist. A writer changes the catalog before it removes
-    /// the journal, and after it has made one.
-    fn lacks_journal(&self) -> Result<bool> {
+    /// Says what is wrong with the journal that the catalog names. A writer changes the catalog before it removes the
+    /// journal, and after it has made one.
+    fn journal_fault(&self) -> Result<Option<&'static str>> {
+        let (storage, root) = (self.storage, self.root);
         let is_missing = || -> Result<bool> {
-            Ok(self.storage.list(self.root)?.iter().all(|entry| entry.name != journal::DIR_NAME))
+            Ok(storage.list(root)?.iter().all(|entry| entry.name != journal::DIR_NAME))
         };
-        Ok(is_missing()? && Catalog::read(self.storage, self.root)?.has_journal() && is_missing()?)
+        let is_named = || Catalog::read(storage, root).map(|catalog| catalog.has_journal());
+        let is_idle = || !storage.may_be_locked(&root.join(LOCK));
+        Ok(match is_missing()? {
+            true => (is_named()? && is_missing()?).then_some("missing"),
+            false => (is_idle() && journal::is_damaged(storage, root)? && is_idle() && is_named()?)
+                .then_some("damaged"),
+        })
     }
 
     /// `entry` is set if this crate created the topic.

@@ -19,7 +19,7 @@ use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
 use crate::record::ControlType;
-use crate::sorted::SortedMap;
+use crate::sorted::{SortedMap, sort_by_key};
 use crate::sync::{Arc, Condvar, Mutex, Ordering};
 use crate::types::Offset;
 
@@ -110,7 +110,7 @@ impl Coordinator {
     /// that have written to it.
     fn lead(&self, round: &[Arc<Commit>], progress: &mut Progress) {
         let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
-        logs.sort_unstable_by_key(|log| log.instance());
+        sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
         if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
             return;

@@ -4,9 +4,7 @@ use crate::{ErrorKind, Result, Topic};
 
 /// Refuses the topic of an event store. A record that is not appended as an event would bypass its versions.
 pub(crate) fn check_destination(topic: &Topic) -> Result<()> {
-    let config = topic.settings();
-    let has_tags = || config.get_index_headers().iter().any(|name| name == "tag");
-    if config.get_append_only() && config.get_index_keys() && has_tags() {
+    if topic.settings().is_event_store() {
         let why = "it is an event store, which takes only new events with their versions; use another topic, and \
                    append the event from a worker pool";
         return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());

@@ -307,3 +307,43 @@ fn a_first_checkpoint_of_a_damaged_partition_names_it_and_has_its_other_records(
         (0..46).filter(|offset| !copy.get(*offset).is_ok_and(|got| got.is_some())).collect();
     assert_eq!(unreadable, [10]);
 }
+
+#[test]
+fn a_refresh_that_was_killed_has_whole_transactions_or_does_not_verify() {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DATA).unwrap();
+    let topics = ["debit", "credit"].map(|name| store.create_topic(name, TopicConfig::keep_all()).unwrap());
+    let producer = store.producer().unwrap();
+    for is_recorded in [false, true] {
+        let txn = producer.begin().unwrap();
+        topics.iter().for_each(|topic| drop(txn.send(Record::to(topic).value("1")).unwrap()));
+        txn.commit().unwrap();
+        disk.record_states(is_recorded);
+        store.checkpoint(COPY).unwrap();
+    }
+    let mut in_part = 0;
+    for point in disk.crash_points() {
+        let disk = point.killed(1);
+        let is_sound = options(&disk).verify(COPY).unwrap().is_sound();
+        let copy = options(&disk).open_read_only(COPY).unwrap();
+        let [debit, credit] = ["debit", "credit"].map(|name| first(&copy, name).last(9).unwrap().len());
+        if debit != credit {
+            assert!(!is_sound, "operation {}", point.op());
+            in_part += 1;
+            options(&disk).open(DATA).unwrap().checkpoint(COPY).unwrap();
+            assert_sound(&disk, "after another refresh");
+        }
+    }
+    assert!(in_part > 0);
+    assert_sound(&disk, "without a kill");
+}
+
+#[test]
+fn an_empty_directory_is_neither_verified_nor_copied() {
+    let (empty, backups) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let copied = Store::open_read_only(empty.path()).unwrap().checkpoint(backups.path().join("new"));
+    for error in [Store::verify(empty.path()).unwrap_err(), copied.unwrap_err()] {
+        assert!(matches!(error.kind(), ErrorKind::NotAStore { .. }), "{error}");
+    }
+    assert!(!backups.path().join("new").exists());
+}

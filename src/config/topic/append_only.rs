@@ -29,6 +29,11 @@ impl TopicConfig {
         self.name(APPEND_ONLY)
     }
 
+    /// Returns true if these are the settings of an event store.
+    pub(crate) fn is_event_store(&self) -> bool {
+        self.append_only && self.get_index_keys() && self.get_index_headers().iter().any(|name| name == "tag")
+    }
+
     /// The default limits of retention do not apply to an append-only topic. Limits that the program has set
     /// stay, so that [`TopicConfig::validate`] refuses them.
     pub(super) fn settle_append_only(&mut self) {

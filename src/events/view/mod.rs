@@ -185,12 +185,9 @@ impl Events {
         let mut topic = self.view_topic(name)?;
         if is_read_only {
             stored_position(&topic.partition(0)?, settings.version)?;
-        } else {
-            let position = Position::read(&topic.partition(0)?)?;
-            if !position.has_version(settings.version) || !position.is_known(self)? {
-                store.delete_topic(topic.name())?;
-                topic = self.view_topic(name)?;
-            }
+        } else if !Position::can_continue(&topic.partition(0)?, settings.version, self)? {
+            store.delete_topic(topic.name())?;
+            topic = self.view_topic(name)?;
         }
         let partition = topic.partition(0)?;
         let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));

@@ -25,6 +25,11 @@ pub(super) struct Position {
 impl Position {
     pub(super) fn read(view: &Partition) -> Result<Position> {
         let Some(found) = view.last_of(POSITION)? else { return Ok(Position::default()) };
+        if found.record().is_erased() {
+            let why =
+                "the key of its position is lost; open the view in a writable store, which builds it again";
+            return Err(ErrorKind::InvalidTopic { topic: view.topic().name().to_owned(), why }.into());
+        }
         let position =
             std::str::from_utf8(found.record().value().unwrap_or_default()).ok().and_then(|text| {
                 let (seen, last) = text.split_once(' ')?;
@@ -35,6 +40,15 @@ impl Position {
             });
         let (topic, why) = (view.topic().name().to_owned(), "it is not the view of an event store");
         position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
+    }
+
+    /// Returns whether a view of this version can continue with the stored rows. Otherwise it is built again.
+    pub(super) fn can_continue(view: &Partition, version: u32, events: &Events) -> Result<bool> {
+        if view.last_of(POSITION)?.is_some_and(|found| found.record().is_erased()) {
+            return Ok(false);
+        }
+        let position = Position::read(view)?;
+        Ok(position.has_version(version) && position.is_known(events)?)
     }
 
     /// Returns whether the rows can be used by a view of this version. A view without rows has every version.

@@ -12,6 +12,7 @@ use super::map::OffsetMap;
 use super::pass::{CompactionPass, Stopped};
 #[cfg(feature = "encryption")]
 use super::source::BatchReader;
+use super::swap::remove_leftovers;
 use super::transactions::TransactionTracker;
 use super::{CompactOptions, Compactor};
 #[cfg(feature = "encryption")]
@@ -28,7 +29,22 @@ impl Compactor<'_> {
     /// `call` is the name of the user's call.
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
-        offsets.last().map_or(Ok(()), |last| self.change(Change::Erase(offsets), *last))
+        offsets.last().map_or(Ok(()), |last| self.change(Change::Erase(offsets), *last))?;
+        self.remove_old_files()
+    }
+
+    /// Removes the files that an exchange could not remove, and those that wait for `file.delete.delay.ms`. They can
+    /// have records that were changed, by this call or by an earlier one that has failed.
+    fn remove_old_files(&self) -> Result<()> {
+        if self.log.env.is_read_only() {
+            return Ok(());
+        }
+        let _frozen = self.log.env.freeze_clock();
+        let _running = self.log.compaction.running.lock();
+        let _names = self.log.file_names.lock();
+        // After a failed exchange, the next open needs them.
+        self.log.check_writable()?;
+        remove_leftovers(self.log.env.storage.as_ref(), &self.log.dir)
     }
 
     /// Encrypts all records again that were encrypted with older keys. Records whose keys were deleted stay as they
@@ -37,10 +53,9 @@ impl Compactor<'_> {
     /// After an error or a crash, some of the segments have the new keys and others not. A repeated call does the rest.
     #[cfg(feature = "encryption")]
     pub(crate) fn reencrypt(&self) -> Result<()> {
-        match &self.log.encryption {
-            Some(encryption) => self.change(Change::Encrypt(encryption.cipher()), self.log.log_end() - 1),
-            None => Ok(()),
-        }
+        let Some(encryption) = &self.log.encryption else { return Ok(()) };
+        self.change(Change::Encrypt(encryption.cipher()), self.log.log_end() - 1)?;
+        self.remove_old_files()
     }
 
     /// Changes the records up to the offset `last`. Begins a new segment if some of them are in the active one.

@@ -432,7 +432,7 @@ impl<'p> CompactionPass<'p> {
         let exchanged = swap::exchange(files, &mut cleaned, swap, needed_to);
         log.compaction.set_cleaned(cleaned);
         match exchanged {
-            Ok(()) => {}
+            Ok(left) => log.retention().delete_later(left),
             Err(Exchange::NotBegun(error)) => return Err(error.into()),
             // The directory may have the old or the new segments. The next open decides.
             Err(Exchange::Begun(error)) => return Err(log.poison(&error).into()),

@@ -185,13 +185,14 @@ fn unless_missing(result: Result<()>) -> Result<()> {
 }
 
 /// Replaces the old segments by the new one of `swap`, whose files exist as `.cleaned` and are synced, and
-/// updates `cleaned`. After an error, the next open completes or reverts the exchange.
+/// updates `cleaned`. Returns the names of old files that could not be removed. After an error, the next open
+/// completes or reverts the exchange.
 pub(super) fn exchange(
     mut files: SwapFiles<'_>,
     cleaned: &mut Cleaned,
     swap: Swap,
     needed_to: Offset,
-) -> Result<(), Exchange> {
+) -> Result<Vec<String>, Exchange> {
     let (storage, dir) = (files.storage, files.dir);
     let mut begin = || {
         // What an earlier exchange has left must not be mistaken for the old segments of this one.
@@ -219,9 +220,20 @@ pub(super) fn exchange(
     let done = Cleaned { swap: None, ..begun };
     roll_forward(&mut files, swap, false).and_then(|()| done.write(storage, dir)).map_err(Exchange::Begun)?;
     *cleaned = done;
-    // The next open removes what is left.
     let _ = files.remove_deleted(swap.base..swap.end);
-    Ok(())
+    Ok(files.ending(DELETED, swap.base..swap.end).into_iter().map(|plain| plain + DELETED).collect())
+}
+
+/// Removes, durably, the files that are no part of the log any more, or have never become one. No exchange may be in
+/// progress.
+pub(super) fn remove_leftovers(storage: &dyn Storage, dir: &Path) -> Result<()> {
+    let names = listed(storage, dir)?;
+    for suffix in [CLEANED, DELETED] {
+        for plain in ending(&names, suffix, 0..Offset::MAX) {
+            unless_missing(storage.remove_file(&dir.join(format!("{plain}{suffix}"))))?;
+        }
+    }
+    storage.sync_dir(dir)
 }
 
 /// Replaces the segments with bases in `bases` by one whose files exist in `dir` as `.cleaned` and are
@@ -235,7 +247,8 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
     let mut cleaned = Cleaned::read(storage, dir)?;
     let needed_to = cleaned.needed_to;
     match exchange(SwapFiles::listed(storage, dir)?, &mut cleaned, swap, needed_to) {
-        Ok(()) => Ok(()),
+        // The next open removes what is left.
+        Ok(_) => Ok(()),
         Err(Exchange::NotBegun(error) | Exchange::Begun(error)) => Err(error),
     }
 }

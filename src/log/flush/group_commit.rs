@@ -250,11 +250,16 @@ impl Log {
             for segment in &covered.sealed {
                 segment.show(segment.written());
             }
-            active.show(position);
-            self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
-            self.waiters.notify();
+            self.show_committed(&active, position, end);
         }
         Ok((active, position, end))
+    }
+
+    /// Moves the high watermark to an end that is durable, and that `logstead-committed` has.
+    pub(in crate::log) fn show_committed(&self, active: &Segment, position: u64, end: Offset) {
+        active.show(position);
+        self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
+        self.waiters.notify();
     }
 
     /// Calls `sync`, unless the log has failed. If the sync fails, so does the log, and this returns the error of the

@@ -187,7 +187,9 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
         return SyncErrors::new();
     };
     env.journal.note_extra_syncs(&env, parts.len() - 1);
-    env.commit_in_journal(&parts.values().map(|part| Arc::clone(&part.log)).collect::<Vec<_>>());
+    if parts.len() >= 2 && env.journal.takes_frames() {
+        env.commit_in_journal(&Vec::from_iter(parts.values().map(|part| Arc::clone(&part.log))));
+    }
     let left = parts.into_values().filter(|part| !part.is_reached()).collect();
     let failed: Arc<Mutex<SyncErrors>> = Arc::default();
     let errors = Arc::clone(&failed);

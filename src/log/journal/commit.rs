@@ -37,9 +37,6 @@ struct Part<'c> {
 impl LogEnv {
     /// Commits what was written to these logs, as far as the journal can take it.
     pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
-        if logs.len() < 2 || !self.journal.takes_frames() {
-            return;
-        }
         let (_later, _frozen) = (callback::DelayedNotifications::begin(), self.freeze_clock());
         let Some(mut commit) = Commit::begin(self) else { return };
         for log in logs {
@@ -257,8 +254,6 @@ fn publish_journaled(log: &Log, segment: &Segment, position: u64, end: Offset) {
     log.ends.journaled.fetch_max(end, Ordering::AcqRel);
     log.flush.unsynced.end();
     if commits {
-        segment.show(position);
-        log.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
-        log.waiters.notify();
+        log.show_committed(segment, position, end);
     }
 }

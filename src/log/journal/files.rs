@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::format::{self, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
+use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::storage::{File, Open, Storage, replace};
@@ -50,8 +50,13 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Writes zeros from the first frame up to `end`, durably.
+/// Writes zeros from the first frame up to `end`, durably. The first frame goes first, so that a crash leaves
+/// nothing that looks like [damage](format::has_gap).
 pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
+    if end > FIRST_FRAME + ALIGNMENT {
+        file.write_at(&[0; ALIGNMENT], FIRST_FRAME as u64)?;
+        file.sync_data()?;
+    }
     let zeros = vec![0; ZEROS_BYTES.min(end)];
     for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES) {
         file.write_at(zeros.get(..end - at).unwrap_or(&zeros), at as u64)?;
@@ -94,13 +99,22 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns true if a journal that no process writes to has lost a file or a frame.
+pub(crate) fn is_damaged(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    Ok(!Content::read(storage, root, |file| file.drop_cache())?.damaged(root).is_empty())
+}
+
+pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    Ok(!Content::read(storage, root, |_| Ok(()))?.entries().is_empty())
+}
+
 /// The content of both files. A missing file is empty.
 #[derive(Debug, Default)]
 pub(super) struct Content {
     files: [Vec<u8>; 2],
     marks: [Option<Mark>; 2],
     /// The files that are missing, or of which a part cannot be read.
-    pub(super) damaged: Vec<PathBuf>,
+    unreadable: [bool; 2],
     /// When the journal was last written, in milliseconds since 1970.
     pub(super) modified_ms: i64,
 }
@@ -116,7 +130,7 @@ impl Content {
         for (number, path) in paths(root).into_iter().enumerate() {
             let file = match storage.open(&path, Open::Read) {
                 Err(error) if error.is_not_found() => {
-                    content.damaged.push(path);
+                    content.unreadable[number] = true;
                     continue;
                 }
                 file => file?,
@@ -135,7 +149,7 @@ impl Content {
                     return Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into());
                 }
             }
-            content.damaged.extend((!is_whole).then_some(path));
+            content.unreadable[number] = !is_whole;
             content.files[number] = bytes;
         }
         Ok(content)
@@ -154,6 +168,19 @@ impl Content {
             let mark = self.marks[number].or(self.marks[1 - number]);
             mark.map(|mark| format::frames(&self.files[number], mark)).unwrap_or_default()
         })
+    }
+
+    /// Returns the files that may have lost a frame.
+    pub(super) fn damaged(&self, root: &Path) -> Vec<PathBuf> {
+        let frames = self.frames();
+        let is_damaged =
+            |number: usize| self.unreadable[number] || format::has_gap(&self.files[number], &frames[number]);
+        paths(root)
+            .into_iter()
+            .enumerate()
+            .filter(|(number, _)| is_damaged(*number))
+            .map(|(_, path)| path)
+            .collect()
     }
 
     /// Returns the entries of all whole frames, [sorted](format::sort).

@@ -20,7 +20,7 @@ const VERSION: u32 = 1;
 /// The header has a block of its own, so it is never written again.
 pub(super) const FIRST_FRAME: usize = 4096;
 
-const ALIGNMENT: usize = 512;
+pub(super) const ALIGNMENT: usize = 512;
 const FRAME_HEADER_BYTES: usize = 20;
 
 /// The size of an entry without its topic and its bytes.
@@ -175,6 +175,14 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     frames
 }
 
+/// Returns true if a frame is missing before one of these whole frames of a file. That frame was durable, because the
+/// next one is written only then. A file that begins with zeros was being emptied, and nobody needs its frames.
+pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
+    let places = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
+    file.iter().skip(FIRST_FRAME).take(size_of::<Mark>()).any(|byte| *byte != 0)
+        && [FIRST_FRAME].into_iter().chain(places).zip(frames).any(|(at, frame)| frame.range.start != at)
+}
+
 /// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.
 fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
     let mut fields = Reader(header.strip_prefix(&mark)?);
@@ -193,7 +201,7 @@ fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {
 
 /// Sorts entries by partition, segment and position.
 pub(super) fn sort(entries: &mut [Entry<'_>]) {
-    entries.sort_unstable_by_key(|entry| {
+    crate::sorted::sort_by_key(entries, |entry| {
         (entry.topic, entry.partition, entry.base, entry.position, entry.end())
     });
 }
@@ -257,6 +265,7 @@ mod tests {
                 let mut damaged = file.clone();
                 damaged[at] ^= 0x10;
                 assert_eq!(read(&damaged), others, "byte {at}");
+                assert_eq!(has_gap(&damaged, &frames(&damaged, MARK)), number + 1 < all.len(), "byte {at}");
             }
         }
     }

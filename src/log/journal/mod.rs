@@ -37,7 +37,7 @@ use crate::types::Offset;
 use format::{FIRST_FRAME, FrameBuilder, Mark};
 
 pub(super) use copies::Copies;
-pub(crate) use files::DIR_NAME;
+pub(crate) use files::{DIR_NAME, has_entries, is_damaged};
 pub(crate) use replay::replay_all;
 pub(crate) use view::JournalView;
 

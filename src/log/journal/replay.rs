@@ -42,7 +42,7 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     files::keep_only(storage, root, &kept)?;
     let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
     let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
-    Ok(Replayed { damaged: content.damaged.clone(), failed })
+    Ok(Replayed { damaged: content.damaged(root), failed })
 }
 
 /// Frees the space after the last frame of each file, as far as that is possible.

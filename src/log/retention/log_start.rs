@@ -309,6 +309,13 @@ impl<'l> Retention<'l> {
         result
     }
 
+    /// Schedules another attempt to remove files that do not count as used space.
+    pub(in crate::log) fn delete_later(&self, names: Vec<String>) {
+        if !names.is_empty() {
+            self.schedule_delete(names, 0, RETRY);
+        }
+    }
+
     /// Schedules the removal of files. Files with records count as used space until then.
     fn schedule_delete(&self, names: Vec<String>, bytes: u64, pause: Duration) {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));

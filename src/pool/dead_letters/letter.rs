@@ -2,10 +2,14 @@
 
 use std::borrow::Cow;
 
+use crate::workers::OwnedHeaders;
 use crate::{Offset, RecordRef, SharedRecord};
 
 /// The headers that describe the failure begin with this, as in Kafka Connect.
-pub(super) const ERRORS: &str = "__connect.errors.";
+const ERRORS: &str = "__connect.errors.";
+
+/// The first of these headers. Those before its last use are the record's own, which can be a dead letter itself.
+const FIRST: &[u8] = b"__connect.errors.topic";
 
 /// The record that has failed. Several letters have the same origin after a crash, or if several groups failed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,13 +29,17 @@ pub struct Origin {
 #[derive(Clone, Debug)]
 pub struct DeadLetter {
     pub(super) record: SharedRecord,
+    /// The number of headers before those of the failure.
+    own_headers: usize,
     origin: Option<Origin>,
     pub(super) is_sent_back: Option<bool>,
 }
 
 impl DeadLetter {
     pub(super) fn new(record: SharedRecord) -> DeadLetter {
-        let letter = DeadLetter { record, origin: None, is_sent_back: Some(false) };
+        let names = record.record().headers().iter_bytes().map(|(name, _)| name);
+        let own_headers = names.enumerate().filter(|(_, name)| *name == FIRST).last().map_or(0, |(at, _)| at);
+        let letter = DeadLetter { record, own_headers, origin: None, is_sent_back: Some(false) };
         DeadLetter { origin: letter.read_origin(), ..letter }
     }
 
@@ -67,7 +75,17 @@ impl DeadLetter {
 
     /// Returns the header `__connect.errors.<name>` as text. [`WorkerPool`](crate::WorkerPool) lists them.
     pub fn detail(&self, name: &str) -> Option<Cow<'_, str>> {
-        self.record().headers().get(&format!("{ERRORS}{name}")).map(String::from_utf8_lossy)
+        let name = format!("{ERRORS}{name}");
+        let of_failure = self.record().headers().iter_bytes().skip(self.own_headers);
+        of_failure.filter(|(other, _)| *other == name.as_bytes()).last()?.1.map(String::from_utf8_lossy)
+    }
+
+    /// Returns the headers without those of this failure.
+    pub(super) fn original_headers(&self) -> OwnedHeaders {
+        let all = self.record().headers().iter_bytes().enumerate();
+        let own =
+            all.filter(|(at, (name, _))| *at < self.own_headers || !name.starts_with(ERRORS.as_bytes()));
+        OwnedHeaders::new(&Vec::from_iter(own.map(|(_, header)| header)))
     }
 
     /// Returns whether the record was sent back. `None` means that a call was interrupted while it sent the record, or

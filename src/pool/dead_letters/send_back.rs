@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use super::journal::Journal;
-use super::letter::{DeadLetter, ERRORS, Origin};
+use super::letter::{DeadLetter, Origin};
 use crate::producer::check_storable;
 use crate::sorted::SortedMap;
 use crate::workers::{OwnedHeaders, check_destination};
@@ -63,13 +63,16 @@ impl Original {
         let topic = store.topic(&origin.topic)?;
         check_destination(&topic)?;
         let (partition, config) = (topic.partition(origin.partition)?, topic.config());
-        let whole = match letter.detail("omitted") {
-            None => letter.record.clone(),
+        let (whole, headers) = match letter.detail("omitted") {
+            None => (letter.record.clone(), letter.original_headers()),
             Some(_) => {
                 let kept = partition.try_log_start_offset()?..partition.try_high_watermark()?;
                 let found = if kept.contains(&origin.offset) { partition.get(origin.offset)? } else { None };
                 let found = found.filter(|found| found.record().timestamp_ms() == origin.timestamp_ms);
-                found.ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?
+                let found = found
+                    .ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?;
+                let headers = OwnedHeaders::new(&Vec::from_iter(found.record().headers().iter_bytes()));
+                (found, headers)
             }
         };
         let record = whole.record();
@@ -83,7 +86,7 @@ impl Original {
         let original = Original {
             letter: (letter.record().partition(), letter.record().offset()),
             has_key: record.key() != Some(place.as_bytes()),
-            headers: OwnedHeaders::without(record.headers(), ERRORS),
+            headers,
             timestamp_ms: Some(time)
                 .filter(|_| time >= -1 && config.takes_timestamp(time, || now) && !has_expired),
             origin,

@@ -185,7 +185,7 @@ impl<'s> Broker<'s> {
             let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
             let is_beyond =
                 |(topic, n): &(String, i32)| topic == self.topic.as_str() && *n >= partitions as i32;
-            if let Some((_, last)) = offsets.keys().filter(|key| is_beyond(key)).last() {
+            if let Some((_, last)) = offsets.keys().rfind(|key| is_beyond(key)) {
                 return self.lacks(partitions, &format!(", because {name} names partition {last}"));
             }
         }

@@ -11,7 +11,7 @@
 //! ```
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
 //! that segment are known to be correct. A line `logstead-topics <time> 0` says when this file of the store was
-//! written.
+//! written. A line `logstead-mixed 0 0` says that a store with transactions has begun a refresh and not finished it.
 //!
 //! Invariants:
 //! - While the file says `incomplete`, the directory cannot be used as a store.
@@ -36,6 +36,9 @@ pub(in crate::store) use crate::log::checkpoint::MARKER as FILE_NAME;
 
 /// The entry with the time of the store's catalog, in milliseconds since 1970. No partition has this name.
 pub(super) const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
+
+/// The entry that says that some partitions may be newer than others.
+pub(super) const MIXED: &str = "logstead-mixed";
 
 const VERSION_LINE: &str = "logstead-checkpoint 1";
 
@@ -70,6 +73,11 @@ impl Marker {
             let _ = writeln!(text, "{dir} {base} {bytes}");
         }
         replace_summed(storage, &root.join(FILE_NAME), text)
+    }
+
+    /// Returns `true` if some partitions may have a transaction that others lack.
+    pub(in crate::store) fn is_mixed(&self) -> bool {
+        self.tails.contains_key(MIXED)
     }
 
     /// Returns `true` if an interrupted checkpoint has left the directory of this partition.

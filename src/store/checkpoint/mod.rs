@@ -29,7 +29,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use super::dirs::list_root;
-use super::open::{LOCK, lacks_catalog};
+use super::open::{LOCK, check_not_empty, lacks_catalog};
 use super::{Store, StoreInner, meta};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
@@ -39,6 +39,7 @@ use crate::storage::read_small;
 use crate::sync::{Arc, callback};
 use crate::topic::catalog::{self, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
+use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 pub(crate) use cut::{ChangingPartitions, Cut};
 use marker::Marker;
@@ -83,7 +84,7 @@ impl Store {
     /// To refresh a copy, call this again with the same directory. That adds what is new, and **removes the records and
     /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
     /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
-    /// transaction can be in the copy in part. Refresh it again before you use it.
+    /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded.
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
@@ -115,6 +116,7 @@ impl Store {
     /// # Errors
     /// - [`ErrorKind::NotACheckpoint`] if the directory contains something else or a damaged copy, or is
     ///   inside the store. Nothing was changed there.
+    /// - [`ErrorKind::NotAStore`] if the store is an empty directory that was opened read-only
     /// - [`ErrorKind::Locked`] if the directory is open as a store, or if another call is copying to it
     /// - [`ErrorKind::Full`] if there is not enough space
     /// - [`ErrorKind::TransactionsInCopy`] if the store was opened read-only, and the writer commits
@@ -136,6 +138,15 @@ impl StoreInner {
     pub(super) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
         Checkpointer { outlasts_close: true, ..Checkpointer::new(self) }.cut(busy)
     }
+}
+
+/// Returns `true` if the store has transactions, and records that the copy lacks.
+fn has_new_transactions(target: &Target<'_>, topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)]) -> bool {
+    let has_grown = |(topic, snapshots): &(Arc<TopicInner>, Vec<Result<LogSnapshot>>)| {
+        let known = |now: &LogSnapshot| target.ends.ends.get(&(topic.name.to_string(), now.partition()));
+        snapshots.iter().flatten().any(|now| known(now) != Some(&now.end))
+    };
+    topics.iter().any(|(topic, _)| topic.name.as_str() == STATE_TOPIC) && topics.iter().any(has_grown)
 }
 
 /// How often the copy begins again because files of the cut cannot be read any more. What was copied before is kept.
@@ -223,6 +234,7 @@ impl<'s> Checkpointer<'s> {
         self.store.check_open()?;
         self.env.check_process()?;
         let storage = self.env.storage.as_ref();
+        check_not_empty(&list_root(storage, &self.env.root)?, &self.env.root)?;
         let root = super::absolute(dir)?;
         let root = resolved(storage, &self.env.root, root)?;
         storage.use_for_copy(&root);
@@ -267,6 +279,9 @@ impl<'s> Checkpointer<'s> {
         self.check_no_topic_is_lost(&target, &catalog)?;
         self.check_not_rolled_back(&target, &topics, &catalog)?;
         target.prepare(&catalog, meta, clean)?;
+        if has_new_transactions(&target, &topics) {
+            target.mark_mixed()?;
+        }
         // The directory can be opened as a store at any time. A named producer that has written new records must not
         // get an epoch there that it already had.
         self.env.producers.names.copy(target.storage, &target.root)?;

@@ -109,6 +109,15 @@ impl<'s> Target<'s> {
         self.forget_gone(source)
     }
 
+    /// Notes in a complete checkpoint that its partitions are of different times until [`Target::finish`].
+    pub(super) fn mark_mixed(&mut self) -> Result<()> {
+        if !self.marker.complete || self.marker.is_mixed() {
+            return Ok(());
+        }
+        self.marker.tails.insert(marker::MIXED.to_owned(), (0, 0));
+        self.marker.write(self.storage, &self.root)
+    }
+
     /// Removes topics that were deleted, or replaced by new ones with the same name. The marker comes first,
     /// because directories that only the marker lists count as a broker's topics. In between, the topics
     /// still exist; after the change of the catalog they are hidden.

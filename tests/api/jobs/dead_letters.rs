@@ -106,3 +106,22 @@ fn an_interrupted_call_is_continued_by_sequence_numbers_or_by_offsets_if_an_earl
         );
     }
 }
+
+#[test]
+fn a_record_that_is_a_dead_letter_itself_comes_back_with_the_headers_of_its_first_failure() {
+    let world = World::new();
+    let first = [
+        header("by", "shop"),
+        header("__connect.errors.topic", "orders"),
+        header("__connect.errors.omitted", "value"),
+    ];
+    world.store.producer().unwrap().send_all([Record::to("t").value("1").headers(&first)]).unwrap();
+    fail_all(&world);
+    let letters = world.store.dead_letters("dead").unwrap();
+    let letter = letters.list().unwrap().next().unwrap().unwrap();
+    assert_eq!((letter.origin().unwrap().topic.as_str(), letter.detail("omitted")), ("t", None));
+    assert_eq!(letters.send_back().unwrap().sent, 1);
+    let headers = |record: RecordRef<'_>| format!("{:?}", Vec::from_iter(record.headers().iter_bytes()));
+    let stored = committed(&world.store, "t", headers);
+    assert_eq!(stored[1], stored[0]);
+}

@@ -191,3 +191,46 @@ fn a_kill_during_reencrypt_leaves_every_record_readable_without_a_recovery() {
         }
     }
 }
+
+#[test]
+fn timers_and_named_producers_accept_exactly_the_records_that_fit_after_their_encryption() {
+    let clock = logstead::ManualClock::new(1_800_000_000_000);
+    let options = Store::options().disk(&SimDisk::in_memory()).clock(clock.clone());
+    let store = options.keyring(key(1)).open(DIR).unwrap();
+    store.open_topic("t", TopicConfig::keep_all().max_message_bytes(2_000).encrypted()).unwrap();
+    let timers = store.timers_with("later", TopicConfig::default().encrypted()).unwrap();
+    let named = store.producer_with(logstead::ProducerConfig::default().producer_name("n")).unwrap();
+    let mut fitting = 0;
+    for size in 1_870..1_910 {
+        let value = vec![7; size];
+        let record = || Record::to("t").value(&value);
+        let fits = store.producer().unwrap().send_all([record()]).is_ok();
+        assert_eq!(named.send(record()).is_ok(), fits, "{size} bytes");
+        let set = timers.send_after(&size.to_string(), Duration::from_secs(60), record());
+        assert_eq!(set.is_ok(), fits, "{size} bytes");
+        fitting += i64::from(fits);
+    }
+    assert!((1..40).contains(&fitting));
+    named.flush().unwrap();
+    clock.advance(Duration::from_secs(60));
+    timers.fire_due().unwrap();
+    let status = timers.status().unwrap();
+    assert_eq!((status.fired as i64, status.failing), (fitting, 0));
+}
+
+#[test]
+fn a_view_whose_position_has_a_lost_key_is_built_again_from_the_events_that_are_left() {
+    let disk = SimDisk::new(1);
+    let rows_after = |store: Store, stream: &str| {
+        let events = Events::open_with(&store, "shop", TopicConfig::default().encrypted()).unwrap();
+        events.append(stream, 0, [Event::new("placed", "")]).unwrap();
+        let config = logstead::events::ViewConfig::<String, u64>::new(logstead::codec::Json);
+        let view =
+            events.view_with("v", Query::all(), config, |event, rows| Ok(rows.put(event.stream(), &1)?));
+        let rows = view.unwrap().rows().take(9).unwrap();
+        store.close().unwrap();
+        rows
+    };
+    assert_eq!(rows_after(open(&disk, key(1)), "old"), [("old".to_owned(), 1)]);
+    assert_eq!(rows_after(open(&disk, LostKeys::new(key(2), [key(1).id()])), "new"), [("new".to_owned(), 1)]);
+}

@@ -208,3 +208,44 @@ fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
     Events::open(&store, events.name()).unwrap().append("s", 0, [Event::new("k", "")]).unwrap();
     assert!(matches!(all.next_within(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 }
+
+#[test]
+fn an_erasure_succeeds_only_when_no_file_has_the_data_whichever_removal_fails() {
+    let has_traces = |disk: &SimDisk| {
+        disk.files()
+            .iter()
+            .any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
+    };
+    let mut failures = 0;
+    for (nth, is_lasting) in (1..=8).flat_map(|nth| [(nth, false), (nth, true)]) {
+        let disk = SimDisk::new(1);
+        let store = Store::options().disk(&disk).open("/s").unwrap();
+        let events = Events::open(&store, "shop").unwrap();
+        let customers = events.aggregates::<Addresses>().snapshots_with("customers", 1, Json).unwrap();
+        customers.execute("ada", moved("SECRET")).unwrap();
+        disk.fail_nth(logstead::FaultOp::Remove, nth, logstead::FaultKind::Io, is_lasting);
+        let erased = events.erase(["ada"]);
+        assert!(erased.is_err() || !has_traces(&disk), "removal {nth}");
+        failures += usize::from(erased.is_err());
+        disk.clear_faults();
+        events.erase(["ada"]).unwrap();
+        assert!(!has_traces(&disk), "removal {nth}, second call");
+    }
+    assert!(failures > 0);
+}
+
+#[test]
+fn an_erasure_does_not_wait_for_the_delay_of_deleted_segments() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let config = TopicConfig::keep_all().segment_bytes(1024).file_delete_delay_ms(86_400_000);
+    store.create_topic("letters", config).unwrap();
+    for value in ["SECRET".repeat(100), "others".repeat(100)] {
+        store.producer().unwrap().send_all([Record::to("letters").value(&value)]).unwrap();
+    }
+    store.delete_records("letters", 0, 1).unwrap();
+    store.run_retention_now().unwrap();
+    assert_eq!(files_with(dir.path(), "SECRET").len(), 1);
+    assert_eq!(store.erase_records("letters", |letter| letter.offset() == 0).unwrap(), 0);
+    assert_eq!(files_with(dir.path(), "SECRET"), [] as [PathBuf; 0]);
+}

@@ -409,3 +409,16 @@ fn the_files_of_an_erased_stream_have_none_of_its_data() {
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(Events::open(&store, "events").unwrap().version("customer-bob").unwrap(), 85);
 }
+
+#[test]
+fn a_transaction_cannot_send_to_an_event_store_and_goes_on_without_the_record() {
+    let (store, events) = new();
+    store.create_topic("letters", TopicConfig::keep_all()).unwrap();
+    let txn = store.producer().unwrap().begin().unwrap();
+    let headers = [logstead::header("type", "happened"), logstead::header("version", "1")];
+    let error = txn.send(Record::to("events").key("a").value("").headers(&headers)).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::InvalidTopic { .. }), "{error}");
+    txn.send(Record::to("letters").value("")).unwrap();
+    txn.commit().unwrap();
+    assert_eq!(events.version("a").unwrap(), 0);
+}

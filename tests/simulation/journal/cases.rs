@@ -326,6 +326,46 @@ fn a_damaged_frame_is_reported_as_a_loss_and_later_frames_are_used() {
 }
 
 #[test]
+fn a_damaged_frame_is_reported_also_if_no_later_one_has_its_partitions() {
+    let mut site = Site::journaled();
+    site.store.create_topic("payments", TopicConfig::keep_all().partitions(2)).unwrap();
+    for value in ["first", "PAYMENT"] {
+        site.producer.send_all([0, 1].map(|to| Record::to("payments").partition(to).value(value))).unwrap();
+    }
+    site.flush().unwrap();
+    let (disk, file) = (after_power_cut(&site.disk), format!("{JOURNAL}/frames-0"));
+    assert!(plain().disk(&disk).verify(DIR).unwrap().is_sound());
+    let at = disk.read_file(&file).unwrap().windows(7).position(|part| part == b"PAYMENT").unwrap();
+    disk.rot(&file, at as u64, 1).unwrap();
+    assert!(plain().disk(&disk).verify(DIR).unwrap().to_string().contains("logstead-journal"));
+    let store = plain().disk(&disk).open(DIR).unwrap();
+    assert_eq!(store.recovery_report().unreadable_files, [std::path::PathBuf::from(file)]);
+    assert_has_all(&store, site.written);
+}
+
+#[test]
+fn a_backup_that_was_copied_beside_the_journal_of_a_crashed_store_is_refused() {
+    let mut site = Site::journaled();
+    site.store.checkpoint("/copy").unwrap();
+    (0..2).for_each(|_| site.flush().unwrap());
+    let disk = site.disk.kill();
+    for name in ["frames-0", "frames-1"] {
+        let frames = disk.read_file(format!("{JOURNAL}/{name}")).unwrap();
+        disk.write_file(format!("/copy/logstead-journal/{name}"), frames).unwrap();
+    }
+    let (before, options) = (disk.content_hash(), || plain().disk(&disk));
+    let errors = [
+        options().verify("/copy").err(),
+        options().open_read_only("/copy").err(),
+        options().open("/copy").err(),
+    ];
+    for error in errors.map(Option::unwrap) {
+        assert!(error.to_string().contains("logstead-journal of another store"), "{error}");
+    }
+    assert_eq!(disk.content_hash(), before);
+}
+
+#[test]
 fn a_lost_journal_is_reported() {
     let site = Site::journaled();
     let (lost, copy) = (after_power_cut(&site.disk), SimDisk::new(1));
