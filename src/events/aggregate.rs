@@ -389,7 +389,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
     /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
-    /// A snapshot has only what the codec is shown. A field with `#[serde(skip)]` gets its default when it is loaded.
+    /// A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is loaded.
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].

@@ -38,7 +38,7 @@ pub(super) struct Task {
 /// The place in a task where a step keeps what it remembers until the application stops.
 pub(super) struct Memory<T>(usize, PhantomData<fn() -> T>);
 
-/// What a step keeps in a [`Memory`].
+/// A value that a step keeps between records, in a [`Memory`] of its task.
 pub(super) trait Remembered: Any + Send {
     /// Keeps the changes since the last call, or undoes them.
     fn settle(&mut self, keep: bool) {

@@ -5,7 +5,7 @@
 use std::fmt;
 
 use crate::events::Events;
-use crate::{ErrorKind, Offset, Partition, Result};
+use crate::{ErrorKind, Offset, Partition, Result, SharedRecord};
 
 /// The key of the position. No row has it: see `codecs::escaped`.
 pub(super) const POSITION: &[u8] = b"\xffposition";
@@ -24,7 +24,12 @@ pub(super) struct Position {
 
 impl Position {
     pub(super) fn read(view: &Partition) -> Result<Position> {
-        let Some(found) = view.last_of(POSITION)? else { return Ok(Position::default()) };
+        Position::decode(view, view.last_of(POSITION)?)
+    }
+
+    /// `found` is the last record of the view with the key [`POSITION`].
+    fn decode(view: &Partition, found: Option<SharedRecord>) -> Result<Position> {
+        let Some(found) = found else { return Ok(Position::default()) };
         if found.record().is_erased() {
             let why =
                 "the key of its position is lost; open the view in a writable store, which builds it again";
@@ -44,10 +49,11 @@ impl Position {
 
     /// Returns whether a view of this version can continue with the stored rows. Otherwise it is built again.
     pub(super) fn can_continue(view: &Partition, version: u32, events: &Events) -> Result<bool> {
-        if view.last_of(POSITION)?.is_some_and(|found| found.record().is_erased()) {
+        let found = view.last_of(POSITION)?;
+        if found.as_ref().is_some_and(|found| found.record().is_erased()) {
             return Ok(false);
         }
-        let position = Position::read(view)?;
+        let position = Position::decode(view, found)?;
         Ok(position.has_version(version) && position.is_known(events)?)
     }
 

@@ -170,9 +170,18 @@ impl<'f> SwapFiles<'f> {
         Ok(())
     }
 
+    /// Returns the whole names of the files with this suffix.
+    fn with_suffix(&self, suffix: &'static str, bases: Range<Offset>) -> Vec<String> {
+        ending(&self.names, suffix, bases).map(|plain| format!("{plain}{suffix}")).collect()
+    }
+
     fn remove_deleted(&mut self, bases: Range<Offset>) -> Result<()> {
-        for plain in self.ending(DELETED, bases) {
-            let name = plain + DELETED;
+        self.remove(self.with_suffix(DELETED, bases))
+    }
+
+    /// Removes files, and syncs the directory.
+    fn remove(&mut self, names: Vec<String>) -> Result<()> {
+        for name in names {
             unless_missing(self.storage.remove_file(&self.dir.join(&name)))?;
             self.names.remove(&name);
         }
@@ -221,19 +230,15 @@ pub(super) fn exchange(
     roll_forward(&mut files, swap, false).and_then(|()| done.write(storage, dir)).map_err(Exchange::Begun)?;
     *cleaned = done;
     let _ = files.remove_deleted(swap.base..swap.end);
-    Ok(files.ending(DELETED, swap.base..swap.end).into_iter().map(|plain| plain + DELETED).collect())
+    Ok(files.with_suffix(DELETED, swap.base..swap.end))
 }
 
-/// Removes, durably, the files that are no part of the log any more, or have never become one. No exchange may be in
-/// progress.
+/// Removes, durably, the `.deleted` files of old segments and the `.cleaned` files of abandoned compactions. No
+/// exchange may be in progress.
+#[cfg(any(feature = "events", feature = "encryption"))]
 pub(super) fn remove_leftovers(storage: &dyn Storage, dir: &Path) -> Result<()> {
-    let names = listed(storage, dir)?;
-    for suffix in [CLEANED, DELETED] {
-        for plain in ending(&names, suffix, 0..Offset::MAX) {
-            unless_missing(storage.remove_file(&dir.join(format!("{plain}{suffix}"))))?;
-        }
-    }
-    storage.sync_dir(dir)
+    let mut files = SwapFiles::listed(storage, dir)?;
+    files.remove([CLEANED, DELETED].map(|suffix| files.with_suffix(suffix, 0..Offset::MAX)).concat())
 }
 
 /// Replaces the segments with bases in `bases` by one whose files exist in `dir` as `.cleaned` and are

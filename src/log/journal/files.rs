@@ -50,8 +50,8 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Writes zeros from the first frame up to `end`, durably. The first frame goes first, so that a crash leaves
-/// nothing that looks like [damage](format::has_gap).
+/// Writes zeros from the first frame up to `end`, durably. The header of the first frame is zeroed and synced
+/// before the rest, so that recovery does not take a partly emptied file for a [damaged](format::has_gap) one.
 pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
     if end > FIRST_FRAME + ALIGNMENT {
         file.write_at(&[0; ALIGNMENT], FIRST_FRAME as u64)?;
@@ -101,7 +101,8 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
 
 /// Returns true if a journal that no process writes to has lost a file or a frame.
 pub(crate) fn is_damaged(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    Ok(!Content::read(storage, root, |file| file.drop_cache())?.damaged(root).is_empty())
+    let content = Content::read(storage, root, |file| file.drop_cache())?;
+    Ok(!content.damaged(root, &content.frames()).is_empty())
 }
 
 pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
@@ -170,9 +171,8 @@ impl Content {
         })
     }
 
-    /// Returns the files that may have lost a frame.
-    pub(super) fn damaged(&self, root: &Path) -> Vec<PathBuf> {
-        let frames = self.frames();
+    /// Returns the files that may have lost a frame. `frames` is the result of [`Content::frames`].
+    pub(super) fn damaged(&self, root: &Path, frames: &[Vec<Frame<'_>>; 2]) -> Vec<PathBuf> {
         let is_damaged =
             |number: usize| self.unreadable[number] || format::has_gap(&self.files[number], &frames[number]);
         paths(root)
@@ -185,12 +185,16 @@ impl Content {
 
     /// Returns the entries of all whole frames, [sorted](format::sort).
     pub(super) fn entries(&self) -> Vec<Entry<'_>> {
-        let mut entries: Vec<_> =
-            self.frames().into_iter().flatten().flat_map(|frame| frame.entries).collect();
-        format::sort(&mut entries);
-        entries.dedup();
-        entries
+        sorted_entries(self.frames())
     }
+}
+
+/// Returns the entries of these frames, [sorted](format::sort) and without repeats.
+pub(super) fn sorted_entries(frames: [Vec<Frame<'_>>; 2]) -> Vec<Entry<'_>> {
+    let mut entries: Vec<_> = frames.into_iter().flatten().flat_map(|frame| frame.entries).collect();
+    format::sort(&mut entries);
+    entries.dedup();
+    entries
 }
 
 /// Returns the bytes of a file, with zeros for blocks that the device cannot read, and whether it has read all.

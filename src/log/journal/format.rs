@@ -175,8 +175,9 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     frames
 }
 
-/// Returns true if a frame is missing before one of these whole frames of a file. That frame was durable, because the
-/// next one is written only then. A file that begins with zeros was being emptied, and nobody needs its frames.
+/// Returns true if a frame is missing before one of these whole frames of a file. Each frame is synced before the
+/// next one is written, so such a gap is damage. Returns false if the first frame begins with zeros: then the file was
+/// being emptied, and its entries are synced in their partitions.
 pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
     let places = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
     file.iter().skip(FIRST_FRAME).take(size_of::<Mark>()).any(|byte| *byte != 0)

@@ -23,7 +23,9 @@ pub(crate) struct Replayed {
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
-    let entries = content.entries();
+    let frames = content.frames();
+    let damaged = content.damaged(root, &frames);
+    let entries = files::sorted_entries(frames);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
     let write_all = || {
         let failed = Mutex::new(Vec::new());
@@ -42,7 +44,7 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     files::keep_only(storage, root, &kept)?;
     let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
     let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
-    Ok(Replayed { damaged: content.damaged(root), failed })
+    Ok(Replayed { damaged, failed })
 }
 
 /// Frees the space after the last frame of each file, as far as that is possible.

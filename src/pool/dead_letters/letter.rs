@@ -8,7 +8,7 @@ use crate::{Offset, RecordRef, SharedRecord};
 /// The headers that describe the failure begin with this, as in Kafka Connect.
 const ERRORS: &str = "__connect.errors.";
 
-/// The first of these headers. Those before its last use are the record's own, which can be a dead letter itself.
+/// The headers of the latest failure begin at the last header with this name. Earlier ones belong to the record.
 const FIRST: &[u8] = b"__connect.errors.topic";
 
 /// The record that has failed. Several letters have the same origin after a crash, or if several groups failed.

@@ -21,7 +21,7 @@ const TOPIC: u8 = 2;
 const PARTITION: u8 = 3;
 const DELETION: u8 = 9;
 
-/// What the metadata log says about a topic.
+/// The state of a topic according to the cluster's metadata log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InCluster {
     /// The directory has no metadata log, or it is damaged or incomplete.

@@ -65,7 +65,7 @@ pub(super) struct UnitTask {
 pub(super) struct Failure {
     /// The number of the input record that has caused it.
     pub(super) input: usize,
-    /// Whether that record has only been the occasion, and is processed nevertheless.
+    /// Whether a timer or a held-back result has failed. The input record is then processed normally.
     pub(super) is_of_timer: bool,
     pub(super) fault: Box<Fault>,
 }
