@@ -85,7 +85,14 @@ impl Consumer {
         }
         let (groups, cell) = (Arc::clone(&member.groups), Arc::clone(&member.cell));
         let (read, taken) = (self.assigned_by_hand().into(), groups.moment());
-        Ok(GroupMetadata { groups, cell, by: member.committer(), read, taken })
+        Ok(GroupMetadata {
+            groups,
+            cell,
+            by: member.committer(),
+            read,
+            taken,
+            losses: Arc::clone(&member.signal.losses),
+        })
     }
 
     /// Returns the topics of the partitions that the program has assigned.

@@ -253,7 +253,8 @@ impl Consumer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::NoGroup`] if the consumer belongs to no group, and [`ErrorKind::InvalidTopic`] if
-    /// a name is not a valid topic name. Nothing is changed in these cases.
+    /// a name is not a valid topic name. With `enable.auto.commit`, returns the error if the positions of assigned
+    /// partitions cannot be committed. Nothing is changed in these cases.
     pub fn subscribe<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
         let names = topics.into_iter().map(|name| TopicName::new(name).map(|name| name.shared()));
         let mut list: Vec<Arc<str>> = names.collect::<Result<_>>()?;
@@ -291,16 +292,32 @@ impl Consumer {
     }
 
     fn want(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
+        self.give_up_assigned(|_| true)?;
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
-        let by_hand = !member.is_subscribed();
         member.note_existing(&self.topics, &wanted, &list);
         (member.wanted, member.list, member.list_changed) = (wanted, list, true);
         self.forget_whole_topics();
         self.topics.changes().remove(&self.notify);
         self.topics.changes().add(&self.notify);
-        if by_hand {
-            self.unassign(|_| true);
+        Ok(())
+    }
+
+    /// Removes partitions that the program has assigned to a consumer with a group. As in a rebalance, an automatic
+    /// commit comes first.
+    pub(super) fn give_up_assigned(&mut self, which: impl Fn(&Assigned) -> bool) -> Result<()> {
+        if self.member.as_ref().is_none_or(|member| member.is_subscribed())
+            || !self.assigned.iter().any(&which)
+        {
+            return Ok(());
         }
+        if self.config.enable_auto_commit {
+            match self.commit_async() {
+                // Then the members of the group decide about its offsets.
+                Err(error) if matches!(error.kind(), ErrorKind::GroupNotEmpty { .. }) => {}
+                committed => committed?,
+            }
+        }
+        self.remove_lost(self.next_moment(), which);
         Ok(())
     }
 
@@ -318,7 +335,7 @@ impl Consumer {
         if !member.is_subscribed() {
             return Ok(());
         }
-        let mut outcome = Ok(());
+        let (mut outcome, before) = (Ok(()), self.next_moment());
         if member.handle.is_some() {
             // An empty commit returns an error if the consumer is no longer a member.
             outcome =
@@ -333,7 +350,7 @@ impl Consumer {
                 }
             };
         }
-        self.unassign(|_| true);
+        self.remove_lost(before, |_| true);
         if let Some(member) = &mut self.member {
             if let Some(handle) = member.handle.take() {
                 member.groups.leave(&handle);
@@ -497,7 +514,7 @@ impl Consumer {
         Some(self.member.as_ref()?.groups.next_moment())
     }
 
-    /// Removes partitions that the group takes away. `before` is the moment before the listener was told.
+    /// Removes partitions, and notes that for transactions. `before` is the moment before the listener was told.
     fn remove_lost(&mut self, before: Option<Moment>, which: impl Fn(&Assigned) -> bool) {
         if let (Some(member), Some(before)) = (&self.member, before) {
             let lost = self.assigned.iter().filter(|assigned| which(assigned)).map(Assigned::as_lost);

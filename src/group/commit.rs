@@ -17,7 +17,7 @@ use std::time::Duration;
 use super::codec::OffsetValue;
 use super::coordinator::Wakeups;
 use super::offsets::{Change, encode, writing};
-use super::{GroupCell, Groups, MemberHandle, Moment, OffsetAndMetadata};
+use super::{GroupCell, Groups, Losses, MemberHandle, Moment, OffsetAndMetadata};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::OFFSET_METADATA_BYTES_MAX;
 use crate::log::{Identity, Log};
@@ -62,6 +62,7 @@ pub struct GroupMetadata {
     /// For a member, the group checks that.
     pub(crate) read: Arc<[Arc<TopicInner>]>,
     pub(crate) taken: Moment,
+    pub(crate) losses: Arc<Losses>,
 }
 
 impl GroupMetadata {

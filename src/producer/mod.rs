@@ -14,6 +14,7 @@ mod queue;
 mod resume;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
+mod senders;
 mod session;
 mod storable;
 mod tasks;
@@ -251,7 +252,8 @@ impl Producer {
     ///
     /// # Errors
     /// Returns the first error since the last flush, even if a delivery has already returned it. All other
-    /// records are committed nevertheless.
+    /// records are committed nevertheless. If threads share the producer, the error goes to each thread that has
+    /// sent to that partition since its own last flush.
     pub fn flush(&self) -> Result<()> {
         self.flush_until(None)
     }
@@ -261,7 +263,7 @@ impl Producer {
         self.0.shared.env.check_process()?;
         let start = Instant::now();
         let mut queues = self.0.by_topic.queues();
-        queues.retain(|queue| queue.needs_flush());
+        queues.retain(|queue| queue.begin_flush());
         let FlushOutcome { written, appended, request } = self.commit(&queues, deadline);
         each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
@@ -308,7 +310,7 @@ impl Producer {
         self.commit(&queues, deadline);
     }
 
-    /// Flushes, and rejects further records from all clones.
+    /// Rejects further records from all clones and from the delivery hook, and then flushes.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`], and [`ErrorKind::WouldWaitForItself`] if a delivery hook

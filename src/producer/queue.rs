@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use super::ProducerShared;
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
+use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::Log;
@@ -65,6 +66,7 @@ pub(super) struct QueueState {
     pub(super) listed: bool,
     pub(super) appended: Appended,
     pub(super) failure: Failure,
+    senders: Senders,
     /// Set if the producer has a name and one of its records could not be stored. Nothing more is stored
     /// then.
     pub(super) stopped: Option<Error>,
@@ -170,6 +172,10 @@ impl PartitionQueue {
             }
             drop(state);
             state = self.open_batch(record)?;
+        }
+        // A transaction has one outcome for all its threads.
+        if self.shared.slot.is_none() {
+            state.senders.add_current();
         }
         let Some(open) = &mut state.open else { return Err(ErrorKind::Closed.into()) };
         let index = open
@@ -342,15 +348,20 @@ impl PartitionQueue {
         self.state.lock().appended.last()
     }
 
-    /// Returns the first error since the last call.
+    /// Returns the first error since the last call. Other threads that have sent records get it from their next call.
     pub(super) fn take_failure(&self) -> Result<()> {
-        self.state.lock().failure.take().map_or(Ok(()), Err)
+        let state = &mut *self.state.lock();
+        let (kept, new) = (state.senders.remove_current(), state.failure.take());
+        new.iter().for_each(|error| state.senders.keep_for_each(error));
+        kept.or(new).map_or(Ok(()), Err)
     }
 
-    /// Called after a commit has failed, so that the next flush does not return the same error again.
+    /// Called after a commit has failed, so that the next flush of this thread does not return the same error again.
     pub(super) fn leave_failed(&self) {
-        if let Ok(now) = self.log() {
-            let _ = self.state.lock().appended.leave_all_but(&now);
+        let Ok(now) = self.log() else { return };
+        let state = &mut *self.state.lock();
+        if let Err(lost) = state.appended.leave_all_but(&now) {
+            state.senders.keep_for_each(&lost);
         }
     }
 
@@ -362,9 +373,17 @@ impl PartitionQueue {
 
     /// Returns `true` if a flush would have something to do.
     pub(super) fn needs_flush(&self) -> bool {
-        let state = self.state.lock();
-        let uncommitted = || state.appended.last().is_some_and(|(log, end)| log.high_watermark() < end);
-        state.draining || state.due().is_some() || state.failure.0.is_some() || uncommitted()
+        self.state.lock().needs_flush()
+    }
+
+    /// Like [`PartitionQueue::needs_flush`]. If there is nothing to do, this counts as the flush of the current thread.
+    pub(super) fn begin_flush(&self) -> bool {
+        let mut state = self.state.lock();
+        let is_needed = state.needs_flush();
+        if !is_needed {
+            state.senders.remove_current();
+        }
+        is_needed
     }
 
     /// Returns when the oldest batch is due.
@@ -470,6 +489,12 @@ impl QueueState {
         if let Err(lost) = self.appended.leave_deleted() {
             self.failure.note(Refused::new(lost));
         }
+    }
+
+    fn needs_flush(&self) -> bool {
+        let uncommitted = || self.appended.last().is_some_and(|(log, end)| log.high_watermark() < end);
+        let has_error = || self.failure.0.is_some() || self.senders.has_error();
+        self.draining || self.due().is_some() || has_error() || uncommitted()
     }
 
     fn is_worth_a_write(&self, gather_bytes: usize) -> bool {

@@ -90,7 +90,7 @@ impl PartitionCounts {
 impl Producer {
     /// Returns the offset of the last record that this producer stored in a partition, or `None` if there is
     /// none. If the producer has a name, this includes earlier producers with the same name. The record is
-    /// committed when this returns.
+    /// committed when this returns. Records of transactions do not count, because these write under ids of their own.
     ///
     /// A producer with a name stores its records in each partition without gaps. So after a crash, this tells
     /// the program where to resume: see [exactly once](crate::guide::exactly_once). It also helps if a

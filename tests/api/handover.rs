@@ -316,3 +316,58 @@ fn all_members_of_a_new_group_begin_at_the_end() {
 struct Silent;
 
 impl RebalanceListener for Silent {}
+
+// ───────── partitions that the program gives up
+
+/// A way in which a consumer stops reading `t`.
+type Leave = fn(&mut Consumer) -> Result<()>;
+
+/// Calls `check` with a consumer that has read two records, as a member and otherwise, for each way to leave.
+fn for_each_leaving(config: &ConsumerConfig, check: impl Fn(&Bench, Consumer, Leave)) {
+    let ways: [Leave; 3] = [
+        |consumer| consumer.assign([("out", 0)]),
+        |consumer| consumer.assign_all(["out"]),
+        |consumer| consumer.unsubscribe().and_then(|()| consumer.subscribe(["out"])),
+    ];
+    for (leave, by_hand) in ways.into_iter().flat_map(|leave| [(leave, false), (leave, true)]) {
+        let bench = Bench::new(1, 2);
+        let mut consumer = bench.member_with(config.clone().auto_offset_reset(AutoOffsetReset::Earliest));
+        if by_hand {
+            consumer.assign_all(["t"]).unwrap();
+        }
+        assert_eq!(poll(&mut consumer).len(), 2);
+        check(&bench, consumer, leave);
+    }
+}
+
+#[test]
+fn a_transaction_does_not_commit_results_without_the_offsets_of_a_partition_that_was_given_up() {
+    for_each_leaving(&ConsumerConfig::default(), |bench, mut consumer, leave| {
+        let txn = bench.begin();
+        leave(&mut consumer).unwrap();
+        assert!(matches!(txn.commit_offsets(&consumer).unwrap_err().kind(), ErrorKind::NotOwner { .. }));
+        assert!(txn.commit().is_err());
+    });
+}
+
+#[test]
+fn one_transaction_commits_partitions_that_are_assigned_one_after_the_other() {
+    let bench = Bench::new(2, 2);
+    let (mut consumer, txn) = (bench.member(), bench.begin());
+    for partition in 0..2 {
+        consumer.assign([("t", partition)]).unwrap();
+        assert_eq!(poll(&mut consumer).len(), 2);
+        txn.commit_offsets(&consumer).unwrap();
+    }
+    txn.commit().unwrap();
+    assert_eq!(poll(&mut bench.member()), []);
+}
+
+#[test]
+fn an_automatic_commit_includes_a_partition_that_is_given_up() {
+    for_each_leaving(&ConsumerConfig::default().enable_auto_commit(true), |bench, mut consumer, leave| {
+        leave(&mut consumer).unwrap();
+        consumer.close().unwrap();
+        assert_eq!(poll(&mut bench.member()), []);
+    });
+}

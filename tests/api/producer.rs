@@ -716,3 +716,27 @@ fn a_writer_of_a_closed_store_takes_nothing() {
     let error = writer.send(Record::to(&topic).value("v")).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
 }
+
+#[test]
+fn each_thread_whose_records_are_lost_gets_the_error_from_its_own_flush() {
+    for op in [FaultOp::Write, FaultOp::SyncData] {
+        let (disk, _, store) = still();
+        store.create_topic("t", TopicConfig::default()).unwrap();
+        let producer = store.producer().unwrap();
+        let send = || drop(producer.send(Record::to("t").value("v")).unwrap());
+        let flush_elsewhere = || std::thread::scope(|scope| scope.spawn(|| producer.flush()).join().unwrap());
+        send();
+        producer.flush().unwrap();
+
+        send();
+        disk.fail_nth(op, 1, FaultKind::NoSpace, true);
+        assert!(flush_elsewhere().is_err());
+        disk.clear_faults();
+        store.recover("t", 0).unwrap();
+        drop(flush_elsewhere());
+        assert!(flush_elsewhere().is_ok(), "this thread has sent nothing");
+        assert!(producer.flush().is_err(), "{op:?}");
+        send();
+        producer.flush().unwrap();
+    }
+}
