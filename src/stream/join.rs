@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::fault::StepResult;
+use super::paired_join::Join;
 use super::serde::{Data, Stored};
 use super::steps::Stream;
-use super::table::{Getter, Table, TableNode, rows_getter};
+use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
 use super::task::Task;
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
@@ -68,9 +69,6 @@ enum Kind {
     Outer,
 }
 
-/// Returns the row of a join of two tables.
-type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
-
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// Joins the rows with the same key in both tables.
     pub fn join<T: Stored, R: Data>(
@@ -116,8 +114,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             other.send_old(true);
         }
         let (left, right) = (self.getter(), other.getter());
-        let node = TableNode::new();
         let step = self.app.graph().join("KTABLE-JOIN", &[self.step, other.step]);
+        if self.needs_pairs(other) {
+            return self.paired_join(other, step, join);
+        }
+        let node = TableNode::new();
 
         let (table, apply, get) = (Arc::clone(&node), Arc::clone(&join), Arc::clone(&right));
         self.node.out.add(Box::new(move |task, key, change, time| {
@@ -154,7 +155,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             None => joined_row(Arc::clone(&left), Arc::clone(&right), Arc::clone(&join)),
         };
         let table = Table::new(self.app, step, node, send_old, getter);
-        Table { windows: self.windows.max(other.windows), ..table }
+        Table { windows: TableWindows::joined(self.windows, other.windows), ..table }
     }
 }
 

@@ -47,6 +47,7 @@ mod ids;
 mod join;
 mod messages;
 mod pair;
+mod paired_join;
 mod partial_counts;
 mod processor;
 mod serde;

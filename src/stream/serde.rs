@@ -220,6 +220,12 @@ pub trait Stored: Sized + 'static {
         Some(stored)
     }
 
+    /// Returns the start and the end, if this is the key of a window.
+    #[doc(hidden)]
+    fn window_bounds(&self) -> Option<(i64, i64)> {
+        None
+    }
+
     /// Returns whether the values from `start` on are adjacent and ascending when they are sorted by their bytes.
     #[doc(hidden)]
     fn is_sorted_from(start: Option<&Self>) -> bool {

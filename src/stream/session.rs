@@ -175,7 +175,14 @@ where
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
         let table = Table::aggregated(app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
-        Table { windows: Some(TableWindows { closes_after: gap + grace + last_ms, shared: None }), ..table }
+        Table {
+            windows: Some(TableWindows {
+                closes_after: gap + grace + last_ms,
+                shared: None,
+                held_for: self.on_close.then_some(0),
+            }),
+            ..table
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use super::ids::StepId;
 use super::pair::Pair;
 use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows, StateLookup};
-use super::table::{Table, TableNode};
+use super::table::{Getter, Table, TableNode, TableWindows};
 use super::task::{Memory, Remembered, Task};
 use super::windows::Windowed;
 use crate::config::to_ms;
@@ -88,7 +88,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
         let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
         let (node, has_kafkas_faults) = (TableNode::new(), self.app.graph().has_kafkas_faults);
-        let queue = self.app.memory();
+        let (queue, wait) = (self.app.memory(), rule.wait);
         let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, has_kafkas_faults });
         let closing = Arc::clone(&buffer);
         self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
@@ -96,15 +96,32 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             buffer.add(task, key, change, time)?;
             buffer.close(task, time).map(drop)
         }));
-        self.suppressed(step, node)
+        let held = |windows: TableWindows| TableWindows {
+            held_for: Some(windows.held_for.unwrap_or(0).saturating_add(wait)),
+            ..windows
+        };
+        Table { windows: self.windows.map(held), ..self.suppressed(step, node, rows) }
     }
 
-    /// A later step that asks for old values or rows gets them from the table before this one.
-    fn suppressed(&self, step: StepId, node: Arc<TableNode<K, V>>) -> Table<'b, K, V> {
-        let (old, rows) = (Rc::clone(&self.hooks), Rc::clone(&self.hooks));
+    /// A later step gets old values and rows from the table before this one. For a key that is `waiting`, it gets the
+    /// row that was emitted last.
+    fn suppressed(
+        &self,
+        step: StepId,
+        node: Arc<TableNode<K, V>>,
+        waiting: Rows<K, Pair<V, V>>,
+    ) -> Table<'b, K, V> {
+        let (old, before) = (Rc::clone(&self.hooks), Rc::clone(&self.hooks));
         let send_old = move |app: &Builder, force| (old.send_old)(app, force);
-        let table = Table::new(self.app, step, node, send_old, move |app| (rows.getter)(app));
-        Table { windows: self.windows, ..table }
+        let getter = move |app: &Builder| -> Getter<K, V> {
+            let get = (before.getter)(app);
+            (before.send_old)(app, true);
+            Arc::new(move |task, key| match waiting.get(task, key)? {
+                Some((row, time)) => Ok(row.second.map(|emitted| (emitted, time))),
+                None => get(task, key),
+            })
+        };
+        Table::new(self.app, step, node, send_old, getter)
     }
 }
 

@@ -39,6 +39,20 @@ pub(super) struct TableWindows {
     pub(super) closes_after: i64,
     /// The size and the retention, if all keys have the same windows.
     pub(super) shared: Option<(i64, i64)>,
+    /// If changes are held back: how long after its window has closed a change can still come.
+    pub(super) held_for: Option<i64>,
+}
+
+impl TableWindows {
+    pub(super) fn are_held(self) -> bool {
+        self.held_for.is_some()
+    }
+
+    /// Returns the windows of a join of two tables.
+    pub(super) fn joined(one: Option<Self>, other: Option<Self>) -> Option<Self> {
+        let held_for = one.iter().chain(&other).filter_map(|windows| windows.held_for).max();
+        one.max(other).map(|windows| TableWindows { held_for, ..windows })
+    }
 }
 
 impl Builder {

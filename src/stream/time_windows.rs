@@ -174,7 +174,11 @@ where
             state,
             node,
             getter,
-            TableWindows { closes_after: grace, shared: Some((size, retention)) },
+            TableWindows {
+                closes_after: grace,
+                shared: Some((size, retention)),
+                held_for: self.on_close.then_some(0),
+            },
         )
     }
 
@@ -201,7 +205,13 @@ where
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().last_ms();
-        self.table(step, state, node, getter, TableWindows { closes_after, shared: None })
+        self.table(
+            step,
+            state,
+            node,
+            getter,
+            TableWindows { closes_after, shared: None, held_for: self.on_close.then_some(0) },
+        )
     }
 
     fn results<R>(

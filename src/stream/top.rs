@@ -114,10 +114,17 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
 
         let node = TableNode::new();
         let _ = node.state.set(state);
+        let states = [rows, state];
         let (rows, rankings) = (WindowRows::new(rows, retention), WindowRows::new(state, retention));
         let ranker = Arc::new(Ranker { rows, rankings, node: Arc::clone(&node), size, count, rank });
         let changed = Arc::clone(&ranker);
-        changes.out.add(Box::new(move |task, (), change, time| changed.change(task, change, time)));
+        changes.out.add(Box::new(move |task, (), change, time| {
+            // A join after this step removes its old windows by these clocks.
+            for state in states {
+                task.clock(state).now = task.clock(state).now.max(change.mark);
+            }
+            changed.change(task, change, time)
+        }));
         let getter = move |task: &Task, key: &Windowed<()>| ranker.rankings.get(task, &(), key.start);
         let table = Table::aggregated(self.app, step, node, Arc::new(getter));
         table.fed_by(Some(topic));

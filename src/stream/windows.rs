@@ -66,6 +66,10 @@ impl<K: Serde> Stored for Windowed<K> {
         Some(stored.split_last_chunk::<{ 2 * size_of::<i64>() + 1 }>()?.0)
     }
 
+    fn window_bounds(&self) -> Option<(i64, i64)> {
+        Some((self.start, self.end))
+    }
+
     fn publish(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         self.key.try_encode(out)?;
         if self.session {

@@ -1,0 +1,188 @@
+//! A join of two tables that stores the last pair of rows of each key.
+//!
+//! Other joins need no state: they look up the row of the other table when one table changes. That is not enough if one
+//! record changes the rows of both before the join hears of either, or if a window can expire in one table before the
+//! other table emits it.
+
+use std::sync::Arc;
+
+use super::builder::Builder;
+use super::fault::StepResult;
+use super::graph::{Graph, StateSpec};
+use super::ids::{StateId, StepId};
+use super::pair::Pair;
+use super::serde::{Stored, copied};
+use super::state::{Layout, Rows, StateLookup};
+use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
+use super::task::{Memory, Remembered, Task};
+
+/// Returns the row of a join of two tables.
+pub(super) type Join<A, B, R> = Arc<dyn Fn(Option<&A>, Option<&B>) -> Option<R> + Send + Sync>;
+
+struct PairedJoin<K, A, B, R> {
+    pairs: Rows<K, Pair<A, B>>,
+    join: Join<A, B, R>,
+    table: Arc<TableNode<K, R>>,
+    expiry: Option<Expiry>,
+}
+
+/// When the pairs of windows are removed.
+struct Expiry {
+    /// How long a pair stays after the end of its window.
+    after: i64,
+    /// The states before the join that close windows or hold results back.
+    clocks: Vec<StateId>,
+    countdown: Memory<Countdown>,
+}
+
+/// The number of changes before the next search for expired pairs. It begins at the number of pairs, so the searches
+/// take a constant time for each change.
+#[derive(Default)]
+struct Countdown(usize);
+
+impl Remembered for Countdown {}
+
+/// Returns true if a lookup in `table` reads a state whose changes also reach `other`.
+fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
+    // A suppression has a state only for the rows that wait.
+    let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
+    match graph.states.iter().filter(has_rows).any(|state| state.step == table) {
+        true => graph.upstream(other, |_| false).contains(&table),
+        false => graph.steps[table.0].after.iter().any(|before| reads_input_of(graph, *before, other)),
+    }
+}
+
+fn holds_results(graph: &Graph, table: StepId) -> bool {
+    let before = graph.upstream(table, |_| false);
+    graph.states.iter().any(|state| state.close.is_some() && before.contains(&state.step))
+}
+
+impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
+    /// Returns true if a join with `other` has to store its pairs. The getters of both tables were made.
+    pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
+        let graph = self.app.graph();
+        !graph.has_kafkas_faults
+            && (TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
+                || reads_input_of(&graph, self.step, other.step)
+                || reads_input_of(&graph, other.step, self.step))
+    }
+
+    pub(super) fn paired_join<B: Stored, R: Stored>(
+        &self,
+        other: &Table<'b, K, B>,
+        step: StepId,
+        join: Join<A, B, R>,
+    ) -> Table<'b, K, R> {
+        let windows = TableWindows::joined(self.windows, other.windows);
+        let expiry = windows.map(|windows| Expiry::new(self.app, step, windows));
+        let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
+        let paired = Arc::new(PairedJoin { pairs, join, table: TableNode::new(), expiry });
+        // With a lookup, no result has the new row of one table and the old row of the other. But it could find a row
+        // that is about to be held back, or miss a window that has expired.
+        let looks_up = |side: StepId, own: Option<TableWindows>| {
+            !holds_results(&self.app.graph(), side) && !own.and(windows).is_some_and(TableWindows::are_held)
+        };
+
+        let (this, get) = (Arc::clone(&paired), looks_up(other.step, other.windows).then(|| other.getter()));
+        self.node.out.add(Box::new(move |task, key, change, time| {
+            this.update(task, key, time, |task, pair| {
+                pair.first = change.new.as_ref().map(copied).transpose()?;
+                look_up(get.as_ref(), task, key, &mut pair.second)
+            })
+        }));
+        let (this, get) = (Arc::clone(&paired), looks_up(self.step, self.windows).then(|| self.getter()));
+        other.node.out.add(Box::new(move |task, key, change, time| {
+            this.update(task, key, time, |task, pair| {
+                pair.second = change.new.as_ref().map(copied).transpose()?;
+                look_up(get.as_ref(), task, key, &mut pair.first)
+            })
+        }));
+
+        let (node, old) = (Arc::clone(&paired.table), Arc::clone(&paired.table));
+        let getter = move |_: &Builder| -> Getter<K, R> {
+            let this = Arc::clone(&paired);
+            match paired.table.rows.get() {
+                Some(rows) => rows_getter(*rows),
+                None => Arc::new(move |task, key| {
+                    Ok(this.pairs.get(task, key)?.and_then(|(pair, time)| Some((this.row(&pair)?, time))))
+                }),
+            }
+        };
+        Table { windows, ..Table::new(self.app, step, node, move |_, _| old.send_old(), getter) }
+    }
+}
+
+/// Replaces `row` by the current one, if its table is looked up.
+fn look_up<K, V>(get: Option<&Getter<K, V>>, task: &Task, key: &K, row: &mut Option<V>) -> StepResult {
+    if let Some(get) = get {
+        *row = get(task, key)?.map(|(value, _)| value);
+    }
+    Ok(())
+}
+
+impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
+    fn row(&self, pair: &Pair<A, B>) -> Option<R> {
+        (self.join)(pair.first.as_ref(), pair.second.as_ref())
+    }
+
+    fn update(
+        &self,
+        task: &mut Task,
+        key: &K,
+        time: i64,
+        change: impl FnOnce(&Task, &mut Pair<A, B>) -> StepResult,
+    ) -> StepResult {
+        let (mut pair, before) =
+            self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
+        let (old, time) = (task.of_old(|| self.row(&pair)), time.max(before));
+        change(task, &mut pair)?;
+        let new = self.row(&pair);
+        self.pairs.put(
+            task,
+            key,
+            &Some(pair).filter(|pair| pair.first.is_some() || pair.second.is_some()),
+            time,
+        )?;
+        if old.is_some() || new.is_some() {
+            self.table.put(task, key, &new, time)?;
+            self.table.send(task, key, &new, &old, time)?;
+        }
+        self.remove_expired(task, key)
+    }
+
+    fn remove_expired(&self, task: &mut Task, changed: &K) -> StepResult {
+        let (Some(expiry), Some((start, _))) = (&self.expiry, changed.window_bounds()) else { return Ok(()) };
+        if let Countdown(left @ 1..) = task.memory(&expiry.countdown) {
+            *left -= 1;
+            return Ok(());
+        }
+        // A clock moves before its step emits the windows, in their order. So later ones than `changed` may still come.
+        let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(start, i64::min);
+        let (mut expired, mut kept) = (Vec::new(), 0);
+        Rows::scan_in(&mut task.state(self.pairs.state()), None, |key: K, _: Pair<A, B>, _| {
+            match key.window_bounds() {
+                Some((_, end)) if end.saturating_add(expiry.after) < now => expired.push(key),
+                _ => kept += 1,
+            }
+            true
+        })?;
+        task.memory(&expiry.countdown).0 = kept;
+        expired.iter().try_for_each(|key| self.pairs.put(task, key, &None, now))
+    }
+}
+
+impl Expiry {
+    fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
+        let (countdown, graph) = (app.memory(), app.graph());
+        let before = graph.upstream(join, |_| false);
+        let has_clock = |id: &StateId| {
+            let state = &graph.states[id.0];
+            before.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())
+        };
+        let clocks: Vec<_> = (0..graph.states.len()).map(StateId).filter(has_clock).collect();
+        let retentions = clocks.iter().filter_map(|id| graph.states[id.0].layout.retention());
+        let after =
+            retentions.fold(windows.closes_after, i64::max).saturating_add(windows.held_for.unwrap_or(0));
+        Expiry { after, clocks, countdown }
+    }
+}
