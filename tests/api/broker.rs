@@ -699,3 +699,14 @@ fn partitions_of_a_deleted_topic_are_refused() {
         );
     }
 }
+
+#[test]
+fn a_broker_with_a_damaged_offset_file_is_left_as_it_is() {
+    let disk = SimDisk::new(4);
+    plant_broker(&disk, 3);
+    let store = written(&disk, 4, Durability::Disk);
+    plant(&disk, "cleaner-offset-checkpoint", "0\n1\nno offset\n");
+    let before = disk.content_hash();
+    assert!(store.hand_to_broker("orders", BROKER).unwrap_err().to_string().contains("cleaner-offset"));
+    assert_eq!(disk.content_hash(), before);
+}

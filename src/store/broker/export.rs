@@ -31,6 +31,9 @@ use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::{Offset, TopicName};
 
+/// The broker's files that an exchange changes.
+const OFFSET_FILES: [&str; 4] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, LOG_STARTS];
+
 /// Kafka's endings for files that are incomplete, and for complete files that are about to be put in place.
 const CLEANED: &str = ".cleaned";
 const SWAP: &str = ".swap";
@@ -114,6 +117,9 @@ impl Broker<'_> {
     /// Returns an error unless the broker's topic is an empty counterpart of this one.
     fn check_target(&self, topic: &TopicInner) -> Result<Found> {
         self.expects_no_collision()?;
+        OFFSET_FILES
+            .iter()
+            .try_for_each(|name| read_offsets(self.storage, &self.root.join(name)).map(drop))?;
         let here = topic.partitions();
         let Some(found) = self.find_topic()? else {
             return self.refuse(format!(
@@ -250,7 +256,7 @@ impl Broker<'_> {
     /// Removes the topic from the offset files. If a log starts inside a segment, its start is recorded
     /// there.
     fn forget_offsets(&self, starts: &Offsets) -> Result<()> {
-        for name in [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, LOG_STARTS] {
+        for name in OFFSET_FILES {
             let path = self.root.join(name);
             let before = read_offsets(self.storage, &path)?;
             let mut after = before.clone();

@@ -27,6 +27,16 @@ pub enum Error {
         /// The client's error.
         cause: KafkaError,
     },
+    /// The store does not take a record from Kafka. All records before it are copied.
+    #[error("offset {offset} of {partition} is refused: {cause}. To skip it, add --continue-at {partition}={}", offset + 1)]
+    Refused {
+        /// The topic and the number of the partition.
+        partition: String,
+        /// The offset in Kafka.
+        offset: i64,
+        /// The store's error.
+        cause: logstead::Error,
+    },
     /// Another bridge with the same name was started.
     #[error(
         "another bridge with the name {name} has taken over. If both should run, give each its own --name."

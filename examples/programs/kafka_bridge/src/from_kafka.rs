@@ -56,9 +56,16 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
         let first = kafka::poll(&consumer, WAIT).map_err(|cause| failed()(cause))?;
         let is_idle = first.is_none();
         let (mut tally, txn) = (Tally::new(), producer.begin()?);
-        let (mut lasts, mut next) = (HashMap::new(), first);
+        let (mut lasts, mut next, mut refused) = (HashMap::new(), first, None);
         while let Some(message) = next {
-            let delivery = send(&txn, &message)?;
+            let delivery = match send(&txn, &message) {
+                // The records before it are committed, so that continuing after it skips no other one.
+                Err(cause) if is_of_record(&cause) => {
+                    refused = Some((key(message.topic(), message.partition()), message.offset(), cause));
+                    break;
+                }
+                sent => sent?,
+            };
             tally.add(message.key(), message.payload());
             if let Some(route) = routes.iter().position(|route| route.name() == message.topic()) {
                 lasts.insert((route, message.partition() as usize), (message, delivery));
@@ -75,7 +82,9 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
             let route = routes.iter_mut().find(|route| route.name() == at.topic());
             if let (Some(route), Offset::Offset(next)) = (route, at.offset()) {
                 let position = &mut route.positions[at.partition() as usize];
-                position.next = position.next.max(next);
+                let stop =
+                    refused.as_ref().filter(|(partition, ..)| *partition == key(at.topic(), at.partition()));
+                position.next = position.next.max(stop.map_or(next, |(_, offset, _)| *offset));
             }
         }
         let mut behind = None;
@@ -94,6 +103,9 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
         commit(bridge, txn, &mut routes)?;
         status.committed(&tally, &routes);
         behind.into_iter().for_each(|behind| status.set_behind_kafka(behind));
+        if let Some((partition, offset, cause)) = refused {
+            return Err(Error::Refused { partition, offset, cause });
+        }
         if stops_at_end && is_idle && behind == Some(0) {
             return Ok(Copied::All);
         }
@@ -162,7 +174,7 @@ fn commit(bridge: &Bridge, txn: Transaction, routes: &mut [Route<'_>]) -> Result
     Ok(())
 }
 
-fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> Result<Delivery> {
+fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> logstead::Result<Delivery> {
     let headers = message.headers().into_iter().flat_map(Headers::iter);
     let headers: Vec<_> = headers.map(|header| Header { key: header.key, value: header.value }).collect();
     let mut record = Record::to(message.topic()).partition(message.partition()).headers(&headers);
@@ -173,7 +185,13 @@ fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> Result<Delivery> {
     if let Some(value) = message.payload() {
         record = record.value(value);
     }
-    Ok(txn.send(record)?)
+    txn.send(record)
+}
+
+/// Returns true if the topic can never store the record.
+fn is_of_record(error: &logstead::Error) -> bool {
+    use ErrorKind::{InvalidRecord, InvalidTimestamp, RecordTooLarge};
+    matches!(error.kind(), InvalidRecord { .. } | InvalidTimestamp { .. } | RecordTooLarge { .. })
 }
 
 /// Creates the topic if it is missing, and adds partitions if it has too few.

@@ -13,6 +13,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::client::Client;
 use crate::error::{Code, Consequence, Error, Result};
+use crate::fork::check_process;
 use crate::message::{Topic, TopicOptions, c_text};
 use crate::offsets::{self, Key};
 use crate::queue::{Event, Queue};
@@ -99,6 +100,7 @@ impl Base {
 
     /// Returns the store, or the error of a broker that is down.
     pub(crate) fn cluster(&self) -> Result<Arc<Cluster>> {
+        check_process()?;
         self.lease.read().as_ref().map(|lease| Arc::clone(&lease.cluster)).ok_or_else(|| {
             let servers = self.settings.text("bootstrap.servers").unwrap_or_default();
             Code::_TRANSPORT.because(format!(

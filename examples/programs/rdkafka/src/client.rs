@@ -7,6 +7,7 @@ use crate::background::Background;
 use crate::base::{Base, Kind, WARNING, Wanted};
 use crate::consumer::Consumer;
 use crate::error::{Code, Error, Result};
+use crate::fork::check_process;
 use crate::message::TopicOptions;
 use crate::producer::Producer;
 use crate::queue::{Deadline, Event, Queue};
@@ -55,18 +56,21 @@ impl Client {
     }
 
     pub(crate) fn producer(&self) -> Result<&Arc<Producer>> {
+        check_process()?;
         self.producer
             .as_ref()
             .ok_or_else(|| Code::_INVALID_ARG.because("the client is no producer; create one"))
     }
 
     pub(crate) fn consumer(&self) -> Result<&Arc<Consumer>> {
+        check_process()?;
         let why = "the client is no consumer with a group; create one with a group.id";
         self.consumer.as_ref().ok_or_else(|| Code::_UNKNOWN_GROUP.because(why))
     }
 
     /// Returns the next event or record of a queue.
     pub(crate) fn poll(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
+        check_process().ok()?;
         let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
         loop {
             let queue = queue.target();
@@ -85,6 +89,7 @@ impl Client {
 
     /// Returns the next event of a queue, and leaves the records for a caller that can take them.
     pub(crate) fn poll_events(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
+        check_process().ok()?;
         let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
         loop {
             let queue = queue.target();
@@ -98,6 +103,7 @@ impl Client {
 
     /// Returns the next record or error of a queue, but nothing if another event waits.
     pub(crate) fn poll_records(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
+        check_process().ok()?;
         let consumer = self.consumer.as_ref()?;
         let _polling = consumer.begin_poll(queue);
         loop {

@@ -19,6 +19,7 @@ mod consumer;
 mod error;
 #[allow(unsafe_code, reason = "this module is the boundary to C")]
 mod ffi;
+mod fork;
 mod member;
 mod message;
 mod offsets;

@@ -13,6 +13,7 @@ use logstead::groups::GroupMetadata;
 use parking_lot::Mutex;
 
 use crate::error::{Code, Result};
+use crate::fork::Counted;
 
 /// The environment variable that maps addresses to stores: `ADDRESS=PLACE;ADDRESS=PLACE`.
 pub(crate) const BROKERS_VARIABLE: &str = "LOGSTEAD_BROKERS";
@@ -22,11 +23,12 @@ pub(crate) struct Cluster {
     pub(crate) store: Store,
     /// The memberships by group and member id. A transaction gets only these two texts from the program.
     pub(crate) members: Mutex<HashMap<(String, String), GroupMetadata>>,
+    _counted: Counted,
 }
 
 impl Cluster {
     fn new(store: Store) -> Arc<Cluster> {
-        Arc::new(Cluster { store, members: Mutex::default() })
+        Arc::new(Cluster { store, members: Mutex::default(), _counted: Counted::new() })
     }
 }
 

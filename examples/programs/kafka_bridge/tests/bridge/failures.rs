@@ -109,3 +109,17 @@ fn a_bridge_that_was_paused_for_longer_than_a_transaction_may_take_continues() {
     assert!(process.wait().unwrap().success());
     assert!(broker.values("paused") == words);
 }
+
+#[test]
+fn skipping_a_record_that_the_store_refuses_skips_no_other() {
+    let Some(broker) = Broker::shared() else { return };
+    let store = Store::in_memory().unwrap();
+    store.create_topic("narrow", TopicConfig::keep_all().max_message_bytes(1_024)).unwrap();
+    broker.create("narrow", 1, &[]);
+    broker.write("narrow", 0, &format!("a b {} c", "x".repeat(2_000)));
+    let bridge = broker.bridge(&store, "narrow").from_kafka("narrow");
+    let why = copy(&bridge).unwrap_err().to_string();
+    assert!(why.contains("--continue-at narrow-0=3"), "{why}");
+    copy(&bridge.continue_at("narrow", 0, 3)).unwrap();
+    assert_eq!(crate::common::text(&crate::common::in_store(&store, "narrow")), "a b c");
+}

@@ -3,7 +3,7 @@
 use std::ffi::{CString, c_char};
 use std::ptr;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Once, Weak};
 
 use super::conf::{Conf, OnLog};
 use super::errors::{Outcome, set_last_error};
@@ -14,6 +14,7 @@ use crate::admin::{BROKER_ID, HOST};
 use crate::base::{Kind, Logger, WARNING, print};
 use crate::client::Client;
 use crate::error::{Code, Result};
+use crate::fork::{check_process, note_child};
 use crate::message::{Topic, c_text};
 use crate::queue::{Event, Queue};
 
@@ -34,6 +35,10 @@ pub(super) struct Handle {
 
 impl Handle {
     fn new(kind: i32, conf: &Conf) -> Result<Arc<Handle>> {
+        static WATCHES_FORKS: Once = Once::new();
+        // SAFETY: the handler uses only atomics, which the child of a `fork()` may do.
+        WATCHES_FORKS.call_once(|| _ = unsafe { libc::pthread_atfork(None, None, Some(note_child)) });
+        check_process()?;
         let kind = match kind {
             0 => Kind::Producer,
             1 => Kind::Consumer,
@@ -92,7 +97,7 @@ impl Handle {
 }
 
 fn destroy(handle: *const Handle, flags: i32) {
-    if handle.is_null() {
+    if handle.is_null() || check_process().is_err() {
         return;
     }
     // SAFETY: by the contract, this is the program's reference from `rd_kafka_new`, which it does not use again.

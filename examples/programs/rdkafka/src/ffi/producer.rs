@@ -12,6 +12,7 @@ use super::messages::Fields;
 use super::raw::{Array, Opaque, Text};
 use crate::client::Client;
 use crate::error::{Code, Result};
+use crate::fork::check_process;
 use crate::message::{ANY_PARTITION, Header, Headers, Message, Sent, Timestamp, Topic};
 use crate::partitioner::Partitioner;
 use crate::producer::Producer;
@@ -265,6 +266,7 @@ exports!(
 
     fn rd_kafka_flush(handle: &Handle, timeout_ms: i32) -> Code {
         match &handle.client.producer {
+            Some(_) if check_process().is_err() => Code::_STATE,
             Some(producer) if handle.flush(producer, Deadline::after_ms(timeout_ms)) => Code::NO_ERROR,
             Some(_) => Code::_TIMED_OUT,
             None => Code::_NOT_IMPLEMENTED,
