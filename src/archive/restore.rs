@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use super::capture::parse_catalog;
 use super::format::Header;
 use super::indexes::{Indexer, LogFile};
+use super::known::Known;
 use super::progress::{Counter, Progress};
 use super::reader::{Archive, Round, unless_damaged};
 use super::repair::{Loss, Repair};
@@ -142,7 +143,7 @@ impl Archive {
     ///
     /// # Errors
     /// - [`ErrorKind::RestoreRefused`] if the directory contains something else
-    /// - [`ErrorKind::ArchiveRefused`] if there is no such round or topic
+    /// - [`ErrorKind::ArchiveRefused`] if there is no such round or topic, or if an archiver prunes the round meanwhile
     /// - the errors of [`Archive::latest`] and of the disk
     pub fn restore(&self, dir: impl AsRef<Path>, what: Restore) -> Result<RestoreReport> {
         let (header, state, skipped_rounds) = self.round_for(&what)?;
@@ -161,7 +162,14 @@ impl Archive {
         let lock = target.begin_restore(&mut left)?;
         let (accept_loss, damaged) = (what.accept_loss, Mutex::default());
         let restorer = Restorer { archive: self, target: &target, state: &state, left, accept_loss, damaged };
-        restorer.fill(catalog, &what.progress)?;
+        let filled = unless_damaged(restorer.fill(catalog, &what.progress))?;
+        let has_met_damage = filled.is_err() || !restorer.damaged.lock().is_empty();
+        if has_met_damage && !self.has(ObjectName::round(header.number))? {
+            return Err(
+                self.refused(format!("round {} was pruned during the restore; restore again", header.number))
+            );
+        }
+        filled?;
         drop(lock);
         let mut lost = Vec::new();
         if !restorer.damaged.lock().is_empty() {
@@ -214,7 +222,7 @@ impl Archive {
             Err(damage) => return Err(damage),
         };
         let (known, mut skipped) = (Mutex::default(), Vec::new());
-        let mut headers = self.headers(&self.some_numbers()?, &known)?;
+        let mut headers = self.needed_headers(&known)?;
         while let Some((number, header)) = headers.pop_last() {
             match header {
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
@@ -228,9 +236,20 @@ impl Archive {
         Err(damage)
     }
 
+    /// Returns the headers of all rounds, and an error for each missing round that another one builds on.
+    fn needed_headers(&self, known: &Mutex<Known>) -> Result<SortedMap<u64, Result<Header>>> {
+        let mut headers = self.headers(&self.some_numbers()?, known)?;
+        for (parent, _) in Vec::from_iter(headers.values().flatten().filter_map(|header| header.parent)) {
+            headers
+                .entry(parent)
+                .or_insert_with(|| Err(self.damaged(ObjectName::round(parent), "it is missing")));
+        }
+        Ok(headers)
+    }
+
     /// The time decides and not the number, so a round from a wrong clock hides no other one.
     fn header_at(&self, time_ms: i64) -> Result<Header> {
-        let headers = self.headers(&self.some_numbers()?, &Mutex::default())?;
+        let headers = self.needed_headers(&Mutex::default())?;
         let earlier = headers.values().flatten().filter(|header| header.time_ms <= time_ms);
         let found = earlier.max_by_key(|header| (header.time_ms, header.number));
         // If the next round is damaged, it may have been the right one.

@@ -78,6 +78,12 @@ pub trait Keyring: Send + Sync + 'static {
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         Ok(None)
     }
+
+    /// Returns the ids of the keys that count as deleted, but may be found again. By default there are none. Views and
+    /// snapshots that were computed without these keys are computed again when the list changes.
+    fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
+        Ok(Vec::new())
+    }
 }
 
 impl Keyring for Key {
@@ -124,6 +130,10 @@ impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         (**self).deletions()
     }
+
+    fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
+        (**self).lost()
+    }
 }
 
 /// Buffers for encrypted batches. Using new memory for each batch would take a third of the time of the encryption.
@@ -154,6 +164,13 @@ impl SharedKeyring {
     #[cfg(feature = "events")]
     pub(crate) fn deletions(&self) -> Result<Option<u64>> {
         self.keyring.as_deref().map_or(Ok(None), |keyring| ask(|| keyring.deletions()))
+    }
+
+    /// Returns a checksum of [`Keyring::lost`], which is 0 without such keys.
+    #[cfg(feature = "events")]
+    pub(crate) fn sum_of_lost(&self) -> Result<u32> {
+        let lost = self.keyring.as_deref().map_or(Ok(Vec::new()), |keyring| ask(|| keyring.lost()))?;
+        Ok(lost.iter().map(|id| crc32c::crc32c(id.to_string().as_bytes())).fold(0, u32::wrapping_add))
     }
 
     pub(super) fn get(&self, topic: &str) -> Result<&dyn Keyring> {

@@ -15,6 +15,10 @@ impl SharedKeyring {
     pub(crate) fn deletions(&self) -> Result<Option<u64>> {
         Ok(None)
     }
+
+    pub(crate) fn sum_of_lost(&self) -> Result<u32> {
+        Ok(0)
+    }
 }
 
 #[derive(Debug)]

@@ -4,8 +4,8 @@ use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::sorted::SortedSet;
 
 /// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue
-/// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). Nothing is changed in the
-/// store, so the records can be read again if a key is found.
+/// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). The records stay in the
+/// store, so they can be read again if a key is found. Views and snapshots are then computed again.
 ///
 /// The version of an event is encrypted with it, so a stream whose events are lost begins again at version 1. Call
 /// `Events::erase` for such a stream before you append to it. Otherwise it has versions twice if the key is found.
@@ -52,5 +52,13 @@ impl<K: Keyring> Keyring for LostKeys<K> {
 
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         self.keyring.deletions()
+    }
+
+    fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
+        let mut lost = self.keyring.lost()?;
+        for id in self.lost.iter() {
+            lost.extend(matches!(self.keyring.find(*id)?, KeyLookup::Unknown).then_some(*id));
+        }
+        Ok(lost)
     }
 }

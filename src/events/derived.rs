@@ -1,9 +1,35 @@
 //! Functions for views and snapshots, which follow from the events and are stored in topics of their own.
 
 use super::Events;
-use crate::{Acks, BatchReceipt, ErrorKind, Offset, Partition, Record, Result};
+use crate::{
+    Acks, BatchReceipt, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic, TopicConfig,
+};
+
+/// The header of a position or a snapshot that was computed while keys were lost: see [`Events::lost_keys`].
+pub(super) const LOST_KEYS: &str = "lost-keys";
 
 impl Events {
+    /// Opens the topic of a view or of snapshots, which is encrypted if the events are.
+    pub(super) fn open_derived(&self, name: &str, config: TopicConfig) -> Result<Topic> {
+        // A new topic accepts any key, and would refuse the right one afterwards.
+        #[cfg(feature = "encryption")]
+        if self.is_encrypted() && self.inner.store.topic(name).is_err() {
+            self.inner.partition.check_keyring()?;
+        }
+        self.inner.store.open_topic(name, config.encrypted_if(self.is_encrypted()))
+    }
+
+    /// Returns a checksum of the keys that count as lost, if there are any.
+    pub(super) fn lost_keys(&self) -> Result<Option<String>> {
+        Ok(Some(self.inner.topic.sum_of_lost_keys()?).filter(|sum| *sum != 0).map(|sum| sum.to_string()))
+    }
+
+    /// Returns false if a position or a snapshot may lack events whose key was lost, and has been found since.
+    pub(super) fn has_same_keys(&self, record: &RecordRef<'_>) -> Result<bool> {
+        let Some(lost) = record.headers().get(LOST_KEYS) else { return Ok(true) };
+        Ok(self.lost_keys()?.is_some_and(|now| now.as_bytes() == lost))
+    }
+
     /// Returns a checksum of the last record before a position, or `None` if that record was erased. It shows whether
     /// a power cut has taken the record, and another one is there now.
     pub(super) fn sum_before(&self, position: Offset) -> Result<Option<u32>> {

@@ -11,6 +11,7 @@
 //! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
 //! compared with the event store. Snapshots of earlier versions of this crate have no checksum.
 
+use super::derived::LOST_KEYS;
 use super::{Events, Query};
 use crate::sync::Arc;
 use crate::{
@@ -75,12 +76,11 @@ impl Snapshots {
         // A lost snapshot is no loss, so nothing waits for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
-        let config = config.index_keys(true).encrypted_if(events.is_encrypted());
         let (topic, suffix) = match events.is_encrypted() {
             true => (format!("{}.snapshots.{name}", events.name()), String::new()),
             false => (format!("{}.snapshots", events.name()), format!("\0{name}")),
         };
-        let topic = events.inner.store.open_topic(&topic, config)?;
+        let topic = events.open_derived(&topic, config.index_keys(true))?;
         let partition = topic.partition(0)?;
         Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into() })
     }
@@ -114,7 +114,8 @@ impl Snapshots {
         if record.headers().get(SUM).is_some() && number(SUM)? != i64::from(self.sum_before(next).ok()??) {
             return None;
         }
-        Some(Snapshot { version, next, state: record.value()?.to_vec() })
+        let state = record.value()?.to_vec();
+        self.events.has_same_keys(record).ok()?.then_some(Snapshot { version, next, state })
     }
 
     /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
@@ -141,8 +142,9 @@ impl Snapshots {
     pub(super) fn write(&self, key: &str, saved: &Snapshot, expected_end: Option<Offset>) -> Result<bool> {
         let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
         let Some(sum) = self.sum_before(saved.next)? else { return Ok(false) };
-        let sum = sum.to_string();
-        let headers = [header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
+        let (sum, lost) = (sum.to_string(), self.events.lost_keys()?);
+        let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
+        headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
         self.events
             .append_derived(&self.partition, [record].into_iter(), expected_end, Acks::Leader)

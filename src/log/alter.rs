@@ -39,6 +39,8 @@ impl Log {
         if becomes == Some(Durability::PageCache) {
             self.clear_committed_file();
         }
+        // Waits for a compaction that exchanges segments. Its next exchange sees the new settings.
+        drop(self.file_names.lock());
         self.key_index().settings_changed(was_indexed);
         self.flush.wake_all();
         self.waiters.notify();

@@ -180,6 +180,15 @@ impl PoolContext {
         self.work.notify_all();
     }
 
+    /// Remembers an error of a poll that can pass by itself, and waits before the next poll, unless the pool stops.
+    pub(super) fn pause_after(&self, error: &Error) {
+        self.set_last_error(error);
+        let (deadline, mut state) = (Instant::now() + Duration::from_secs(1), self.state.lock());
+        state.watchers += 1;
+        while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
+        state.watchers -= 1;
+    }
+
     /// Remembers an error that does not stop the pool.
     pub(super) fn set_last_error(&self, error: &Error) {
         let text = error.to_string();

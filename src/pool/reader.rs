@@ -80,6 +80,9 @@ impl Reader {
                     // The consumer rejoins with the next poll. The listener was told which partitions were
                     // lost.
                     ErrorKind::Woken | ErrorKind::RemovedFromGroup { .. } => {}
+                    ErrorKind::KeyringFailed { .. } | ErrorKind::TooManyOpenFiles { .. } => {
+                        self.context.pause_after(&error)
+                    }
                     _ => return Err(error),
                 },
             }

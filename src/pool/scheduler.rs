@@ -82,15 +82,21 @@ impl Scheduler {
         }
     }
 
-    fn fail(&mut self, task: Task, failure: Failure, now: Duration) -> Result<()> {
+    fn fail(&mut self, mut task: Task, failure: Failure, now: Duration) -> Result<()> {
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
         self.last_error = Some(failure.text);
         let is_search = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
+        let handled = self.counts.handled as u16;
+        if task.failures() == 0 {
+            task.items.iter_mut().for_each(|item| item.handled_before = handled);
+        }
+        let have_others_succeeded = task.first().handled_before != handled;
         if failure.is_expected {
             self.breaker.succeeded();
-        } else if task.is_trial || !is_search {
-            // The search for one bad record fails many times in a row, which is no sign of an outage.
+        } else if task.is_trial || !(is_search || have_others_succeeded) {
+            // The search for one bad record fails many times in a row, which is no sign of an outage. Neither are
+            // the retries of a record that was failing while others succeeded.
             self.breaker.failed(task.is_trial, now, &self.config);
         }
         let random = self.random();

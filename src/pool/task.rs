@@ -35,6 +35,8 @@ pub(super) struct Item {
     pub(super) attempts: u32,
     /// The failed attempts of its current batch.
     pub(super) failures: u32,
+    /// The low bits of the number of handled records at the first of these failures.
+    pub(super) handled_before: u16,
     /// How often the process has ended while the handler had it, since the handler has last returned for it.
     pub(super) crashes: u32,
     /// Its batch is a part of one that was given up.

@@ -21,6 +21,8 @@ pub(super) struct Index {
     retrying: TimerQueue,
     /// The log that is read. A partition gets a new one when it is recovered.
     pub(super) instance: Option<u64>,
+    /// Changes when another process compacts the log, which can remove tombstones that were not read yet.
+    pub(super) compactions: u64,
     pub(super) position: Offset,
     /// The end of the log when reading began. No timer fires before it is reached.
     loads_to: Offset,

@@ -139,9 +139,10 @@ impl SharedTimers {
     pub(super) fn catch_up(&self) -> Result<bool> {
         loop {
             let log = self.partition.opened()?;
-            let end = log.high_watermark();
+            let (end, compactions) = (log.high_watermark(), log.writers_compactions());
             let mut state = self.state.lock();
-            if state.index.instance < Some(log.instance()) {
+            if (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions) {
+                state.index.compactions = compactions;
                 state.index.restart(log.instance(), log.log_start(), end);
             }
             // If the log is in use after its end was read, nothing was written to a newer one before.

@@ -97,6 +97,11 @@ impl Topic {
         self.inner.env.keyring.deletions()
     }
 
+    /// Returns a checksum of the keys that count as lost in this topic, which is 0 without such keys.
+    pub(crate) fn sum_of_lost_keys(&self) -> Result<u32> {
+        if self.settings().get_encrypted() { self.inner.env.keyring.sum_of_lost() } else { Ok(0) }
+    }
+
     /// Waits until all records that are written are committed, without blocking the thread.
     pub(crate) async fn all_committed(&self) -> Result<()> {
         for (_, log) in self.inner.opened_logs() {
@@ -221,6 +226,11 @@ impl OpenedPartition {
     /// Returns a number that rises when the log is opened again. It can have lost records then.
     pub(crate) fn instance(&self) -> u64 {
         self.0.instance()
+    }
+
+    /// In a read-only store, returns a number that changes when the writer compacts the log. Otherwise returns 0.
+    pub(crate) fn writers_compactions(&self) -> u64 {
+        self.0.follower().map_or(0, |_| self.0.compaction.exchanges())
     }
 
     /// Returns true if the log accepts appends: it has not failed, and was not closed or replaced.

@@ -162,3 +162,25 @@ fn a_short_run_removes_the_files_whose_delay_an_earlier_run_has_not_seen_end() {
     Store::options().clock(machine.clock.clone()).disk(&machine.disk).open("/s").unwrap().close().unwrap();
     assert!(!has_deleted());
 }
+
+#[test]
+fn a_running_compaction_removes_nothing_that_new_settings_keep() {
+    let compacted = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
+    for new in [TopicConfig::keep_all(), compacted.clone().min_compaction_lag_ms(86_400_000)] {
+        let Machine { disk, clock } = Machine::new();
+        let store = manual(&clock).disk(&disk).cleaner_bytes_per_second(400_000).open("/s").unwrap();
+        store.create_topic("t", compacted.clone()).unwrap();
+        let partition = append(&store, "t", 100);
+        let count = || partition.scan(0).map(|records| records.unwrap().len()).sum::<usize>();
+        std::thread::scope(|scope| {
+            let pass = scope.spawn(|| store.compact_now("t").unwrap());
+            let is_writing =
+                || disk.files().iter().any(|file| file.extension().is_some_and(|end| end == "cleaned"));
+            wait_until("no compaction begins", || is_writing() || pass.is_finished());
+            store.alter_topic("t", new).unwrap();
+            let kept = count();
+            pass.join().unwrap();
+            assert_eq!(count(), kept);
+        });
+    }
+}

@@ -183,3 +183,28 @@ fn open_transactions_are_listed_and_ended() {
     assert_eq!(killed.json(&["transactions"]), serde_json::json!([]));
     assert_eq!(killed.good(&words("read orders -p 1 --uncommitted")), "committed\tnull\naborted\tunsure\n");
 }
+
+#[test]
+fn a_time_without_hyphens_deletes_no_records_and_keys_are_deleted_only_by_force() {
+    let shell = orders();
+    for time in ["20260102", "1767312000", "1767312000000"] {
+        assert_has(&shell.bad(2, &["delete", "orders", "--before", time]), &["offset", "2026-01-02"]);
+    }
+    assert_eq!(shell.good(&words("read orders -p 0")).lines().count(), 3);
+    shell.good(&words("create passphrase-key"));
+    assert_has(&shell.bad(2, &words("delete passphrase-key")), &["encrypted", "--force"]);
+    shell.good(&words("delete passphrase-key --force"));
+}
+
+#[test]
+fn the_empty_directory_of_a_partition_is_damage_that_the_backup_repairs() {
+    let shell = orders();
+    shell.good(&words("backup copy"));
+    std::fs::remove_dir_all(shell.path("data/orders-0")).unwrap();
+    std::fs::create_dir(shell.path("data/orders-0")).unwrap();
+    for line in ["backup copy", "read orders -p 0", "delete orders --before 1"] {
+        assert_has(&shell.bad(1, &words(line)), &["mounted"]);
+    }
+    shell.good(&words("repair --from copy --accept-loss --execute"));
+    assert_eq!(shell.good(&words("read orders -p 0")).lines().count(), 3);
+}

@@ -117,9 +117,17 @@ pub(crate) struct Delete {
     /// With --before: only in these partitions
     #[arg(short, long, value_name = "N", value_delimiter = ',', requires = "before")]
     partition: Vec<i32>,
-    /// Delete the topic even if it is append-only, as event stores are
+    /// Delete the topic even if it is append-only, as event stores are, or has the keys of encrypted topics
     #[arg(long, conflicts_with = "before")]
     force: bool,
+}
+
+/// The topics of `PassphraseKey` and `SubjectKeys`.
+const KEY_TOPICS: [&str; 2] = ["passphrase-key", "subject-keys"];
+
+/// Returns true for a date without hyphens, and for seconds or milliseconds since 1970, of the years 2008 to 2036.
+fn looks_like_a_time(number: i64) -> bool {
+    matches!(number, 20_080_101..20_370_000 | 1_200_000_000..2_100_000_000 | 1_200_000_000_000..2_100_000_000_000)
 }
 
 impl Delete {
@@ -129,6 +137,10 @@ impl Delete {
         let Some(before) = self.before else {
             if !self.force && Settings::of(&topic.config()).is_on(APPEND_ONLY) {
                 let why = "is append-only, so its records are meant to stay; add --force to delete it";
+                return Err(Failure::Usage(format!("{} {why}", self.topic)));
+            }
+            if !self.force && KEY_TOPICS.contains(&self.topic.as_str()) {
+                let why = "has keys without which encrypted records cannot be read; add --force to delete it";
                 return Err(Failure::Usage(format!("{} {why}", self.topic)));
             }
             store.delete_topic(&self.topic)?;
@@ -143,6 +155,12 @@ impl Delete {
             let partition = topic.partition(number)?;
             let end = partition.try_high_watermark()?;
             let before = match before {
+                Point::Offset(offset) if offset > end && looks_like_a_time(offset) => {
+                    return Err(Failure::Usage(format!(
+                        "{offset} counts as an offset, and partition {number} ends at {end}; write a time like 2026-01-02, \
+                         or name the partition and its end to delete all its records"
+                    )));
+                }
                 Point::Offset(offset) => offset.min(end),
                 Point::Time(ms) => partition.offset_for_time(ms)?.map_or(end, |(offset, _)| offset),
             };

@@ -29,6 +29,7 @@ use std::ops::RangeBounds;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
+use super::derived::LOST_KEYS;
 use super::kinds::Selector;
 use super::{Events, Query, RecordedEvent};
 use crate::codec::{Ordered, Plain};
@@ -212,7 +213,7 @@ impl Events {
                 let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
                 // Otherwise the size of the topic would depend on how many rows were deleted in a day.
                 let config = config.durability(Durability::PageCache).delete_retention_ms(0);
-                store.open_topic(&name, config.encrypted_if(self.is_encrypted()))
+                self.open_derived(&name, config)
             }
             Ok(topic) if self.is_encrypted() && !topic.config().get_encrypted() => {
                 let why =
@@ -502,14 +503,18 @@ impl Projector {
         if !self.rows.changed.is_empty() || seen - cursor.stored >= POSITIONS {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
-            let version = (version > 0).then(|| version.to_string());
-            let version = version.as_ref().map(|version| header(VERSION, version));
+            let texts = [
+                (VERSION, (version > 0).then(|| version.to_string())),
+                (LOST_KEYS, view.events.lost_keys()?),
+            ];
+            let headers =
+                Vec::from_iter(texts.iter().filter_map(|(name, text)| Some(header(name, text.as_ref()?))));
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
                 value.iter().fold(record, |record, value| record.value(value))
             });
-            let records = rows
-                .chain([Record::to(&view.topic).key(POSITION).value(&position).headers(version.as_slice())]);
+            let records =
+                rows.chain([Record::to(&view.topic).key(POSITION).value(&position).headers(&headers)]);
             match view.events.append_derived(&view.partition, records, Some(cursor.end), Acks::All) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
                 Err(full) if full.is_full() => {

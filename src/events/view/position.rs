@@ -1,6 +1,6 @@
 //! The record in the topic of a view that says how far it has applied the events, and with which version.
 //!
-//! Its value is the position and a checksum, as text. A version other than 0 is in a header.
+//! Its value is the position and a checksum, as text. A version other than 0 is in a header, and so are lost keys.
 
 use std::fmt;
 
@@ -50,7 +50,9 @@ impl Position {
     /// Returns whether a view of this version can continue with the stored rows. Otherwise it is built again.
     pub(super) fn can_continue(view: &Partition, version: u32, events: &Events) -> Result<bool> {
         let found = view.last_of(POSITION)?;
-        if found.as_ref().is_some_and(|found| found.record().is_erased()) {
+        if let Some(found) = &found
+            && (found.record().is_erased() || !events.has_same_keys(&found.record())?)
+        {
             return Ok(false);
         }
         let position = Position::decode(view, found)?;

@@ -162,7 +162,6 @@ impl CompactionState {
     }
 
     /// Returns a number that changes whenever segments are replaced.
-    #[cfg(feature = "events")]
     pub(crate) fn exchanges(&self) -> u64 {
         self.cleaned().exchanges
     }
@@ -308,6 +307,10 @@ impl<'l> Compactor<'l> {
         // Checked after the pass has started: from now on, closing the log waits for it.
         self.log.check_writable()?;
         let (config, now) = (self.log.config(), self.log.env.checked_now());
+        // The policy may have changed while this pass has waited for another.
+        if !config.cleanup.compact {
+            return Ok(None);
+        }
         let mut closed = self.closed(&config, now, true)?;
         // Checked after the segments were listed, so that none of them was closed under a reservation.
         if !options.wait && self.log.compaction.reservations.load(Ordering::SeqCst) > 0 {

@@ -94,7 +94,7 @@ pub(super) struct CompactionPass<'p> {
 /// Why a pass has ended early: it was told to, its segments are no longer available, or it failed.
 pub(super) enum Stopped {
     Cancelled,
-    /// Retention has removed some segments, or the log is being closed.
+    /// Retention has removed some segments, the settings have changed, or the log is being closed.
     Overtaken,
     Failed(Error),
 }
@@ -405,6 +405,12 @@ impl<'p> CompactionPass<'p> {
         Ok(())
     }
 
+    /// Returns false if a setting has changed that says which records the pass may remove.
+    fn has_current_settings(&self) -> bool {
+        let rules = |of: &TopicConfig| (of.cleanup.compact, of.min_compaction_lag_ms, of.delete_retention_ms);
+        rules(&self.config) == rules(&self.log.config())
+    }
+
     /// Replaces the segments of a group by the new one.
     pub(super) fn exchange(
         &mut self,
@@ -420,7 +426,7 @@ impl<'p> CompactionPass<'p> {
         log.env.journal.release_segments(log, end)?;
         let _names = log.file_names.lock();
         log.check_writable()?;
-        if !log.segments.hold(old) {
+        if !self.has_current_settings() || !log.segments.hold(old) {
             return Err(Stopped::Overtaken);
         }
         old.iter().try_for_each(|segment| segment.hold_files())?;

@@ -6,7 +6,7 @@ use super::files::{self, Content};
 use super::format::{self, Entry, FIRST_FRAME};
 use crate::error::{Error, Result};
 use crate::log::flush::committed_file::{self, Committed};
-use crate::segment::name;
+use crate::segment::name::{self, SegmentFile};
 use crate::storage::{self, File, Open, Storage, cut, detach};
 use crate::sync::{Mutex, in_parallel};
 
@@ -61,6 +61,12 @@ pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Opt
     find(name::log(entry.base)).filter(|_| find(name::digest(entry.base)).is_none())
 }
 
+/// Returns true if the `.log` of an entry is missing although it was the last one, which is never removed.
+fn is_lost(listed: &[storage::Entry], entry: &Entry<'_>) -> bool {
+    let mut files = listed.iter().filter_map(|file| SegmentFile::parse(&file.name));
+    !files.any(|file| matches!(file, SegmentFile::Log(base) if base >= entry.base))
+}
+
 /// Returns the end of the last of the sorted entries of a partition, if `logstead-committed` is behind it.
 pub(super) fn later_end(storage: &dyn Storage, dir: &Path, entries: &[Entry<'_>]) -> Option<Committed> {
     let (last, told) = (entries.last()?, committed_file::read_settled(storage, dir).ok()??);
@@ -80,10 +86,14 @@ pub(super) fn write_partition(
     let dir = root.join(first.dir_name());
     let listed = storage.list(&dir)?;
     for entries in format::by_segment(entries) {
-        let Some(found) = target(&listed, &entries[0]) else { continue };
-        let path = dir.join(&found.name);
-        if found.links > 1 {
-            detach(storage, &path, found.len)?;
+        let path = dir.join(name::log(entries[0].base));
+        match target(&listed, &entries[0]) {
+            Some(found) if found.links > 1 => detach(storage, &path, found.len)?,
+            Some(_) => {}
+            None if is_lost(&listed, &entries[0]) => {
+                storage.open(&path, Open::New).and_then(|_| storage.sync_dir(&dir))?
+            }
+            None => continue,
         }
         write_segment(storage, &path, entries, journal_ms)?;
     }

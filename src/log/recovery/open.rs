@@ -211,6 +211,13 @@ impl<'c> Opening<'c> {
         let found = self.survey()?;
         let found = self.without_deleted(found)?;
         let Some(last) = found.len().checked_sub(1) else {
+            // Without these files a new segment would hide the loss, as if retention had deleted the records.
+            let has_no_files = self.hints.contiguous && self.epochs.is_none() && self.slot.is_none();
+            if let Some(end @ 1..) = self.hints.recovery_point.filter(|_| has_no_files) {
+                return Err(self.damaged(format!(
+                    "its directory has no segment, but it had records up to offset {end}; check that its disk is mounted"
+                )));
+            }
             return self.finish(Vec::new(), self.hints.log_start.unwrap_or(0));
         };
         let first_unproven = if self.hints.clean {

@@ -182,6 +182,7 @@ impl Schedule {
                 part: if crashes > 0 { self.last_number } else { NO_PART },
                 attempts: crashes,
                 failures: 0,
+                handled_before: 0,
                 crashes,
                 is_split: false,
                 is_aside: false,

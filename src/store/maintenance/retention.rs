@@ -496,6 +496,8 @@ impl Store {
             let plan = log.retention().plan_to(before)?;
             let (_, done) = self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true);
             done?;
+            // A deleted segment may have kept expired ones after it.
+            self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);
         }
         Ok(log.log_start())
     }

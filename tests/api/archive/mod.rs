@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
-use logstead::{IsolationLevel, ProducerConfig, Record, Store};
+use logstead::{ErrorKind, IsolationLevel, ProducerConfig, Record, Store};
 
 use crate::common::copy_dir;
 
@@ -111,5 +111,32 @@ fn the_archive_of_an_earlier_version_is_restored_and_continued_by_its_store() {
             (values(&restored, "prices").len(), values(&restored, "notes")),
             (prices, vec!["secret".into()])
         );
+    }
+}
+
+#[test]
+fn a_restore_names_a_round_that_is_missing() {
+    let home = tempfile::tempdir().unwrap();
+    let [place, new] = ["archive", "new"].map(|name| home.path().join(name));
+    copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/archive-1"), &place);
+    std::fs::remove_file(place.join("rounds/00000000000000000004")).unwrap();
+    let archive = Archive::new(Directory::new(place));
+    let error = archive.restore(&new, Restore::at_ms(1_800_000_004_000)).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }), "{error}");
+    assert_eq!(archive.restore(&new, Restore::latest().accept_loss(true)).unwrap().skipped_rounds, [4, 5]);
+}
+
+#[test]
+fn a_round_that_is_pruned_during_its_restore_is_no_damage() {
+    for accept_loss in [false, true] {
+        let home = tempfile::tempdir().unwrap();
+        let [place, new] = ["archive", "new"].map(|name| home.path().join(name));
+        copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/archive-1"), &place);
+        let rounds = place.join("rounds");
+        let what = Restore::latest()
+            .accept_loss(accept_loss)
+            .progress(move |_, _| drop(std::fs::remove_dir_all(&rounds)));
+        let error = Archive::new(Directory::new(place)).restore(&new, what).unwrap_err();
+        assert!(error.to_string().contains("was pruned during the restore"), "{error}");
     }
 }

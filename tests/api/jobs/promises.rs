@@ -129,3 +129,22 @@ fn only_the_last_record_of_a_key_is_sent_back_to_a_compacted_topic() {
         open.commit().unwrap();
     }
 }
+
+#[test]
+fn the_retries_of_a_bad_record_do_not_pause_the_others() {
+    let world = World::new();
+    world.send("t", [0, 1]);
+    let (group, consumer) = world.member("g", &["t"]);
+    let config = PoolConfig::default().threads(1).order_by(logstead::pool::OrderBy::Key).retries(u32::MAX);
+    let pool = group.run_with(consumer, config.breaker_failures(3), |record| match record.offset() {
+        0 => Err(std::io::Error::other("bad").into()),
+        _ => Ok(()),
+    });
+    let pool = pool.unwrap();
+    until(|| pool.progress().handled == 1);
+    until(|| {
+        world.clock.advance(PATIENCE);
+        pool.progress().failures >= 6
+    });
+    assert_eq!(pool.progress().breaker, logstead::pool::BreakerState::Closed);
+}

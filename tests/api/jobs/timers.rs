@@ -303,3 +303,19 @@ fn the_timer_of_a_forgotten_subject_does_not_fire() {
     assert_eq!((timers.fire_due().unwrap(), timers.status().unwrap().waiting), (1, 0));
     assert_eq!(committed(&store, "t", number), [2]);
 }
+
+#[test]
+fn a_reader_forgets_cancelled_timers_whose_tombstones_it_has_never_seen() {
+    let world = World::new();
+    let timers = world.store.timers_with("d", TopicConfig::default().delete_retention_ms(0)).unwrap();
+    (0..3).for_each(|id| set(&timers, id, world.at(1_000_000)));
+    let reader = manual(&world.clock).disk(&world.disk).open_read_only(DIR).unwrap().timers("d").unwrap();
+    assert_eq!(reader.status().unwrap().waiting, 3);
+    assert!(timers.cancel("0").unwrap() && timers.cancel("1").unwrap());
+    for _ in 0..3 {
+        set(&timers, 2, world.at(1_000_000));
+        world.store.compact_now("d.timers").unwrap();
+        world.clock.advance(SECOND);
+    }
+    assert_eq!(reader.status().unwrap().waiting, 1);
+}

@@ -1,8 +1,9 @@
 //! Wrong keys, lost keys, and the change of keys.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use logstead::encryption::{Key, Keyring, LostKeys, SubjectKeys};
+use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError, LostKeys, SubjectKeys};
 use logstead::events::{Event, Events, Query, Recorded, Rows};
 use logstead::stream::Builder;
 use logstead::{Acks, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
@@ -233,4 +234,53 @@ fn a_view_whose_position_has_a_lost_key_is_built_again_from_the_events_that_are_
     };
     assert_eq!(rows_after(open(&disk, key(1)), "old"), [("old".to_owned(), 1)]);
     assert_eq!(rows_after(open(&disk, LostKeys::new(key(2), [key(1).id()])), "new"), [("new".to_owned(), 1)]);
+    assert_eq!(rows_after(open(&disk, vec![key(2), key(1)]), "found").len(), 3, "the key was found again");
+}
+
+#[test]
+fn a_snapshot_that_was_saved_without_a_key_is_not_used_when_the_key_is_found() {
+    let disk = SimDisk::new(1);
+    let is_loaded = |store: Store| {
+        let events = Events::open_with(&store, "shop", TopicConfig::default().encrypted()).unwrap();
+        let snapshots = events.snapshots("s").unwrap();
+        !snapshots.save("order", 1, b"state").unwrap()
+    };
+    let without = || open(&disk, LostKeys::new(key(2), [key(1).id()]));
+    assert_eq!([is_loaded(without()), is_loaded(without())], [false, true]);
+    assert!(!is_loaded(open(&disk, vec![key(2), key(1)])));
+}
+
+#[test]
+fn a_start_with_a_wrong_key_leaves_no_view_or_snapshots_that_refuse_the_right_one() {
+    let disk = SimDisk::new(1);
+    let events =
+        |number| Events::open_with(&open(&disk, key(number)), "shop", TopicConfig::default().encrypted());
+    events(1).unwrap().append("order", 0, [Event::new("placed", "")]).unwrap();
+    for number in [2, 1] {
+        let view = events(number).and_then(|events| events.view("v", Query::all(), |_, _| Ok(()))?.update());
+        let saved = events(number).and_then(|events| events.snapshots("s")?.save("order", 1, b"state"));
+        assert_eq!([view.is_ok(), saved.is_ok()], [number == 1; 2]);
+    }
+}
+
+#[test]
+fn a_pool_goes_on_after_its_keyring_has_failed() {
+    struct FailsOnce(AtomicBool);
+    impl Keyring for FailsOnce {
+        fn key_for(&self, _: &str, _: Option<&[u8]>) -> Result<Key, KeyringError> {
+            Ok(key(1))
+        }
+        fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
+            if self.0.swap(false, Ordering::SeqCst) { Err("no answer".into()) } else { key(1).find(id) }
+        }
+    }
+    let disk = SimDisk::new(1);
+    notes(&open(&disk, key(1)));
+    write(&open(&disk, key(1)), 0).unwrap();
+    let group = open(&disk, FailsOnce(AtomicBool::new(true))).group("g").from_beginning();
+    let mut consumer = group.consumer().unwrap();
+    consumer.subscribe(["notes"]).unwrap();
+    let pool = group.run_with(consumer, Default::default(), |_| Ok(())).unwrap();
+    assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
+    assert!(pool.progress().handled == 1 && pool.progress().last_error.unwrap().contains("no answer"));
 }

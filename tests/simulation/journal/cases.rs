@@ -441,3 +441,17 @@ fn many_threads_that_commit_while_the_journal_turns_over_lose_nothing() {
         }
     }
 }
+
+#[test]
+fn the_records_of_the_journal_come_back_if_their_segment_is_lost() {
+    let (site, copy) = (Site::journaled(), SimDisk::new(seed()));
+    let killed = site.disk.kill();
+    for file in killed.files().iter().filter(|file| !file.ends_with("t-1/00000000000000000000.log")) {
+        copy.write_file(file, killed.read_file(file).unwrap()).unwrap();
+    }
+    let store = plain().disk(&copy).open(DIR).unwrap();
+    let partition = store.topic("t").unwrap().partition(1).unwrap();
+    let first_bytes =
+        |records: logstead::Records| Vec::from_iter(records.iter().map(|record| record.value().unwrap()[0]));
+    assert!(Vec::from_iter(partition.scan(0).flatten().flat_map(first_bytes)).ends_with(b"23"));
+}
