@@ -93,6 +93,7 @@ const EVENTS: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core")]
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
 const COMMITS: &[Cell] =
     &[Ratio("SQLite"), Ratio("fjall"), Ratio("raft-engine"), Ratio("logstead-no-journal")];
+const JOURNAL: &[Cell] = &[Ratio("logstead-no-journal")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
 #[rustfmt::skip]
@@ -122,6 +123,14 @@ pub const TABLES: &[Table] = &[
         row("a transaction with one record in each of two topics", "commits-two-topics", "/s", COMMITS),
         row("poll 1 record, send it, commit the offset, in a transaction", "commits-copy-1", "/s", COMMITS),
         row("the same with 100 records into 16 partitions", "commits-copy-100", "/s", COMMITS),
+    ] },
+    Table { name: "journal", headings: &["without the journal"], rows: &[
+        row("records of an exactly-once pool, 100 in a transaction", "commits-pool-1", "/s", JOURNAL),
+        row("the same into 16 partitions", "commits-pool-16", "/s", JOURNAL),
+        row("events of a subscription, each in a transaction", "commits-subscription", "/s", JOURNAL),
+        row("set a timer that is due, and read its record", "commits-timers", "/s", JOURNAL),
+        row("send 100 records, and wait until an application has counted them", "commits-stream", "/s", JOURNAL),
+        row("opening 1,000 partitions after a kill", "commits-open-killed", "ms", JOURNAL),
     ] },
     Table { name: "delays", headings: &["SQLite", "fjall", "plain file"], rows: &[
         row("no sync, median", "delay-relaxed-median", "µs", DELAYS),

@@ -18,9 +18,8 @@ pub const GROUP: Group = Group::of(&[Workload {
 }])
 .with(Cache::AsIs);
 
-const VALUE: &[u8] = &[7; 100];
+pub const VALUE: &[u8] = &[7; 100];
 
-/// A store makes its journal when it has seen enough commits, and that is not measured.
 const WARM_UP: Duration = Duration::from_millis(300);
 
 /// The commits whose delay is measured take this long, so that the journal turns over several times.
@@ -93,6 +92,10 @@ fn run(step: &Step<'_>) {
             }
             delays
         };
+        // A store makes its journal when it has seen enough commits, and that is not measured.
+        while !matches!(work, Work::Flush(_, 1)) && lacks_journal(step.side, &dir) {
+            delays_within(WARM_UP);
+        }
         delays_within(WARM_UP);
         let is_for_delays = matches!(work, Work::Flush(_, 16));
         let mut delays = delays_within(if is_for_delays { DELAY_TIME } else { step.size.time * 2 });
@@ -102,6 +105,12 @@ fn run(step: &Step<'_>) {
             report("commits-delay-99.9", delays[delays.len() * 999 / 1000].as_secs_f64() * 1e3);
         }
     }
+}
+
+/// Returns true if this side has no journal yet, but will get one with more commits.
+pub fn lacks_journal(side: &str, dir: &Path) -> bool {
+    let catalog = || std::fs::read_to_string(dir.join("logstead-topics")).unwrap();
+    side == "logstead" && !catalog().lines().next().unwrap().contains("journal")
 }
 
 fn logstead(dir: &Path, work: Work, journal: bool) -> Commit {
@@ -131,7 +140,7 @@ fn logstead(dir: &Path, work: Work, journal: bool) -> Commit {
     Box::new(move |_| copy(&mut consumer, &producer, &output))
 }
 
-fn send(producer: &Producer, topic: &Topic, numbers: impl Iterator<Item = u64>) {
+pub fn send(producer: &Producer, topic: &Topic, numbers: impl Iterator<Item = u64>) {
     for number in numbers {
         producer.send(Record::to(topic).key(&number.to_be_bytes()).value(VALUE)).unwrap();
     }

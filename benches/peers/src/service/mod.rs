@@ -7,6 +7,7 @@ mod commits;
 mod count;
 mod delay;
 mod events;
+mod journal;
 mod nexmark;
 mod transactions;
 mod views;
@@ -25,6 +26,8 @@ pub const GROUPS: &[Group] = &[
     aborts::GROUP,
     delay::GROUP,
     commits::GROUP,
+    journal::USERS,
+    journal::OPEN,
     transactions::GROUP,
     cipher::GROUP,
     events::DURABLE,
