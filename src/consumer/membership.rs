@@ -405,6 +405,15 @@ impl Consumer {
         }
     }
 
+    /// Joins the group and chooses the starts now, if a first poll at a later time would skip records.
+    pub(crate) fn start_now(&mut self) {
+        if self.config.auto_offset_reset != Some(AutoOffsetReset::Earliest) {
+            // The first poll tries again, and returns the error.
+            let _ = self.reconcile();
+            self.end_poll(false);
+        }
+    }
+
     /// Returns the partitions of the chosen topics that have records to read, also if they are paused.
     pub(crate) fn partitions_with_more(&self, is_chosen: impl Fn(&str) -> bool) -> Vec<TopicPartition> {
         let has_more = |a: &&Assigned| is_chosen(a.topic.name.as_str()) && a.is_behind(&self.config);

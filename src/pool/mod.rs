@@ -366,7 +366,7 @@ impl WorkerPool {
         let (clock, waker) = (group.store().clock(), consumer.waker());
         let (exactly_once, handler) = (handler.producer().cloned(), Arc::new(handler));
         let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
-        let reader = Reader::new(&context, consumer);
+        let reader = Reader::new(&context, consumer).started();
         // From here on, an error stops and joins the threads that were started.
         let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
         threads.spawn("logstead-pool", move |_| reader.run())?;

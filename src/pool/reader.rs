@@ -42,6 +42,12 @@ impl Reader {
         reader
     }
 
+    /// Makes sure that the pool gets all records that are sent from now on, however late its threads begin.
+    pub(super) fn started(mut self) -> Self {
+        self.consumer.start_now();
+        self
+    }
+
     /// Runs until the pool stops. Then it waits for the records that are being handled, commits, and leaves
     /// the group.
     pub(super) fn run(mut self) {

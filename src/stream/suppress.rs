@@ -73,7 +73,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// Emits at most one change of a key in this time, namely the last one. Time advances only with records.
     ///
-    /// If more than `max_keys` keys wait, the oldest leave early.
+    /// If more than `max_keys` keys of a partition wait, the oldest leave early.
     pub fn suppress_for_ms(&self, ms: u64, max_keys: usize) -> Table<'b, K, V> {
         let wait = i64::try_from(ms).unwrap_or(i64::MAX);
         self.suppress(EmitRule { begins: |_, time| time, wait, max_keys, deletions: true })

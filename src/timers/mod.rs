@@ -28,6 +28,9 @@ use timer::Change;
 pub use timer::Timer;
 pub use transaction::TransactionTimers;
 
+/// The default `max.compaction.lag.ms` of a new topic with timers.
+const COMPACTION_LAG_MS: u64 = 24 * 60 * 60 * 1_000;
+
 /// The end of the name of a topic with timers.
 const SUFFIX: &str = ".timers";
 
@@ -60,11 +63,11 @@ impl Store {
     }
 
     /// Like [`Store::timers`], with settings for the topic. Timers whose records go to an encrypted topic need
-    /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted.
+    /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted, by default at least daily.
     ///
     /// # Errors
     /// Returns the errors of [`Store::timers`].
-    pub fn timers_with(&self, name: &str, config: TopicConfig) -> Result<Timers> {
+    pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
         let name = format!("{name}{SUFFIX}");
         match self.topic(&name) {
             Ok(topic) if !has_timers(&topic) => {
@@ -73,6 +76,11 @@ impl Store {
                 return Err(ErrorKind::InvalidTopic { topic: name, why }.into());
             }
             Err(error) if self.is_read_only() => return Err(error),
+            // Tombstones are small, so those of large timers would never be worth a compaction.
+            Err(_) if !config.is_set("max.compaction.lag.ms") => {
+                let lag_ms = config.min_compaction_lag_ms.max(COMPACTION_LAG_MS);
+                config = config.max_compaction_lag_ms(lag_ms);
+            }
             _ => {}
         }
         let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;

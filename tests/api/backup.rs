@@ -1111,3 +1111,30 @@ fn a_named_producer_gets_keys_moved_in_a_copy_as_in_the_source() {
     );
     import(&store).1.unwrap();
 }
+
+#[test]
+fn a_checkpoint_stays_usable_if_the_refresh_after_a_compaction_finds_no_space() {
+    for growing in ["compacted", "plain"] {
+        let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_800_000_000_000));
+        let store = manual(&clock).disk(&disk).open(DATA).unwrap();
+        let compacted = TopicConfig::keep_all().cleanup_policy(logstead::CleanupPolicy::COMPACT);
+        store.create_topic("compacted", compacted).unwrap();
+        store.create_topic("plain", TopicConfig::keep_all()).unwrap();
+        let send = |topic: &str, value: &[u8]| {
+            store.producer()?.send(Record::to(topic).key("k").value(value))?.wait()
+        };
+        send("compacted", b"old").and_then(|_| send("compacted", b"new")).unwrap();
+        store.checkpoint(COPY).unwrap();
+        store.compact_now("compacted").unwrap();
+        send(growing, &[7; 900_000]).unwrap();
+        disk.set_capacity(Some(1_500_000));
+        assert!(matches!(store.checkpoint(COPY).unwrap_err().kind(), ErrorKind::Full { .. }));
+
+        let copy = manual(&clock).disk(&disk).open_read_only(COPY).unwrap();
+        let last = copy.topic("compacted").unwrap().partition(0).unwrap().get(1).unwrap().unwrap();
+        assert_eq!(last.record().value(), Some(&b"new"[..]));
+        disk.set_capacity(None);
+        store.checkpoint(COPY).unwrap();
+        assert!(manual(&clock).disk(&disk).verify(COPY).unwrap().is_sound());
+    }
+}

@@ -710,3 +710,18 @@ fn a_broker_with_a_damaged_offset_file_is_left_as_it_is() {
     assert!(store.hand_to_broker("orders", BROKER).unwrap_err().to_string().contains("cleaner-offset"));
     assert_eq!(disk.content_hash(), before);
 }
+
+#[test]
+fn a_topic_that_has_lost_its_last_segments_is_not_taken() {
+    let disk = SimDisk::new(6);
+    plant_broker(&disk, 3);
+    written(&disk, 6, Durability::Disk).hand_to_broker("orders", BROKER).unwrap();
+    plant(&disk, ".kafka_cleanshutdown", "");
+    plant(&disk, "recovery-point-offset-checkpoint", "0\n1\norders 1 999999\n");
+    let store = open(&disk, "/t/data");
+    let error = store.take_from_broker(BROKER, "orders", TopicConfig::default()).unwrap_err();
+    assert!(
+        error.to_string().contains("orders-1 lacks the offsets") && store.topic("orders").is_err(),
+        "{error}"
+    );
+}

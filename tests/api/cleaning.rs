@@ -184,3 +184,17 @@ fn a_running_compaction_removes_nothing_that_new_settings_keep() {
         });
     }
 }
+
+#[test]
+fn compaction_continues_when_the_damaged_segment_is_deleted() {
+    let machine = Machine::new();
+    let store = machine.open();
+    store.create_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
+    append(&store, "t", 3);
+    machine.disk.rot("/s/t-0/00000000000000000000.log", 500, 1).unwrap();
+    assert!(store.compact_now("t").is_err());
+    let partition = append(&store, "t", 3);
+    store.delete_records("t", 0, 3).unwrap();
+    store.compact_now("t").unwrap();
+    assert_eq!(partition.scan(3).map(|records| records.unwrap().len()).sum::<usize>(), 1);
+}

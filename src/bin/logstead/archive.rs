@@ -226,7 +226,7 @@ pub(crate) struct History {
     /// List the partitions of this round instead
     #[arg(long, value_name = "NUMBER", conflicts_with = "verify")]
     round: Option<u64>,
-    /// Read every byte of the archive, and name each object that is damaged or missing
+    /// Read every byte that a restore needs, and name each object that is damaged or missing
     #[arg(long)]
     verify: bool,
 }

@@ -130,10 +130,10 @@ fn lag_table(lag: &GroupLag) -> Done {
 #[command(after_help = "Examples:
   logstead -d data reset billing --to earliest            show what would change
   logstead -d data reset billing --to -2h --execute       read the last two hours again
-  logstead -d data reset billing --topic orders --to +1 --execute    skip a record")]
+  logstead -d data reset billing --topic orders --to +1 --execute    skip an offset")]
 pub(crate) struct Reset {
     group: String,
-    /// The new position: earliest, latest, an offset, a time as for read --from, or +N or -N records from here
+    /// The new position: earliest, latest, an offset, a time as for read --from, or +N or -N offsets from here
     #[arg(long, value_name = "POINT", allow_hyphen_values = true)]
     to: Target,
     /// Only in these topics; by default in all for which the group has committed offsets

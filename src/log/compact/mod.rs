@@ -106,8 +106,8 @@ pub(crate) struct CompactionState {
     cleaned_to: AtomicI64,
     /// `None` until it was read, or a pass has changed it.
     progress: Mutex<Option<Box<Progress>>>,
-    /// Why the log is no longer compacted.
-    given_up: Mutex<Option<Error>>,
+    /// Why the log is no longer compacted, and where it started then.
+    given_up: Mutex<Option<(Error, Offset)>>,
 }
 
 impl CompactionState {
@@ -166,9 +166,10 @@ impl CompactionState {
         self.cleaned().exchanges
     }
 
-    /// Returns the reason why the log is no longer compacted, if there is one.
-    pub(crate) fn uncleanable(&self) -> Option<Error> {
-        self.given_up.lock().clone()
+    /// Returns the reason why the log is no longer compacted, if there is one. When its start has moved, the damage
+    /// may be gone.
+    pub(crate) fn uncleanable(&self, log_start: Offset) -> Option<Error> {
+        self.given_up.lock().clone().filter(|(_, start)| *start == log_start).map(|(why, _)| why)
     }
 
     /// Keeps passes from running, as a running one does.
@@ -204,7 +205,7 @@ impl<'l> Compactor<'l> {
         if !config.cleanup.compact || self.log.env.is_read_only() || self.log.failure().is_some() {
             return Ok(None);
         }
-        if self.log.compaction.given_up.lock().is_some() {
+        if self.log.compaction.uncleanable(self.log.log_start()).is_some() {
             return Ok(None);
         }
         let now = self.log.env.checked_now();
@@ -270,12 +271,12 @@ impl<'l> Compactor<'l> {
     /// and is not waited for, or if it was told to stop.
     ///
     /// After an error, the log is unchanged or compacted up to some segment. A damaged log is not compacted
-    /// again until it is reopened.
+    /// again until it is reopened, or its start moves.
     pub(crate) fn compact(&self, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
         if !self.log.config().cleanup.compact {
             return Ok(None);
         }
-        if let Some(why) = self.log.compaction.uncleanable() {
+        if let Some(why) = self.log.compaction.uncleanable(self.log.log_start()) {
             return Err(why);
         }
         self.log.check_writable()?;
@@ -296,7 +297,7 @@ impl<'l> Compactor<'l> {
                     ErrorKind::CodecMissing { .. } | ErrorKind::UnpackedTooLarge { .. }
                 );
                 if error.is_corrupt() || unreadable {
-                    *self.log.compaction.given_up.lock() = Some(error.clone());
+                    *self.log.compaction.given_up.lock() = Some((error.clone(), self.log.log_start()));
                 }
                 Err(error)
             }

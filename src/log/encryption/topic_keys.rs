@@ -109,6 +109,8 @@ fn path(env: &LogEnv, topic: &TopicName) -> PathBuf {
 }
 
 fn write(env: &LogEnv, topic: &TopicName, id: KeyId) -> Result<()> {
+    // Two threads would use the same temporary file.
+    let _one_at_a_time = env.keyring.key_files.lock();
     if read(env, topic)? == Some(id) {
         return Ok(());
     }

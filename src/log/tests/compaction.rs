@@ -575,7 +575,10 @@ fn large_batches_are_compacted_and_a_damaged_one_ends_the_pass() {
         assert!(matches!(error.kind(), ErrorKind::Corrupt { .. }), "{error}");
         assert_eq!((bench.bases(), left_over(bench)), (bases, 0), "nothing is left of it");
         // The log is not compacted again until it is reopened.
-        assert!(log.compactor().cleanable().unwrap().is_none() && log.compaction.uncleanable().is_some());
+        assert!(
+            log.compactor().cleanable().unwrap().is_none()
+                && log.compaction.uncleanable(log.log_start()).is_some()
+        );
     });
 }
 

@@ -11,7 +11,9 @@ use std::path::Path;
 use crate::config::TopicConfig;
 use crate::error::Result;
 use crate::log::OpenHints;
-use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, Offsets, epochs_text, read_offsets};
+use crate::log::offset_files::{
+    LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text, read_offsets,
+};
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
@@ -97,11 +99,14 @@ impl StoreInner {
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
         let open_transaction = self.import(&mut catalog, name, entry, || {
             let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
+            let ends = read_offsets(broker.storage, &broker.root.join(RECOVERY_POINTS))?;
             let take = |partition: u32| {
-                let log_start = starts.get(&(name.to_string(), partition.cast_signed())).copied();
+                let key = (name.to_string(), partition.cast_signed());
+                let log_start = starts.get(&key).copied();
                 broker.take_one(
                     partition,
                     log_start,
+                    ends.get(&key).copied(),
                     &id,
                     &partition_dir(&self.env, name, partition),
                     &mut done,
@@ -227,6 +232,7 @@ impl Broker<'_> {
         &self,
         partition: u32,
         log_start: Option<Offset>,
+        synced_to: Option<Offset>,
         id: &TopicId,
         to: &Path,
         done: &mut TransferReport,
@@ -248,6 +254,15 @@ impl Broker<'_> {
             let file = storage.open(&path, Open::Read)?;
             let piece = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
             copier.segment(&piece, &to.join(name::log(base)))?;
+        }
+        if let Some((end, synced_to)) =
+            copier.expected.zip(synced_to).filter(|(end, synced_to)| end < synced_to)
+        {
+            return self.refuse(format!(
+                "{}-{partition} lacks the offsets {end}..{synced_to}, which the broker had synced; bring its last \
+                 segments back, or start and stop the broker to give them up",
+                self.topic
+            ));
         }
         let start = log_start.unwrap_or(first).max(first);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;

@@ -84,7 +84,8 @@ impl Store {
     /// To refresh a copy, call this again with the same directory. That adds what is new, and **removes the records and
     /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
     /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
-    /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded.
+    /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded. If it is
+    /// interrupted just while it renames the segments of a compacted partition, the copy cannot be opened until then.
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
@@ -208,7 +209,13 @@ impl CheckpointWriter<'_> {
         if snapshot.log_start > 0 {
             self.ends.log_starts.insert(key, snapshot.log_start);
         }
-        self.tails.insert(dir, (snapshot.last.base(), snapshot.position));
+        let tail = (snapshot.last.base(), snapshot.position);
+        if self.copier.unfinished && self.target.marker.complete {
+            self.target.marker.tails.extend(known.map(|_| (dir.clone(), tail)));
+            self.target.marker.write(self.target.storage, &self.target.root)?;
+            self.copier.unfinished = false;
+        }
+        self.tails.insert(dir, tail);
         self.stale.extend(copied.stale);
         self.damage = self.damage.take().or(copied.damage);
         Ok(())

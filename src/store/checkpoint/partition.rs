@@ -8,8 +8,8 @@
 //!   data.
 //! - A file gets its final name when it is complete and durable. There is one exception: the last segment
 //!   grows in place, after the bytes that the marker lists as correct.
-//! - If segments were compacted since the last checkpoint, the marker says `incomplete` until everything is
-//!   copied.
+//! - If segments were compacted since the last checkpoint, all new segments are first copied to temporary names. The
+//!   marker says `incomplete` from the first exchange until the partition is complete.
 //! - Only the `.log` files of closed segments are shared, because they never change. Indexes and all other
 //!   files are copied.
 //! - If a `.log` file is up to date, so are its indexes, because they were durable before it got its name.
@@ -141,6 +141,12 @@ impl<'s> PartitionCopier<'s> {
         for file in SmallFile::of_topic() {
             copy.if_valid(&here, file.name, |bytes| check_sum(bytes).is_ok())?;
         }
+        if pieces.iter().any(|piece| piece.step == Step::Exchange) {
+            // This takes most of the time and the space, and the checkpoint stays usable if it fails.
+            for piece in pieces.iter_mut().filter(|piece| matches!(piece.step, Step::Put | Step::Exchange)) {
+                piece.written = Some(copy.write_log(piece)?);
+            }
+        }
         pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
         let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         // Write the start of the log before any data before it is removed.
@@ -235,6 +241,9 @@ impl PartitionCopy<'_, '_> {
     /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
     /// was extended instead.
     fn write_log(&mut self, piece: &SegmentPart<'_>) -> Result<Option<PathBuf>> {
+        if let Some(written) = &piece.written {
+            return Ok(written.clone());
+        }
         let log = name::log(piece.segment.base());
         let tmp = self.tmp(&log)?;
         if piece.can_link && self.link(&log, &tmp)? {
@@ -283,7 +292,6 @@ impl PartitionCopy<'_, '_> {
     /// log itself, so after a crash either the old ones or the new one are there.
     fn exchange(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
         let (segment, storage) = (piece.segment, self.copier.storage);
-        self.write_log(piece)?;
         let (base, index, aborted) = (segment.base(), index_of(piece)?, self.aborted(piece)?);
         let others = [
             (name::offset_index(base), Some(index.offsets.as_slice())),

@@ -127,10 +127,24 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
 
 impl Progress {
     pub(super) fn read(store: &Store, app: &str) -> Result<Progress> {
-        let mut progress = Progress::default();
-        let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(progress) };
-        let partition = committed(store, app, &topic, 0)?;
-        progress.is_cut = partition.try_log_start_offset()? > 0;
+        let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(Progress::default()) };
+        Progress::read_from(&committed(store, app, &topic, 0)?, app)
+    }
+
+    /// Like [`Progress::read`], for an application that may be running.
+    pub(super) fn read_of_other(store: &Store, app: &str) -> Result<Progress> {
+        let Some(topic) = find_topic(store, &topic_name(app))? else { return Ok(Progress::default()) };
+        Progress::read_from(&topic.partition(0)?.isolation_level(IsolationLevel::ReadCommitted), app)
+    }
+
+    pub(super) fn has_state(&self, name: &str) -> bool {
+        self.description.as_ref().is_some_and(|stored| {
+            stored.states.iter().map(|state| &state.name).chain(&stored.unfinished).any(|other| other == name)
+        })
+    }
+
+    fn read_from(partition: &Partition, app: &str) -> Result<Progress> {
+        let mut progress = Progress { is_cut: partition.try_log_start_offset()? > 0, ..Progress::default() };
         let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
@@ -140,7 +154,7 @@ impl Progress {
         for (key, value) in last {
             let (key, Some(value)) = (String::from_utf8_lossy(&key).into_owned(), value) else { continue };
             if progress.add(&key, &value).is_none() {
-                let why = format!("the record {key:?} of {:?} has an unknown format", topic.name());
+                let why = format!("the record {key:?} of {:?} has an unknown format", topic_name(app));
                 return Err(ErrorKind::AppChanged { app: app.to_owned(), why }.into());
             }
         }

@@ -59,9 +59,16 @@ impl Resume {
         let (leftovers, drained) = comparison.leftovers()?;
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
-        if encrypted {
-            states.iter().try_for_each(|state| comparison.check_encrypted(state))?;
-        }
+        // Otherwise forgetting a subject would delete the row with the same key in a table of plain topics.
+        let is_encrypted = |state: &StateDescription| {
+            let mut topics = plan.topics.iter().filter_map(|topic| topic.stored.as_ref());
+            topics.any(|topic| state.sources.contains_key(topic.name()) && topic.config().get_encrypted())
+        };
+        states
+            .iter()
+            .filter(|state| is_encrypted(state))
+            .try_for_each(|state| comparison.check_encrypted(state))?;
+        states.iter().try_for_each(|state| comparison.check_owner(state))?;
         let before = match &comparison.stored.description {
             Some(description) => description.states.clone(),
             None => comparison.adopt(&states)?,
@@ -105,7 +112,7 @@ impl Resume {
         {
             for_now.write(store, topic)?;
         }
-        let changelogs = states.iter().map(|state| open_changelog(store, app, state, encrypted));
+        let changelogs = states.iter().map(|state| open_changelog(store, app, state, is_encrypted(state)));
         let changelogs = changelogs.collect::<Result<_>>()?;
         let description = Some(Description { states, unfinished: Vec::new(), leftovers: names })
             .filter(|new| is_needed && *new != for_now);
@@ -137,6 +144,26 @@ impl Comparison<'_> {
     /// Whether the application has processed records from which the rows of this state follow.
     fn has_read(&self, state: &StateDescription) -> bool {
         self.offsets.iter().any(|((topic, _), offset)| *offset > 0 && state.sources.contains_key(topic))
+    }
+
+    /// Refuses a changelog of another application: the table `b-c` of `a` has the same one as the table `c` of `a-b`.
+    fn check_owner(&self, state: &StateDescription) -> Result<()> {
+        if self.stored.has_state(&state.name) || self.changelog(state)?.is_none() {
+            return Ok(());
+        }
+        let both = format!("{}-{}", self.plan.name(), state.name);
+        for (at, _) in both.match_indices('-') {
+            let (app, table) = (&both[..at], &both[at + 1..]);
+            if Progress::read_of_other(self.store, app)?.has_state(table) {
+                let why = format!(
+                    "the table {:?} would share its changelog with the table {table:?} of the application {app:?}; give it \
+                     another name",
+                    state.name
+                );
+                return Err(ErrorKind::InvalidTopology { app: self.plan.name().to_owned(), why }.into());
+            }
+        }
+        Ok(())
     }
 
     fn check_encrypted(&self, state: &StateDescription) -> Result<()> {

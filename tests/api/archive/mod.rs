@@ -3,9 +3,10 @@
 //! `tests/fixtures/archive-1` has the format 1, and `archive-54085a6.tar.zst` has a store with its archive of that
 //! commit. They are never replaced: a new format gets a new fixture beside them.
 
+use std::io;
 use std::path::Path;
 
-use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
+use logstead::archive::{Archive, ArchiveConfig, Directory, Objects, Repair, Restore};
 use logstead::{ErrorKind, IsolationLevel, ProducerConfig, Record, Store};
 
 use crate::common::copy_dir;
@@ -126,17 +127,45 @@ fn a_restore_names_a_round_that_is_missing() {
     assert_eq!(archive.restore(&new, Restore::latest().accept_loss(true)).unwrap().skipped_rounds, [4, 5]);
 }
 
+/// An archive whose rounds and pieces are deleted just before a piece is read.
+struct PrunedAtFirstPiece(Directory);
+
+impl Objects for PrunedAtFirstPiece {
+    fn location(&self) -> String {
+        self.0.location()
+    }
+
+    fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
+        self.0.put_new(name, bytes)
+    }
+
+    fn get(&self, name: &str, range: std::ops::Range<u64>) -> io::Result<Vec<u8>> {
+        for folder in ["rounds", "pieces"].into_iter().filter(|_| name.starts_with("pieces/")) {
+            self.list(folder)?.iter().try_for_each(|file| self.delete(&format!("{folder}/{file}")))?;
+        }
+        self.0.get(name, range)
+    }
+
+    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
+        self.0.list(folder)
+    }
+
+    fn delete(&self, name: &str) -> io::Result<()> {
+        self.0.delete(name)
+    }
+}
+
 #[test]
 fn a_round_that_is_pruned_during_its_restore_is_no_damage() {
     for accept_loss in [false, true] {
         let home = tempfile::tempdir().unwrap();
         let [place, new] = ["archive", "new"].map(|name| home.path().join(name));
-        copy_dir(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/archive-1"), &place);
-        let rounds = place.join("rounds");
-        let what = Restore::latest()
-            .accept_loss(accept_loss)
-            .progress(move |_, _| drop(std::fs::remove_dir_all(&rounds)));
-        let error = Archive::new(Directory::new(place)).restore(&new, what).unwrap_err();
+        let store = Store::open(home.path().join("data")).unwrap();
+        store.create_topic("t", logstead::TopicConfig::keep_all()).unwrap();
+        store.producer().unwrap().send_all([Record::to("t").value("v")]).unwrap();
+        store.archive_to(Directory::new(&place), ArchiveConfig::default()).unwrap().stop().unwrap();
+        let archive = Archive::new(PrunedAtFirstPiece(Directory::new(place)));
+        let error = archive.restore(&new, Restore::latest().accept_loss(accept_loss)).unwrap_err();
         assert!(error.to_string().contains("was pruned during the restore"), "{error}");
     }
 }

@@ -148,3 +148,15 @@ fn the_retries_of_a_bad_record_do_not_pause_the_others() {
     });
     assert_eq!(pool.progress().breaker, logstead::pool::BreakerState::Closed);
 }
+
+#[test]
+fn a_new_group_gets_every_record_that_is_sent_after_its_pool_was_started() {
+    let world = World::new();
+    for number in 0..20 {
+        let pool = world.store.group(&format!("g{number}")).run(["t"], 1, |_| Ok(())).unwrap();
+        assert_eq!(pool.progress().partitions.len(), 1);
+        world.send("t", [number]);
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(pool.progress().handled, 1);
+    }
+}

@@ -319,3 +319,17 @@ fn a_reader_forgets_cancelled_timers_whose_tombstones_it_has_never_seen() {
     }
     assert_eq!(reader.status().unwrap().waiting, 1);
 }
+
+#[test]
+fn the_space_of_fired_timers_is_freed_without_further_traffic() {
+    let world = World::new();
+    let timers = world.store.timers("d").unwrap();
+    timers.send_after("large", SECOND, Record::to("t").value(&[7; 100_000])).unwrap();
+    world.store.compact_now("d.timers").unwrap();
+    for _ in 0..4 {
+        world.clock.advance(86_400 * SECOND);
+        world.disk.set_time_ms(world.at(0));
+        timers.fire_due().and_then(|_| world.store.maintain()).unwrap();
+    }
+    assert!(world.store.topic("d.timers").unwrap().partition(0).unwrap().size_bytes() < 10_000);
+}

@@ -236,3 +236,24 @@ fn a_customer_whose_key_is_lost_blocks_no_other_stream_and_can_be_forgotten_or_e
         events.append("eve", of_eve as u64, [Event::new("came", "")]).unwrap();
     }
 }
+
+#[test]
+fn a_table_of_a_plain_topic_keeps_the_row_with_the_key_of_a_forgotten_subject() {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, _) = shop(&disk, &keys);
+    let topics = ["customers", "products"];
+    store.create_topic("customers", TopicConfig::keep_all().encrypted()).unwrap();
+    store.create_topic("products", TopicConfig::keep_all()).unwrap();
+    store.producer().unwrap().send_all(topics.map(|topic| Record::to(topic).key("7").value("v"))).unwrap();
+    let rows = || {
+        let app = Builder::new("app");
+        topics.iter().for_each(|topic| drop(app.table::<String, String>(topic).named(topic)));
+        let running = app.start(&store).unwrap();
+        assert!(running.wait_caught_up(Duration::from_secs(60)).unwrap());
+        topics.map(|topic| running.table::<String, String>(topic).unwrap().rows().unwrap().len())
+    };
+    assert_eq!(rows(), [1, 1]);
+    keys.forget("7").unwrap();
+    assert_eq!(rows(), [0, 1]);
+}

@@ -284,3 +284,14 @@ fn a_pool_goes_on_after_its_keyring_has_failed() {
     assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
     assert!(pool.progress().handled == 1 && pool.progress().last_error.unwrap().contains("no answer"));
 }
+
+#[test]
+fn several_threads_can_change_to_the_new_key_at_once() {
+    let disk = SimDisk::new(1);
+    notes(&open(&disk, key(1)));
+    let store = open(&disk, vec![key(2), key(1)]);
+    disk.set_sync_time(Duration::from_millis(2));
+    std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(|| store.reencrypt_all().unwrap()))));
+    store.close().unwrap();
+    write(&open(&disk, key(2)), 0).unwrap();
+}

@@ -335,3 +335,21 @@ fn a_store_of_rows_is_used_if_it_fits_the_changelog_and_filled_again_if_not() {
     send(&backup, "in", &[("c", "v", 1)]);
     assert_eq!(sums(&backup).0, "c1", "it is ahead");
 }
+
+#[test]
+fn two_applications_do_not_share_a_changelog() {
+    let store = logstead::Store::in_memory().unwrap();
+    store.create_topic("in", logstead::TopicConfig::keep_all()).unwrap();
+    let start = |name: &str, table: &str| {
+        let app = Builder::new(name);
+        app.stream::<String, String>("in").group_by_key().count().named(table);
+        app.start(&store)
+    };
+    let _running = start("shop-eu", "orders").unwrap();
+    for _ in 0..2 {
+        assert!(start("shop", "eu-orders").unwrap_err().to_string().contains("share its changelog"));
+        logstead::stream::reset(&store, "shop").unwrap();
+    }
+    start("shop", "orders").unwrap().stop().unwrap();
+    assert!(store.topic("shop-eu-orders-changelog").is_ok());
+}

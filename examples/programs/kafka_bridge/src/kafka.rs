@@ -165,17 +165,21 @@ impl<'b> Cluster<'b> {
 
     /// Returns `None` if the account may not read the topic's settings.
     pub(crate) fn is_compacted(&self, topic: &str) -> Result<Option<bool>> {
+        Ok(self.setting(topic, "cleanup.policy")?.map(|policy| policy.contains("compact")))
+    }
+
+    /// Returns `None` if the account may not read the topic's settings.
+    pub(crate) fn setting(&self, topic: &str, name: &str) -> Result<Option<String>> {
         let admin = self.admin()?;
         self.ask(&format!("read the settings of {topic} in Kafka"), |limit| {
             let options = AdminOptions::new().request_timeout(Some(limit));
             let found =
                 pollster::block_on(admin.describe_configs([&ResourceSpecifier::Topic(topic)], &options))?;
-            let policy = match found.into_iter().next() {
-                Some(Ok(settings)) => settings.get("cleanup.policy").and_then(|policy| policy.value.clone()),
-                Some(Err(Code::TopicAuthorizationFailed)) | None => None,
-                Some(Err(code)) => return Err(KafkaError::AdminOp(code)),
-            };
-            Ok(policy.map(|policy| policy.contains("compact")))
+            match found.into_iter().next() {
+                Some(Ok(settings)) => Ok(settings.get(name).and_then(|setting| setting.value.clone())),
+                Some(Err(Code::TopicAuthorizationFailed)) | None => Ok(None),
+                Some(Err(code)) => Err(KafkaError::AdminOp(code)),
+            }
         })
     }
 

@@ -178,9 +178,10 @@ impl<'c> Sender<'c> {
     fn new(cluster: &'c Cluster<'c>, status: &'c Status, topics: &[Topic]) -> Result<Sender<'c>> {
         let bridge = cluster.bridge;
         let settings = topics.iter().flat_map(|topic| topic.config().properties());
-        let limits = settings
-            .filter(|(name, _)| *name == "max.message.bytes")
-            .filter_map(|(_, limit)| limit.parse().ok());
+        let in_store = settings.filter(|(name, _)| *name == "max.message.bytes").map(|(_, limit)| limit);
+        let in_kafka = topics.iter().map(|topic| cluster.setting(topic.name(), "max.message.bytes"));
+        let in_kafka = in_kafka.collect::<Result<Vec<_>>>()?.into_iter().flatten();
+        let limits = in_store.chain(in_kafka).filter_map(|limit| limit.parse().ok());
         // A batch must fit into every topic, and the client must take every record that a topic can have.
         let (batch, record) = limits
             .fold((1_000_000, LARGEST_RECORD), |(batch, record): (usize, usize), limit| {

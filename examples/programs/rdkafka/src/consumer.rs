@@ -425,7 +425,7 @@ impl Consumer {
     /// Called on the member's thread.
     pub(crate) fn commit_automatically(&self, source: &mut logstead::Consumer, entries: Vec<Entry>) {
         let committed = self.write(source, entries, false);
-        if !matches!(Code::of(&committed.outcome), Code::_NO_OFFSET | Code::_ASSIGNMENT_LOST) {
+        if !matches!(Code::of(&committed.outcome), Code::_NO_OFFSET | Code::_ASSIGNMENT_LOST | Code::_FATAL) {
             self.announce(committed, self.base.wanted.automatic_commits);
         }
     }
@@ -442,7 +442,9 @@ impl Consumer {
     fn write(&self, source: &mut logstead::Consumer, mut entries: Vec<Entry>, syncs: bool) -> Committed {
         let is_lost = self.state.lock().is_lost;
         let outcome = offsets::commit(&mut entries, |entries| {
-            if is_lost {
+            if let Some(fatal) = self.base.fatal() {
+                Err(Code::_FATAL.because(fatal.text.clone()))
+            } else if is_lost {
                 Err(Code::_ASSIGNMENT_LOST.because("the consumer has lost partitions; poll to get new ones"))
             } else if offsets::to_commit(entries).next().is_none() {
                 Err(Code::_NO_OFFSET.because("there is no offset to commit"))

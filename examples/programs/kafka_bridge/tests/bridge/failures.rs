@@ -123,3 +123,11 @@ fn skipping_a_record_that_the_store_refuses_skips_no_other() {
     copy(&bridge.continue_at("narrow", 0, 3)).unwrap();
     assert_eq!(crate::common::text(&crate::common::in_store(&store, "narrow")), "a b c");
 }
+
+#[test]
+fn batches_fit_into_a_topic_in_kafka_that_takes_less_than_that_of_the_store() {
+    let Some(broker) = Broker::shared() else { return };
+    broker.create("small-batches", 1, &[("max.message.bytes", "20000")]);
+    let store = store_with("small-batches", &vec!["x".repeat(1_000); 100].join(" "));
+    assert_eq!(copy(&broker.bridge(&store, "small-batches").to_kafka("small-batches")).unwrap(), 100);
+}
