@@ -207,10 +207,10 @@ with_cfg() {
   RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/cfg/$1 cargo "${@:2}"
 }
 
-# built COMMAND ARGUMENT…: runs cargo for the programs that are tested. .ci/run reuses what `cargo test` has built, and
-# .ci/soak replaces this function by one that optimizes.
+# built COMMAND ARGUMENT…: runs cargo with all features, for the long tests. Only the library is optimized, so the
+# dependencies are not built again.
 built() {
-  cargo "$@"
+  RUSTC_WORKSPACE_WRAPPER=$PWD/.ci/optimize-library cargo "$1" --all-features "${@:2}"
 }
 
 # test_program NAME: prints the path of an built test program. The unit tests have the name `lib`.
