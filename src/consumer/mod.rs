@@ -14,7 +14,7 @@ mod start;
 mod whole_topics;
 
 use std::any::Any;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::fmt;
 use std::task;
 use std::time::{Duration, Instant};
@@ -129,8 +129,7 @@ impl Consumer {
 
     /// Reads from these partitions from now on. A partition that was already assigned keeps its position. In
     /// a consumer with a group, a new partition starts at the group's committed offset. If the consumer has
-    /// subscribed to topics, it leaves the group first. With `enable.auto.commit`, the positions are committed before
-    /// a partition is removed.
+    /// subscribed to topics, it leaves the group first.
     ///
     /// # Errors
     /// Returns an error if a topic or partition does not exist, and changes nothing in that case. Also
@@ -149,12 +148,10 @@ impl Consumer {
 
     fn assign_these(&mut self, wanted: Vec<(Arc<TopicInner>, i32)>) -> Result<()> {
         self.unsubscribe()?;
-        let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
-        let kept: HashSet<_> = wanted.iter().map(|(topic, partition)| (topic.index, *partition)).collect();
-        self.give_up_assigned(|assigned| !kept.contains(&key(assigned)))?;
         self.forget_whole_topics();
         self.unregister_waiter();
         let in_group = self.member.is_some();
+        let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
         let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
         let mut before: HashMap<_, _> =
             self.assigned.drain(..).map(|assigned| (key(&assigned), assigned)).collect();

@@ -110,6 +110,14 @@ def stop(process):
     until("a stop", 5, lambda: process.poll() is not None or is_stopped())
 
 
+def restart(bench, name, image):
+    """Mounts an image as after a restart of the machine, which logstead recognizes by files older than the boot."""
+    point = bench.mount(name, f"-o loop {image}")
+    before_boot = int(time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)) - 3600
+    sh(f"find {point}/store -type f -exec touch -m -d @{before_boot} {{}} +")
+    return point
+
+
 def cut_replay(bench, tmpfs, checker, count, rand):
     """Cuts the power once more, shortly after the checker has begun to recover the copy."""
     said = []
@@ -121,7 +129,7 @@ def cut_replay(bench, tmpfs, checker, count, rand):
     stop(checker)
     sh(f"cp --sparse=always {tmpfs}/copy {tmpfs}/second")
     checker.send_signal(signal.SIGCONT)
-    second = bench.mount("second", f"-o loop {tmpfs}/second")
+    second = restart(bench, "second", f"{tmpfs}/second")
     words = verdict(start_check(f"{second}/store", count, kind="journal_"))
     bench.unmount(second)
     return words
@@ -143,7 +151,7 @@ def power_cuts(kind):
             stop(writer)
             last = acked(ack)
             sh(f"cp --sparse=always {tmpfs}/img {tmpfs}/copy")
-            copy = bench.mount("copy", f"-o loop {tmpfs}/copy")
+            copy = restart(bench, "copy", f"{tmpfs}/copy") if kind else bench.mount("copy", f"-o loop {tmpfs}/copy")
             checker = start_check(f"{copy}/store", last, kind=kind)
             words = (cut_replay(bench, tmpfs, checker, last, rand) if kind else "") + verdict(checker)
             if words:
