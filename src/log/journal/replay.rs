@@ -90,6 +90,8 @@ pub(super) fn write_partition(
         match target(&listed, &entries[0]) {
             Some(found) if found.links > 1 => detach(storage, &path, found.len)?,
             Some(_) => {}
+            // Its disk may not be mounted. The write below fails, so the journal keeps the entries.
+            None if listed.is_empty() => {}
             None if is_lost(&listed, &entries[0]) => {
                 storage.open(&path, Open::New).and_then(|_| storage.sync_dir(&dir))?
             }
