@@ -253,8 +253,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::NoGroup`] if the consumer belongs to no group, and [`ErrorKind::InvalidTopic`] if
-    /// a name is not a valid topic name. With `enable.auto.commit`, returns the error if the positions of assigned
-    /// partitions cannot be committed. Nothing is changed in these cases.
+    /// a name is not a valid topic name. Nothing is changed in these cases.
     pub fn subscribe<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
         let names = topics.into_iter().map(|name| TopicName::new(name).map(|name| name.shared()));
         let mut list: Vec<Arc<str>> = names.collect::<Result<_>>()?;
@@ -292,32 +291,16 @@ impl Consumer {
     }
 
     fn want(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
-        self.give_up_assigned(|_| true)?;
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
+        let by_hand = !member.is_subscribed();
         member.note_existing(&self.topics, &wanted, &list);
         (member.wanted, member.list, member.list_changed) = (wanted, list, true);
         self.forget_whole_topics();
         self.topics.changes().remove(&self.notify);
         self.topics.changes().add(&self.notify);
-        Ok(())
-    }
-
-    /// Removes partitions that the program has assigned to a consumer with a group. As in a rebalance, an automatic
-    /// commit comes first.
-    pub(super) fn give_up_assigned(&mut self, which: impl Fn(&Assigned) -> bool) -> Result<()> {
-        if self.member.as_ref().is_none_or(|member| member.is_subscribed())
-            || !self.assigned.iter().any(&which)
-        {
-            return Ok(());
+        if by_hand {
+            self.unassign(|_| true);
         }
-        if self.config.enable_auto_commit {
-            match self.commit_async() {
-                // Then the members of the group decide about its offsets.
-                Err(error) if matches!(error.kind(), ErrorKind::GroupNotEmpty { .. }) => {}
-                committed => committed?,
-            }
-        }
-        self.remove_lost(self.next_moment(), which);
         Ok(())
     }
 

@@ -8,12 +8,12 @@
 
 use std::collections::HashSet;
 
-use super::commit::{Committer, GroupMetadata, InTransaction, NewOffset};
+use super::commit::{GroupMetadata, InTransaction, NewOffset};
 use super::{GroupCell, Groups, Moment};
 use crate::error::{ErrorKind, Result};
 use crate::log::Log;
-use crate::sync::{Arc, Mutex, callback};
-use crate::types::{Offset, TopicPartition};
+use crate::sync::{Arc, callback};
+use crate::types::Offset;
 
 /// Offsets that are to be committed with a transaction.
 pub(crate) struct TxnOffsets {
@@ -64,25 +64,13 @@ impl TxnOffsets {
         Err(ErrorKind::InvalidConfig { name: "group.id", value: self.member.cell.id.to_string(), why }.into())
     }
 
-    /// Returns true if these offsets commit a partition for this group, at least up to `end`.
-    fn covers(&self, cell: &Arc<GroupCell>, at: &TopicPartition, end: Offset) -> bool {
-        Arc::ptr_eq(&self.member.cell, cell)
-            && self.offsets.iter().any(|new| new.at == *at && new.offset.offset >= end)
-    }
-
-    /// Returns an error if the consumer may not commit these offsets now, in a transaction that began at this moment
-    /// and has the `earlier` offsets.
-    pub(crate) fn check(&self, began: Moment, earlier: &Mutex<Vec<TxnOffsets>>) -> Result<()> {
+    /// Returns an error if the consumer may not commit these offsets now, in a transaction that began at this moment.
+    pub(crate) fn check(&self, began: Moment) -> Result<()> {
         let GroupMetadata { groups, cell, by, taken, losses, .. } = &self.member;
         groups.check_now(cell, by, &self.offsets)?;
         for (at, lost) in losses.unfinished_since(began.min(*taken)) {
             let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
             let is_repeated = match offset {
-                // A consumer that is no member may commit any partition, but must not leave out one that it has read.
-                _ if !matches!(by, Committer::Member(_)) => {
-                    self.are_positions
-                        && !earlier.lock().iter().chain([self]).any(|one| one.covers(cell, &at, lost.end))
-                }
                 // The transaction may have results of records that the next owner reads again.
                 _ if lost.at > began => self.are_positions || offset.is_some(),
                 // A program may keep the metadata for all its transactions, so its age alone is no reason.

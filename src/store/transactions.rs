@@ -210,7 +210,7 @@ impl Transaction {
 
     fn add(&self, done: TxnOffsets) -> Result<()> {
         done.check_store(&self.store.groups)?;
-        if let Err(refused) = done.check(self.began, &self.done) {
+        if let Err(refused) = done.check(self.began) {
             // Without the offsets, the results would be written again. A missing marker is written later.
             let _ = self.session()?.slot.abort(&refused, false);
             return Err(refused);

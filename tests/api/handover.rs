@@ -322,19 +322,16 @@ impl RebalanceListener for Silent {}
 /// A way in which a consumer stops reading `t`.
 type Leave = fn(&mut Consumer) -> Result<()>;
 
-/// Calls `check` with a consumer that has read two records, as a member and otherwise, for each way to leave.
+/// Calls `check` with a member that has read two records, for each way to leave.
 fn for_each_leaving(config: &ConsumerConfig, check: impl Fn(&Bench, Consumer, Leave)) {
     let ways: [Leave; 3] = [
         |consumer| consumer.assign([("out", 0)]),
         |consumer| consumer.assign_all(["out"]),
         |consumer| consumer.unsubscribe().and_then(|()| consumer.subscribe(["out"])),
     ];
-    for (leave, by_hand) in ways.into_iter().flat_map(|leave| [(leave, false), (leave, true)]) {
+    for leave in ways {
         let bench = Bench::new(1, 2);
         let mut consumer = bench.member_with(config.clone().auto_offset_reset(AutoOffsetReset::Earliest));
-        if by_hand {
-            consumer.assign_all(["t"]).unwrap();
-        }
         assert_eq!(poll(&mut consumer).len(), 2);
         check(&bench, consumer, leave);
     }
