@@ -146,7 +146,7 @@ pub(crate) struct SharedKeyring {
     keyring: Option<Arc<dyn Keyring>>,
     pub(super) derived: Arc<DerivedKeys>,
     pub(super) buffers: Arc<Buffers>,
-    /// Locked while the file is written that names a key of a topic.
+    /// Locked while a topic's `logstead-keys` is written.
     pub(crate) key_files: Arc<parking_lot::Mutex<()>>,
     /// The topics that were written to since the store was opened.
     used: Arc<Mutex<HashSet<String>>>,

@@ -1,8 +1,8 @@
 //! A join of two tables that stores the last pair of rows of each key.
 //!
 //! Other joins need no state: they look up the row of the other table when one table changes. That is not enough if one
-//! record changes the rows of both before the join hears of either, or if a window can expire in one table before the
-//! other table emits it.
+//! record changes the rows of both before the join gets either change, or if a window can expire in one table
+//! before the other table emits it.
 
 use std::sync::Arc;
 

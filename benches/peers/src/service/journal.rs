@@ -1,4 +1,4 @@
-//! What the journal changes for the features that commit with transactions, and for opening a store after a kill.
+//! Measures pools, subscriptions, timers, streams and the opening of a killed store, with and without the journal.
 
 use std::time::{Duration, Instant, SystemTime};
 
