@@ -6,6 +6,7 @@
 
 mod background;
 pub(crate) mod callback;
+mod dedicated;
 mod locks;
 mod notify;
 mod oneshot;
@@ -20,6 +21,7 @@ mod under_shuttle;
 mod user_clock;
 
 pub(crate) use background::{Background, TaskQueue};
+pub(crate) use dedicated::DedicatedThread;
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
 pub(crate) use oneshot::Oneshot;
