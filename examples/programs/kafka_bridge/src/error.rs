@@ -105,6 +105,12 @@ pub enum Mismatch {
     /// Retention has deleted these offsets of the source.
     #[error("the offsets {0:?} were deleted before they were copied")]
     Deleted(Range<i64>),
+    /// There is no position, but the last record of the target is a copy of the record before this offset.
+    #[error(
+        "no position is saved, but the target ends with a copy of the record before offset {0} of the source. The topic \
+         with the positions was deleted, or the bridge has another --name than before"
+    )]
+    AlreadyCopied(i64),
 }
 
 /// Adds to an error of the client what the bridge was doing.

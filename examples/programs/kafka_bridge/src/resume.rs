@@ -121,15 +121,33 @@ impl<'c> Pair<'c> {
         Ok(())
     }
 
+    /// Looks for the last record of the target in the source, and returns the offset after it.
+    fn end_of_copies(&self, partition: i32) -> Result<Option<i64>> {
+        let (source, target) = self.sides();
+        let Some(last) = Backwards::new(target, partition, target.committed(partition)?).peek()? else {
+            return Ok(None);
+        };
+        let mut records = Backwards::new(source, partition, source.committed(partition)?);
+        while let Some(record) = records.take()? {
+            if record.is(&last) {
+                return Ok(Some(record.offset + 1));
+            }
+        }
+        Ok(None)
+    }
+
     fn start(&self, bridge: &Bridge, partition: i32, saved: Option<Saved>) -> Result<Position> {
         let ((source, target), at) = (self.sides(), key(self.topic.name(), partition));
         let (chosen, target_end) = (self.chosen(bridge, partition), target.offsets(partition)?.end);
         let (next, notice) = match saved {
-            None => {
-                let notice =
-                    format!("the target has records, but {} has no position", bridge.positions_topic());
-                (chosen.unwrap_or(source.offsets(partition)?.start), (target_end > 0).then_some(notice))
-            }
+            None => match self.end_of_copies(partition)?.map(Mismatch::AlreadyCopied) {
+                Some(why) => (self.instead(bridge, partition, why.clone())?, Some(why.to_string())),
+                None => {
+                    let notice =
+                        format!("the target has records, but {} has no position", bridge.positions_topic());
+                    (chosen.unwrap_or(source.offsets(partition)?.start), (target_end > 0).then_some(notice))
+                }
+            },
             Some(mut saved) => {
                 match (self.check(partition, &mut saved)?, chosen.filter(|to| *to > saved.next)) {
                     (Some(why), _) => (self.instead(bridge, partition, why.clone())?, Some(why.to_string())),

@@ -65,6 +65,9 @@ pub(crate) trait Side {
     /// Returns the offsets of a partition, including those of open transactions.
     fn offsets(&self, partition: i32) -> Result<Range<i64>>;
 
+    /// Returns the offsets before the first open transaction.
+    fn committed(&self, partition: i32) -> Result<Range<i64>>;
+
     /// Returns the records at these offsets, by partition. Offsets without a record are left out.
     fn records_at(&self, offsets: &BTreeMap<i32, i64>) -> Result<BTreeMap<i32, Fingerprint>>;
 
@@ -83,6 +86,11 @@ impl Side for Topic {
     fn offsets(&self, partition: i32) -> Result<Range<i64>> {
         let partition = self.partition(partition)?;
         Ok(partition.try_log_start_offset()?..partition.try_high_watermark()?)
+    }
+
+    fn committed(&self, partition: i32) -> Result<Range<i64>> {
+        let partition = self.partition(partition)?;
+        Ok(partition.try_log_start_offset()?..partition.last_stable_offset()?)
     }
 
     fn records_at(&self, offsets: &BTreeMap<i32, i64>) -> Result<BTreeMap<i32, Fingerprint>> {
@@ -126,6 +134,10 @@ pub(crate) struct KafkaTopic<'c> {
 impl Side for KafkaTopic<'_> {
     fn offsets(&self, partition: i32) -> Result<Range<i64>> {
         self.cluster.offsets(Sees::All, self.name, partition)
+    }
+
+    fn committed(&self, partition: i32) -> Result<Range<i64>> {
+        self.cluster.offsets(Sees::Committed, self.name, partition)
     }
 
     fn records_at(&self, offsets: &BTreeMap<i32, i64>) -> Result<BTreeMap<i32, Fingerprint>> {

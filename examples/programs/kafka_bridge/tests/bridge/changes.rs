@@ -195,3 +195,18 @@ fn positions_of_earlier_versions_are_found_in_every_partition() {
     assert_eq!([copy(&from_kafka).unwrap(), copy(&from_kafka).unwrap()], [2, 0]);
     assert_eq!(text(&in_store(&store, "older")), "a b c d");
 }
+
+#[test]
+fn a_bridge_without_its_positions_does_not_copy_records_again() {
+    let Some(broker) = Broker::shared() else { return };
+    let (store, other) = (store_with("renamed", "a b"), Store::in_memory().unwrap());
+    let to_kafka = |name| broker.bridge(&store, name).to_kafka("renamed");
+    let from_kafka = |name| broker.bridge(&other, name).from_kafka("renamed");
+    assert_eq!((copy(&to_kafka("renamed")).unwrap(), copy(&from_kafka("renamed")).unwrap()), (2, 2));
+    write(&store, "renamed", 0, "c");
+    for bridge in [to_kafka("renamed-2"), from_kafka("renamed-2")] {
+        assert_eq!(mismatch(copy(&bridge)), Mismatch::AlreadyCopied(2));
+        assert_eq!(copy(&bridge.continue_at("renamed", 0, 2)).unwrap(), 1);
+    }
+    assert_eq!(text(&in_store(&other, "renamed")), "a b c");
+}
