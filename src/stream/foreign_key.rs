@@ -92,7 +92,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let id = graph.steps.len();
             let asks = format!("KTABLE-FK-JOIN-SUBSCRIPTION-REGISTRATION-{id:010}-topic");
             let answers = format!("KTABLE-FK-JOIN-SUBSCRIPTION-RESPONSE-{id:010}-topic");
-            let (asks, answers) = (graph.internal_topic(asks), graph.internal_topic(answers));
+            let (asks, answers) =
+                (graph.internal_topic::<K2::Inner>(asks), graph.internal_topic::<K>(answers));
             graph.step("KTABLE-SINK", &[self.step], StepKind::Sink(asks));
             (asks, answers)
         };

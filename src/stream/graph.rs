@@ -37,6 +37,8 @@ pub(super) struct Topic {
     pub(super) name: String,
     /// An internal topic takes records from one part of the topology to another. The store does not have it.
     pub(super) internal: bool,
+    /// It is internal, and its keys are windows.
+    pub(super) has_windows: bool,
 }
 
 pub(super) struct StateSpec {
@@ -110,6 +112,8 @@ pub(super) struct Graph {
     pub(super) name: String,
     pub(super) steps: Vec<Step>,
     pub(super) sources: Vec<Source>,
+    /// The sources that read windows, each with a text that identifies their kind. Applications store this text.
+    pub(super) window_sources: Vec<(StepId, String)>,
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<Timer>,
@@ -148,20 +152,22 @@ impl Graph {
     pub(super) fn topic(&mut self, name: &str) -> TopicId {
         let known = self.topics.iter().position(|topic| topic.name == name && !topic.internal);
         TopicId(known.unwrap_or_else(|| {
-            self.topics.push(Topic { name: name.to_owned(), internal: false });
+            self.topics.push(Topic { name: name.to_owned(), internal: false, has_windows: false });
             self.topics.len() - 1
         }))
     }
 
-    pub(super) fn internal_topic(&mut self, name: String) -> TopicId {
-        self.topics.push(Topic { name, internal: true });
+    /// Adds an internal topic with keys of the type `K`.
+    pub(super) fn internal_topic<K: Stored>(&mut self, name: String) -> TopicId {
+        self.topics.push(Topic { name, internal: true, has_windows: K::IS_WINDOW });
         TopicId(self.topics.len() - 1)
     }
 
     /// Adds an internal topic, and a sink that writes the results of a step to it. The name of the topic begins
     /// with `prefix`.
-    pub(super) fn repartition_after(&mut self, prefix: &str, step: StepId) -> TopicId {
-        let topic = self.internal_topic(format!("{prefix}-REPARTITION-{:010}-repartition", self.steps.len()));
+    pub(super) fn repartition_after<K: Stored>(&mut self, prefix: &str, step: StepId) -> TopicId {
+        let topic =
+            self.internal_topic::<K>(format!("{prefix}-REPARTITION-{:010}-repartition", self.steps.len()));
         self.step("KSTREAM-SINK", &[step], StepKind::Sink(topic));
         topic
     }
@@ -237,7 +243,7 @@ impl Graph {
 
     /// The name of a topic in the store.
     pub(super) fn topic_name(&self, topic: TopicId) -> String {
-        let Topic { name, internal } = &self.topics[topic.0];
+        let Topic { name, internal, .. } = &self.topics[topic.0];
         if *internal { format!("{}-{name}", self.name) } else { name.clone() }
     }
 

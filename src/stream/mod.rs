@@ -65,6 +65,7 @@ mod top;
 mod typed;
 mod view;
 mod window_results;
+mod windowed_topics;
 mod windows;
 
 pub use app::{AppConfig, DroppedRecords, RunningApp, reset};

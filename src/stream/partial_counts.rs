@@ -74,7 +74,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         // The steps have the names of those of `group_by`, so a table without a name continues after a change.
         let mut graph = self.app.graph();
         let step = graph.step("KSTREAM-KEY-SELECT", &[self.step], StepKind::Processor);
-        let topic = graph.repartition_after("KSTREAM", step);
+        let topic = graph.repartition_after::<K2::Inner>("KSTREAM", step);
         graph.releases.push(Release { to: topic, send: Box::new(move |task, to| release(task, &held, to)) });
         drop(graph);
         self.out.add(Box::new(move |task, key, value, time| {

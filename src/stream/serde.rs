@@ -187,6 +187,10 @@ pub trait Stored: Sized + 'static {
     #[doc(hidden)]
     const IS_CHECKED: bool = false;
 
+    /// Whether this is the key of a window.
+    #[doc(hidden)]
+    const IS_WINDOW: bool = false;
+
     /// Names the encoding of each part of this type. The name is empty if only the program knows it. Applications store
     /// these names, so they never change. The names of Rust types would, when a type is renamed or moved.
     #[doc(hidden)]

@@ -64,7 +64,7 @@ impl Builder {
 #[inline]
 pub(super) fn decode<D: Data>(
     bytes: Option<&[u8]>,
-    read: fn(&[u8]) -> Result<D::Inner, HandlerError>,
+    read: impl Fn(&[u8]) -> Result<D::Inner, HandlerError>,
     failure: &str,
 ) -> StepResult<D> {
     bytes.map(read).transpose().and_then(D::from_inner).map_err(|error| Fault::record(failure, &error))
@@ -298,6 +298,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     ///
     /// The application passes its own records on in memory. In the topic they have the header `logstead.stream.app`,
     /// so that it does not process them a second time.
+    ///
+    /// The key of a window loses its end on this way. Use [`Stream::to`] and [`Builder::stream_of_windows`] for it.
     pub fn through(&self, topic: &str) -> Stream<'b, K, V> {
         self.to(topic);
         self.app.stream(topic)
@@ -321,7 +323,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         keep_all: bool,
         needs_values: impl Fn() -> bool + Send + Sync + 'static,
     ) -> TopicId {
-        let topic = self.app.graph().repartition_after("KSTREAM", self.step);
+        let topic = self.app.graph().repartition_after::<K::Inner>("KSTREAM", self.step);
         self.out.add(Box::new(move |task, key, value, time| {
             if key.inner().is_none() && !keep_all {
                 return Ok(());

@@ -54,7 +54,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         select: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
     ) -> GroupedTable<'b, K2::Inner, V2::Inner> {
         self.send_old(true);
-        let topic = self.app.graph().repartition_after("KTABLE", self.step);
+        let topic = self.app.graph().repartition_after::<K2::Inner>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let group = |value: &Option<V>| {
                 let (key, value) = select(key, value.as_ref()?);

@@ -91,7 +91,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         if count == 0 {
             graph.mistake("top keeps 0 rows".to_owned());
         }
-        let topic = graph.repartition_after("KTABLE", self.step);
+        let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let value = |out: &mut Vec<u8>| {
                 pair::write(out, key.start, Some(&key.key), change.new.as_ref()).map(|()| true)

@@ -9,7 +9,10 @@ use crate::HandlerError;
 /// A key together with a window.
 ///
 /// In a topic such a key has the bytes that Kafka's own serializers write: the key and the start of the
-/// window, or, for sessions, the key, the end and the start, with 8 bytes for each time.
+/// window, or, for sessions, the key, the end and the start, with 8 bytes for each time. These bytes have no size,
+/// and do not say whether the window is a session. So read such a topic with
+/// [`Builder::stream_of_windows`](super::Builder::stream_of_windows) or
+/// [`Builder::stream_of_sessions`](super::Builder::stream_of_sessions).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Windowed<K> {
     /// The key.
@@ -43,6 +46,8 @@ pub(super) fn split_time(bytes: &[u8]) -> Result<(&[u8], i64), HandlerError> {
 }
 
 impl<K: Serde> Stored for Windowed<K> {
+    const IS_WINDOW: bool = true;
+
     fn encodings() -> Vec<&'static str> {
         K::encodings()
     }

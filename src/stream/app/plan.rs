@@ -6,6 +6,9 @@ use std::sync::Arc;
 use crate::sorted::SortedSet;
 use crate::stream::graph::{Graph, Topology};
 use crate::stream::ids::{StateId, StepId, TopicId};
+use crate::stream::serde::Stored;
+use crate::stream::windows::Windowed;
+use crate::topic::partitioner::partition_of;
 use crate::{ErrorKind, Result, Store, TimestampType, Topic};
 
 /// The steps that run together, and what they use. There is a task for each partition.
@@ -27,6 +30,17 @@ pub(super) struct PlannedTopic {
     pub(super) reader: Option<usize>,
     /// Whether the records that the application sends there are passed to that part in memory.
     pub(super) is_passed_on: bool,
+    /// Its keys are windows, and meet those of an aggregation in that part. An aggregation has all windows of a key in
+    /// one task, so the times do not count for the partition.
+    pub(super) meets_windows: bool,
+}
+
+impl PlannedTopic {
+    #[inline]
+    pub(super) fn partition_of(&self, key: &[u8]) -> u32 {
+        let without_times = Windowed::<()>::record_key(key).filter(|_| self.meets_windows);
+        partition_of(without_times.unwrap_or(key), self.partitions)
+    }
 }
 
 pub(super) struct Plan {
@@ -51,7 +65,10 @@ impl Plan {
             let id = TopicId(id);
             let stored = (!topic.internal).then(|| store.topic(&topic.name)).transpose()?;
             let reader = parts.iter().position(|part| part.inputs.contains(&id));
+            let mut states = reader.into_iter().flat_map(|part| &parts[part].states);
             topics.push(PlannedTopic {
+                meets_windows: topic.has_windows
+                    && states.any(|id| topology.states[id.0].layout.has_windows()),
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,

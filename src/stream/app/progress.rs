@@ -138,9 +138,7 @@ impl Progress {
     }
 
     pub(super) fn has_state(&self, name: &str) -> bool {
-        self.description.as_ref().is_some_and(|stored| {
-            stored.states.iter().map(|state| &state.name).chain(&stored.unfinished).any(|other| other == name)
-        })
+        self.description.as_ref().is_some_and(|stored| stored.names().any(|other| other == name))
     }
 
     fn read_from(partition: &Partition, app: &str) -> Result<Progress> {
@@ -172,6 +170,11 @@ impl Progress {
 }
 
 impl Description {
+    /// Returns the names of all states that can have a changelog.
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.states.iter().map(|state| &state.name).chain(&self.unfinished)
+    }
+
     /// Stores the description outside of a commit.
     pub(super) fn write(&self, store: &Store, topic: &Topic) -> Result<()> {
         let value = self.encode();

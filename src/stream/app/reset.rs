@@ -45,8 +45,7 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
-    let states = description.states.iter().map(|state| &state.name).chain(&description.unfinished);
-    let changelogs = states.map(|state| changelog_name(name, state));
+    let changelogs = description.names().map(|state| changelog_name(name, state));
     for topic in changelogs.chain(description.leftovers.clone()).chain([progress::topic_name(name)]) {
         if find_topic(store, &topic)?.is_some() {
             store.delete_topic(&topic)?;

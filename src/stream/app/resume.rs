@@ -367,6 +367,11 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         meaning.push("repartitioned");
     }
+    if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && topic.partitions > 1) {
+        meaning.push("with the windows of a key in one task");
+    }
+    let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
+    meaning.extend(window_sources.map(|(_, kind)| kind.as_str()));
     if !state.is_named {
         // The number in its name does not identify a state: another step can have it after a change.
         meaning.extend(steps.iter().map(name_of));

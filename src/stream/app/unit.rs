@@ -14,7 +14,6 @@ use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::TimerClock;
 use crate::stream::messages::{Message, Messages};
 use crate::stream::task::Task;
-use crate::topic::partitioner::partition_of;
 
 /// The bytes of `Message::order`: the number of the input record, how many messages lie between it and this one,
 /// and for each of them and this one, its place among the messages with the same cause. All are big-endian.
@@ -263,8 +262,7 @@ impl Unit {
             message.order = &self.order;
             if topic.is_passed_on {
                 let keyless = || from.unsigned_abs() % topic.partitions;
-                message.partition =
-                    message.key.map_or_else(keyless, |key| partition_of(key, topic.partitions)) as i32;
+                message.partition = message.key.map_or_else(keyless, |key| topic.partition_of(key)) as i32;
                 let is_own = routes.reader(message.topic, message.partition).0 == self.index;
                 if is_own { self.own.push(&message) } else { self.passed_on.push(&message) }
             }

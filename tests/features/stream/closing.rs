@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use logstead::stream::{
-    Builder, Hopping, JoinWithin, Session, Sliding, Table, TestDriver, Tumbling, Windowed,
+    Builder, Hopping, JoinWithin, Session, Sliding, Table, TestDriver, TimeWindows, Tumbling, Windowed,
 };
 
 use super::{once, run, send, store, values};
@@ -162,5 +162,80 @@ fn final_results_are_those_of_a_plain_loop_with_any_partitions_and_threads() {
                 out.keys().chain(expected.keys()).filter(wrong).map(|key| (key, out.get(key))).collect();
             assert_eq!(wrong, [], "LOGSTEAD_SEED={seed}, {partitions} partitions");
         }
+    }
+}
+
+#[test]
+fn windows_are_read_from_a_topic_as_they_were_written() {
+    let mut random = Random(seed());
+    for kind in KINDS {
+        let (app, size) = (Builder::new("app"), SIZE.unsigned_abs());
+        let groups = app.stream::<String, ()>("in").group_by_key();
+        let windows: Option<TimeWindows> = match kind {
+            "tumbling" => Some(Tumbling::of_ms(size).into()),
+            "hopping" => Some(Hopping::of_ms(size).every_ms(size / 2).into()),
+            "sliding" => Some(Sliding::of_ms(size).into()),
+            _ => None,
+        };
+        let (counts, read) = match windows {
+            Some(windows) => (groups.windowed_by(windows).count(), app.stream_of_windows("between", windows)),
+            None => (groups.by_session(Session::of_ms(size)).count(), app.stream_of_sessions("between")),
+        };
+        let written = counts.to_stream();
+        written.to("between");
+        for (stream, topic) in [(written, "written"), (read, "read")] {
+            stream.map_values(|window, count| format!("{window:?} {count:?}")).to(topic);
+        }
+        let mut driver = TestDriver::new(app).unwrap();
+        for step in 0..20 {
+            driver.push("in", random.below(3).to_string(), (), 100 + 4 * step).unwrap();
+        }
+        let [written, read] = ["written", "read"].map(|topic| {
+            Vec::from_iter(driver.read::<(), String>(topic).unwrap().into_iter().map(|record| record.value))
+        });
+        assert!(written.len() >= 20);
+        assert_eq!(read, written, "{kind}");
+    }
+}
+
+#[test]
+fn windows_find_their_partners_with_any_number_of_partitions() {
+    let results = |partitions| {
+        let store = store(&[("in", partitions), ("between", partitions), ("out", 1)]);
+        let keys = Vec::from_iter((0..12).map(|key| key.to_string()));
+        send(&store, "in", &Vec::from_iter(keys.iter().map(|key| (key.as_str(), "v", 1))));
+        let (app, windows) = (Builder::new("app"), Tumbling::of_ms(10));
+        let input = app.stream::<String, String>("in");
+        let counts = input.group_by_key().windowed_by(windows).count();
+        counts.to_stream().to("between");
+        let (read, by_hand) = (
+            app.stream_of_windows::<String, u64>("between", windows),
+            input.select_key(|key, _| Windowed::new(key.clone(), 0, 10)),
+        );
+        let all = input.count_by(|_, _| 1_u64);
+        let joins = [
+            read.join_table(&counts, |_, _| Some(0_u8)),
+            by_hand.join(&read, JoinWithin::of_ms(5), |_, _| Some(1)),
+            by_hand.to_table().join(&counts, |_, _| 2).to_stream(),
+            counts.join_foreign(&all, |count| *count, |_, _| 3).to_stream(),
+        ];
+        for joined in joins {
+            joined.flatten().map(|window, join| (format!("{join} {}", window.key), String::new())).to("out");
+        }
+        run(app, &store, once()).stop().unwrap();
+        values(&store, "out").len()
+    };
+    assert_eq!([1, 4].map(results), [4 * 12; 2]);
+}
+
+#[test]
+fn a_table_is_built_again_if_its_input_is_read_with_other_windows() {
+    let store = store(&[("in", 1)]);
+    send(&store, "in", &[("k\0\0\0\0\0\0\0\0", "v", 1)]);
+    for size in [10, 20] {
+        let app = Builder::new("app");
+        app.stream_of_windows::<String, String>("in", Tumbling::of_ms(size)).to_table().named("t");
+        let rows = run(app, &store, once()).table::<Windowed<String>, String>("t").unwrap().rows().unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.key.end.unsigned_abs())), [size]);
     }
 }

@@ -1,0 +1,69 @@
+//! Reading topics whose keys are windows. Kafka's bytes for these keys have no size and do not say whether the window
+//! is a session, so the program has to tell.
+
+use std::sync::Arc;
+
+use super::builder::Builder;
+use super::edge::{Edge, Records};
+use super::serde::{Data, Serde, Stored};
+use super::steps::{Stream, decode};
+use super::windows::{TimeWindows, Windowed, split_time};
+use crate::HandlerError;
+
+impl Builder {
+    /// Reads a topic to which an application has written the results of these tumbling, hopping or sliding windows.
+    ///
+    /// ```
+    /// use logstead::stream::{Builder, TestDriver, Tumbling, Windowed};
+    ///
+    /// let app = Builder::new("report");
+    /// app.stream_of_windows::<String, u64>("visits-by-page", Tumbling::of_minutes(1))
+    ///     .map(|window, count| (window.key.clone(), format!("{count} until {}", window.end)))
+    ///     .to("lines");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// driver.push("visits-by-page", Windowed::new("/docs".to_owned(), 0, 60_000), 7_u64, 0)?;
+    /// assert_eq!(driver.read::<String, String>("lines")?[0].value, "7 until 60000");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn stream_of_windows<K: Serde, V: Data>(
+        &self,
+        topic: &str,
+        windows: impl Into<TimeWindows>,
+    ) -> Stream<'_, Windowed<K>, V> {
+        let size = windows.into().size;
+        self.read_windows(topic, format!("from windows of {size} ms"), move |bytes| {
+            let (key, start) = split_time(bytes)?;
+            Ok(Windowed::new(K::decode(key)?, start, start.saturating_add(size)))
+        })
+    }
+
+    /// Like [`Builder::stream_of_windows`], for the results of sessions. A session that was merged into another one has
+    /// a record without a value, so `V` is usually an `Option`.
+    pub fn stream_of_sessions<K: Serde, V: Data>(&self, topic: &str) -> Stream<'_, Windowed<K>, V> {
+        self.read_windows(topic, "from sessions".to_owned(), |bytes| {
+            let (bytes, start) = split_time(bytes)?;
+            let (key, end) = split_time(bytes)?;
+            Ok(Windowed::session(K::decode(key)?, start, end))
+        })
+    }
+
+    fn read_windows<K: Serde, V: Data>(
+        &self,
+        topic: &str,
+        kind: String,
+        window: impl Fn(&[u8]) -> Result<Windowed<K>, HandlerError> + Send + Sync + 'static,
+    ) -> Stream<'_, Windowed<K>, V> {
+        let topic = self.graph().topic(topic);
+        let out: Arc<Records<Windowed<K>, V>> = Edge::new();
+        let next = Arc::clone(&out);
+        let step = self.read_raw(topic, move |task, key, value, time| {
+            let key = decode(key, &window, "the key cannot be decoded")?;
+            let value = decode(value, V::Inner::receive, "the value cannot be decoded")?;
+            next.send(task, &key, &value, time)
+        });
+        self.graph().window_sources.push((step, kind));
+        // A topic chooses the partition of a window by other bytes than a repartition does.
+        Stream::new(self, step, out, true)
+    }
+}
