@@ -53,8 +53,8 @@ pub(crate) fn is_unfinished(env: &LogEnv) -> bool {
 /// The error for using an incomplete checkpoint.
 #[cold]
 pub(super) fn unfinished(root: &Path) -> Error {
-    let why = "the checkpoint in it is not finished; wait for Store::checkpoint, call it again if it was \
-               interrupted, or delete the directory"
+    let why = "the checkpoint in it is not finished; wait for Store::checkpoint, or call it again if it was \
+               interrupted"
         .to_owned();
     ErrorKind::NotAStore { path: root.to_owned(), why }.into()
 }

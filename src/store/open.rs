@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::checkpoint::marker::{self, Marker};
+use super::checkpoint::renames;
 use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions};
@@ -280,11 +281,11 @@ fn read_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
 fn read_marker(env: &LogEnv, report: &mut RecoveryReport) -> Result<Option<Marker>> {
     let root = &env.root;
     match Marker::read(env.storage.as_ref(), root) {
-        Ok(Some(marker)) if !marker.complete => {
-            let why =
-                "the checkpoint in it is not finished; repeat the checkpoint or the restore, or delete the directory"
-                    .to_owned();
-            Err(ErrorKind::NotAStore { path: root.clone(), why }.into())
+        Ok(Some(mut marker)) => {
+            if !env.is_read_only() {
+                renames::complete(env.storage.as_ref(), root, &mut marker)?;
+            }
+            if marker.complete { Ok(Some(marker)) } else { Err(marker.unfinished(root)) }
         }
         Err(error) if error.is_corrupt() => {
             report.unreadable_files.push(root.join(marker::FILE_NAME));

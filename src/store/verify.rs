@@ -101,9 +101,8 @@ impl Root<'_> {
         check_not_empty(&entries, root)?;
         let marker =
             readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
-        if marker.as_ref().is_some_and(|marker| !marker.complete) {
-            let why = "the checkpoint in it is not finished; repeat the checkpoint or the restore, or delete the directory";
-            return Err(ErrorKind::NotAStore { path: root.to_owned(), why: why.to_owned() }.into());
+        if let Some(marker) = marker.as_ref().filter(|marker| !marker.complete) {
+            return Err(marker.unfinished(root));
         }
         if marker.as_ref().is_some_and(Marker::is_mixed) && !storage.may_be_locked(&root.join(LOCK)) {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";

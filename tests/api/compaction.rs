@@ -631,6 +631,12 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
         if round != 1 {
             store.compact_now("c").unwrap();
         }
+        if round == 3 {
+            // Without the tombstones, old segments would bring deleted keys back.
+            run.clock.advance(Duration::from_millis(2 * RETENTION_MS));
+            store.compact_now("c").unwrap();
+            run.disk.set_hard_links(false);
+        }
         fill(&mut run, &store, 3, &mut random);
         run.disk.record_states(true);
         store.checkpoint(copy).unwrap();
@@ -640,17 +646,17 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
         run.holds(&opened);
         let report = Store::options().disk(&run.disk).verify(copy).unwrap();
         assert!(report.is_sound(), "round {round}: {report}");
-        // At every moment, the copy is the previous one or the new one, or opening it fails because the
-        // checkpoint is not finished.
+        // At every moment, the copy has the state of some offset.
         for point in points.iter().filter(|_| round > 0) {
             for disk in point.states(4, seed) {
                 let which = || format!("seed {seed}, round {round}, operation {}", point.op());
                 telling(which, || {
-                    let store = match manual(&run.clock).disk(&disk).open(copy) {
-                        // While compacted segments are being replaced, the copy is marked as unfinished.
-                        Err(error) if matches!(error.kind(), ErrorKind::NotAStore { .. }) => return,
-                        store => store.unwrap(),
-                    };
+                    let refreshed = manual(&run.clock).disk(&disk.kill());
+                    refreshed.clone().open(DIR).unwrap().checkpoint(copy).unwrap();
+                    run.holds(&refreshed.clone().open_read_only(copy).unwrap());
+                    let report = refreshed.verify(copy).unwrap();
+                    assert!(report.is_sound(), "{report}");
+                    let store = manual(&run.clock).disk(&disk).open(copy).unwrap();
                     let partition = store.topic("c").unwrap().partition(0).unwrap();
                     let end = partition.try_high_watermark().unwrap() as usize;
                     let found = read_from(&partition, 0)
@@ -747,5 +753,64 @@ fn compact_now_reports_its_records_although_the_new_segment_wakes_the_cleaner() 
         let counts: Vec<_> =
             reports.iter().map(|report| (report.records_before, report.records_after)).collect();
         assert_eq!(counts, [(3, 1)]);
+    }
+}
+
+#[test]
+fn a_compaction_that_runs_out_of_space_or_descriptors_leaves_the_partition_writable() {
+    for (op, kind) in [(FaultOp::Write, FaultKind::NoSpace), (FaultOp::Create, FaultKind::TooManyFiles)] {
+        for nth in 1.. {
+            let (disk, clock) = (SimDisk::new(1), ManualClock::new(1_700_000_000_000));
+            let (mut run, mut random) = (Run { disk, clock, history: Vec::new() }, Random(1));
+            let store = manual(&run.clock).disk(&run.disk).open(DIR).unwrap();
+            store.create_topic("c", config(Durability::Disk).segment_bytes(4_000)).unwrap();
+            fill(&mut run, &store, 12, &mut random);
+            run.disk.fail_nth(op, nth, kind, true);
+            let compacted = store.compact_now("c");
+            run.disk.clear_faults();
+            fill(&mut run, &store, 1, &mut random);
+            store.compact_now("c").unwrap();
+            run.holds(&store);
+            if compacted.is_ok() {
+                assert!(nth > 5, "{op:?} {nth}");
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_checkpoint_that_the_start_of_the_log_has_passed_has_its_old_records_or_the_new_ones() {
+    let (seed, copy) = (seed(), "/copy/data");
+    let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
+    let (mut run, mut random) = (Run { disk, clock, history: Vec::new() }, Random(seed));
+    run.disk.set_hard_links(random.one_in(2));
+    let options = manual(&run.clock).index_run_entries(8);
+    let store = options.clone().disk(&run.disk).open(DIR).unwrap();
+    let config = config(Durability::Disk).cleanup_policy(Cleanup::COMPACT_DELETE).index_keys(true);
+    let topic = store.create_topic("c", config).unwrap();
+    let all = |store: &Store| {
+        let partition = store.topic("c").unwrap().partition(0).unwrap();
+        read_from(&partition, partition.try_log_start_offset().unwrap()).unwrap()
+    };
+    fill(&mut run, &store, 10, &mut random);
+    store.checkpoint(copy).unwrap();
+    let old = all(&store);
+    fill(&mut run, &store, 40, &mut random);
+    store.delete_records("c", 0, 20 + random.below(6) as i64).unwrap();
+    store.compact_now("c").unwrap();
+    fill(&mut run, &store, 10, &mut random);
+    topic.last_of("k0").unwrap();
+    let states = [old, all(&store)];
+    run.disk.record_states(true);
+    store.checkpoint(copy).unwrap();
+    for disk in common::sample(run.disk.crash_points(), 6).iter().flat_map(|point| point.states(3, seed)) {
+        assert!(
+            states.contains(&all(&options.clone().disk(&disk.kill()).open(copy).unwrap())),
+            "seed {seed}"
+        );
+        options.clone().disk(&disk).open(DIR).unwrap().checkpoint(copy).unwrap();
+        let report = options.clone().disk(&disk).verify(copy).unwrap();
+        assert!(report.is_sound(), "seed {seed}: {report}");
     }
 }

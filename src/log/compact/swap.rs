@@ -28,11 +28,16 @@ use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Scan, Step};
 use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, File, Open, Storage, check_sum, read_small, replace_summed};
+use crate::storage::{
+    Entry, EntryKind, File, Open, Storage, check_sum, read_small, replace_summed, with_sum, write_new,
+};
 use crate::types::Offset;
 
 /// The file in a partition's directory that describes its compactions.
 pub(crate) const FILE_NAME: &str = "logstead-cleaned";
+
+/// The manifest of step 5, which is written in advance. So a full disk cannot stop an exchange that has begun.
+const DONE_NAME: &str = "logstead-cleaned.done.tmp";
 
 const VERSION_LINE: &str = "logstead-cleaned 1";
 
@@ -203,6 +208,13 @@ pub(super) fn exchange(
     needed_to: Offset,
 ) -> Result<Vec<String>, Exchange> {
     let (storage, dir) = (files.storage, files.dir);
+    let begun = Cleaned {
+        sparse_below: cleaned.sparse_below.max(swap.end),
+        needed_to: cleaned.needed_to.max(needed_to),
+        exchanges: cleaned.exchanges + 1,
+        swap: Some(swap),
+    };
+    let done = Cleaned { swap: None, ..begun };
     let mut begin = || {
         // What an earlier exchange has left must not be mistaken for the old segments of this one.
         files.remove_deleted(swap.base..swap.end)?;
@@ -211,23 +223,19 @@ pub(super) fn exchange(
             let why = "its content differs from what was written".to_owned();
             return Err(ErrorKind::BadFile { file: new, why }.into());
         }
-        Ok(())
+        write_new(storage, &dir.join(DONE_NAME), with_sum(done.text()).as_bytes())
     };
     begin().map_err(Exchange::NotBegun)?;
-    let begun = Cleaned {
-        sparse_below: cleaned.sparse_below.max(swap.end),
-        needed_to: cleaned.needed_to.max(needed_to),
-        exchanges: cleaned.exchanges + 1,
-        swap: Some(swap),
-    };
     if let Err(error) = begun.write(storage, dir) {
         // If the file is unchanged, for example because the disk is full, nothing has happened.
         let is_as_before = Cleaned::read(storage, dir).is_ok_and(|found| found == *cleaned);
         return Err(if is_as_before { Exchange::NotBegun(error) } else { Exchange::Begun(error) });
     }
     *cleaned = begun;
-    let done = Cleaned { swap: None, ..begun };
-    roll_forward(&mut files, swap, false).and_then(|()| done.write(storage, dir)).map_err(Exchange::Begun)?;
+    roll_forward(&mut files, swap, false)
+        .and_then(|()| storage.rename(&dir.join(DONE_NAME), &dir.join(FILE_NAME)))
+        .and_then(|()| storage.sync_dir(dir))
+        .map_err(Exchange::Begun)?;
     *cleaned = done;
     let _ = files.remove_deleted(swap.base..swap.end);
     Ok(files.with_suffix(DELETED, swap.base..swap.end))
@@ -413,6 +421,7 @@ pub(crate) fn settle(
             )));
         }
         cleaned.swap = None;
+        unless_missing(storage.remove_file(&dir.join(DONE_NAME)))?;
         cleaned.write(storage, dir)?;
     }
     settle_brokers(storage, dir, ours, &mut cleaned, events)?;
@@ -572,7 +581,8 @@ pub(crate) fn see_exchange(swap: Swap, entries: &mut Vec<Entry>) -> Option<Strin
 
 /// Removes the files of an abandoned compaction.
 pub(crate) fn discard(storage: &dyn Storage, dir: &Path, base: Offset) {
-    // The next open removes what is left.
+    // The next open or the next exchange removes what is left.
+    let _ = storage.remove_file(&dir.join(DONE_NAME));
     let Ok(names) = listed(storage, dir) else { return };
     for plain in ending(&names, CLEANED, base..base + 1) {
         let _ = storage.remove_file(&dir.join(format!("{plain}{CLEANED}")));

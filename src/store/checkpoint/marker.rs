@@ -12,6 +12,7 @@
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
 //! that segment are known to be correct. A line `logstead-topics <time> 0` says when this file of the store was
 //! written. A line `logstead-mixed 0 0` says that a store with transactions has begun a refresh and not finished it.
+//! Lines whose first word has a `/` are the [renames](super::renames) of a refresh.
 //!
 //! Invariants:
 //! - While the file says `incomplete`, the directory cannot be used as a store.
@@ -23,7 +24,7 @@
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::checkpoint::INCOMPLETE;
 use crate::sorted::SortedMap;
 use crate::storage::{Storage, check_sum, read_small, replace, replace_summed};
@@ -73,6 +74,23 @@ impl Marker {
             let _ = writeln!(text, "{dir} {base} {bytes}");
         }
         replace_summed(storage, &root.join(FILE_NAME), text)
+    }
+
+    /// Returns the directory of the partition whose files are being renamed.
+    pub(super) fn renamed_partition(&self) -> Option<&str> {
+        let (dir, _) = self.tails.keys().find_map(|name| name.split_once('/'))?;
+        let (topic, number) = dir.rsplit_once('-')?;
+        (TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok()).then_some(dir)
+    }
+
+    /// Returns the error for using the checkpoint in `root` while it is incomplete.
+    pub(in crate::store) fn unfinished(&self, root: &Path) -> Error {
+        let advice = match self.renamed_partition() {
+            Some(_) => "repeat the checkpoint, or open it for writing, which completes it",
+            None => "repeat the checkpoint or the restore, or delete the directory",
+        };
+        let why = format!("the checkpoint in it is not finished; {advice}");
+        ErrorKind::NotAStore { path: root.to_owned(), why }.into()
     }
 
     /// Returns `true` if some partitions may have a transaction that others lack.

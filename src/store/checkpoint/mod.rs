@@ -22,6 +22,7 @@
 mod cut;
 pub(super) mod marker;
 pub(super) mod partition;
+pub(super) mod renames;
 mod target;
 mod topic;
 
@@ -42,7 +43,6 @@ use crate::topic::{TopicInner, Topics};
 use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 pub(crate) use cut::{ChangingPartitions, Cut};
-use marker::Marker;
 use partition::PartitionCopier;
 use target::{Ends, Target, resolved};
 
@@ -85,7 +85,8 @@ impl Store {
     /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
     /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
     /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded. If it is
-    /// interrupted just while it renames the segments of a compacted partition, the copy cannot be opened until then.
+    /// interrupted just while it renames the segments of a compacted partition, the copy opens only for writing until
+    /// then.
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
@@ -209,13 +210,7 @@ impl CheckpointWriter<'_> {
         if snapshot.log_start > 0 {
             self.ends.log_starts.insert(key, snapshot.log_start);
         }
-        let tail = (snapshot.last.base(), snapshot.position);
-        if self.copier.unfinished && self.target.marker.complete {
-            self.target.marker.tails.extend(known.map(|_| (dir.clone(), tail)));
-            self.target.marker.write(self.target.storage, &self.target.root)?;
-            self.copier.unfinished = false;
-        }
-        self.tails.insert(dir, tail);
+        self.tails.insert(dir, (snapshot.last.base(), snapshot.position));
         self.stale.extend(copied.stale);
         self.damage = self.damage.take().or(copied.damage);
         Ok(())
@@ -272,6 +267,7 @@ impl<'s> Checkpointer<'s> {
         busy: &mut ChangingPartitions,
         may_repeat: bool,
     ) -> Result<Option<Checkpoint>> {
+        renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let Cut { mut topics, mut catalog, clean } = self.cut(busy)?;
         for (topic, _) in &topics {
@@ -341,9 +337,6 @@ impl<'s> Checkpointer<'s> {
         }
         let CheckpointWriter { mut target, copier, ends, mut tails, stale, left, damage } = writer;
         tails.extend(catalog_ms.map(|ms| (marker::CATALOG_TIME.to_owned(), (ms, 0))));
-        if copier.unfinished {
-            target.marker = Marker::default();
-        }
         target.finish(&catalog, &ends, tails, clean)?;
         target.remove(&stale, &left)?;
         damage.map_or(Ok(Some(copier.done)), Err)

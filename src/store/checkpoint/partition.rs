@@ -8,8 +8,7 @@
 //!   data.
 //! - A file gets its final name when it is complete and durable. There is one exception: the last segment
 //!   grows in place, after the bytes that the marker lists as correct.
-//! - If segments were compacted since the last checkpoint, all new segments are first copied to temporary names. The
-//!   marker says `incomplete` from the first exchange until the partition is complete.
+//! - If segments were compacted since the last checkpoint, all new files get their names together ([`renames`]).
 //! - Only the `.log` files of closed segments are shared, because they never change. Indexes and all other
 //!   files are copied.
 //! - If a `.log` file is up to date, so are its indexes, because they were durable before it got its name.
@@ -24,7 +23,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::LogSnapshot;
-use crate::log::compact::{self, Cleaned, Unsettled};
+use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::snapshot;
@@ -32,11 +31,10 @@ use crate::log::recovery::start;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::sorted::SortedSet;
-use crate::storage::{
-    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, replace, write_new,
-};
+use crate::storage::{Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, write_new};
 use crate::store::checkpoint::Checkpoint;
 use crate::store::checkpoint::marker::{Marker, Tail};
+use crate::store::checkpoint::renames::{self, Renames};
 use crate::store::dirs::{self, remove_partition_dir};
 use crate::store::{METADATA, SmallFile};
 use crate::topic::catalog::TopicId;
@@ -51,9 +49,7 @@ pub(super) struct PartitionCopier<'s> {
     /// `false` once a hard link has failed.
     links: bool,
     pub(super) done: Checkpoint,
-    /// The root directory, and whether its marker says that the checkpoint is incomplete.
     root: &'s Path,
-    pub(super) unfinished: bool,
 }
 
 /// The result of copying one partition.
@@ -72,11 +68,13 @@ struct PartitionCopy<'p, 's> {
     there: Names,
     /// Files were created or renamed since the directory was last synced.
     dirty: bool,
+    /// While this is set, new files keep their temporary names and are added here.
+    deferred: Option<Renames>,
 }
 
 impl<'s> PartitionCopier<'s> {
     pub(super) fn new(storage: &'s dyn Storage, root: &'s Path) -> Self {
-        PartitionCopier { storage, links: true, done: Checkpoint::default(), root, unfinished: false }
+        PartitionCopier { storage, links: true, done: Checkpoint::default(), root }
     }
 
     pub(super) fn without_links(self) -> Self {
@@ -90,16 +88,6 @@ impl<'s> PartitionCopier<'s> {
             .check_continues(snapshot)
     }
 
-    /// Marks the checkpoint as incomplete. A compacted segment lacks records that later segments replace, so
-    /// the directory is not a valid store until these are copied too.
-    fn begin_exchanges(&mut self) -> Result<()> {
-        if !self.unfinished {
-            Marker::default().write(self.storage, self.root)?;
-            self.unfinished = true;
-        }
-        Ok(())
-    }
-
     /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id`
     /// is that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
     /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
@@ -111,7 +99,7 @@ impl<'s> PartitionCopier<'s> {
         snapshot: &LogSnapshot,
         known: Option<Tail>,
     ) -> Result<CopiedPartition> {
-        let (storage, source) = (self.storage, snapshot.storage());
+        let (storage, root, source) = (self.storage, self.root, snapshot.storage());
         let here = names(source, from)?;
         let metadata = match id {
             Some(id) => Some(id.metadata().into_bytes()),
@@ -135,45 +123,30 @@ impl<'s> PartitionCopier<'s> {
             Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..snapshot.cleaned }
                 .write(storage, to)?;
         }
-        let mut copy = PartitionCopy { copier: self, snapshot, from, to, there, dirty: false };
+        let mut copy =
+            PartitionCopy { copier: self, snapshot, from, to, there, dirty: false, deferred: None };
         copy.small_file(METADATA, metadata)?;
         // Write these files before the copy's catalog lists more partitions.
         for file in SmallFile::of_topic() {
             copy.if_valid(&here, file.name, |bytes| check_sum(bytes).is_ok())?;
         }
-        if pieces.iter().any(|piece| piece.step == Step::Exchange) {
-            // This takes most of the time and the space, and the checkpoint stays usable if it fails.
-            for piece in pieces.iter_mut().filter(|piece| matches!(piece.step, Step::Put | Step::Exchange)) {
-                piece.written = Some(copy.write_log(piece)?);
-            }
-        }
+        // Without `known`, the directory is not a part of a complete checkpoint.
+        let marker = if known.is_some() && copy.needs_all_together(&pieces) {
+            Marker::read(storage, root)?
+        } else {
+            None
+        };
+        copy.deferred = marker.as_ref().map(|_| Renames::default());
         pieces.iter_mut().try_for_each(|piece| copy.piece(piece))?;
-        let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
-        // Write the start of the log before any data before it is removed.
-        if !kept.contains(&snapshot.log_start) {
-            copy.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
+        copy.other_files(&pieces, &here)?;
+        if let Some((renames, marker)) = copy.deferred.take().zip(marker) {
+            renames.apply(storage, (root, to), marker, (snapshot.last.base(), snapshot.position))?;
+            copy.there = names(storage, to)?;
         }
-        if !snapshot.epochs.is_empty() {
-            copy.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
-        }
-        for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
-            if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
-                && offset < snapshot.end
-            {
-                copy.if_valid(&here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
-            }
-        }
-        for piece in &pieces {
-            copy.small_file(&name::txn_index(piece.segment.base()), copy.aborted(piece)?)?;
-            copy.digest(piece.segment)?;
-        }
-        if snapshot.end > 0 {
-            copy.small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
-        }
+        pieces.iter().try_for_each(|piece| copy.note_without_gaps(piece.segment))?;
         copy.key_index(&here);
-        // The file with the committed end is written after the data to which it refers.
         copy.settle()?;
-        copy.small_file(committed_file::FILE_NAME, snapshot.committed())?;
+        let mut kept: SortedSet<Offset> = pieces.iter().map(|piece| piece.segment.base()).collect();
         kept.extend(pieces.iter().filter_map(|piece| piece.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
         Ok(CopiedPartition { stale: copy.stale(&kept, &here, snapshot.end), damage })
@@ -194,19 +167,23 @@ impl<'s> PartitionCopier<'s> {
         if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
             return remove_partition_dir(storage, to).1.map(|()| Default::default());
         }
-        match compact::settle(storage, to, false, &mut Vec::new()) {
-            Ok(cleaned) => Ok((cleaned, names(storage, to)?)),
-            Err(Unsettled::Disk(error)) => Err(error),
-            Err(Unsettled::Neither(why)) => {
-                Err(ErrorKind::BadFile { file: to.join(compact::FILE_NAME), why }.into())
-            }
-        }
+        Ok((renames::settle(storage, to)?, names(storage, to)?))
     }
 }
 
 impl PartitionCopy<'_, '_> {
     fn storage(&self) -> &dyn Storage {
         self.copier.storage
+    }
+
+    /// Returns `true` if the old segments and only some of the new ones would lack records, without a sign of that.
+    fn needs_all_together(&self, pieces: &[SegmentPart<'_>]) -> bool {
+        let is_compacted = self.snapshot.cleaned.sparse_below > 0;
+        pieces.iter().enumerate().any(|(number, SegmentPart { step, segment, .. })| {
+            let follows_gap = number == 0 && !self.there.contains_key(&name::log(segment.base()));
+            *step == Step::Exchange
+                || *step == Step::Put && is_compacted && (follows_gap || !segment.is_contiguous())
+        })
     }
 
     fn piece(&mut self, piece: &mut SegmentPart<'_>) -> Result<()> {
@@ -238,12 +215,38 @@ impl PartitionCopy<'_, '_> {
         Ok(())
     }
 
+    /// Writes the files that describe the segments, which must be written already.
+    fn other_files(&mut self, pieces: &[SegmentPart<'_>], here: &Names) -> Result<()> {
+        let snapshot = self.snapshot;
+        // Write the start of the log before any data before it is removed.
+        if pieces.iter().all(|piece| piece.segment.base() != snapshot.log_start) {
+            self.small_file(start::FILE_NAME, Some(start::start_file(snapshot.log_start)))?;
+        }
+        if !snapshot.epochs.is_empty() {
+            self.small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
+        }
+        for entry in here.values().filter(|entry| entry.kind == EntryKind::File) {
+            if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name)
+                && offset < snapshot.end
+            {
+                self.if_valid(here, &entry.name, |bytes| snapshot::decode(bytes, offset).is_ok())?;
+            }
+        }
+        for piece in pieces.iter().filter(|piece| piece.step != Step::Exchange) {
+            self.small_file(&name::txn_index(piece.segment.base()), self.aborted(piece)?)?;
+            self.digest(piece.segment)?;
+        }
+        if snapshot.end > 0 {
+            self.small_file(&name::snapshot(snapshot.end), Some(snapshot.producer_snapshot.clone()))?;
+        }
+        // The file with the committed end is written after the data to which it refers.
+        self.settle()?;
+        self.small_file(committed_file::FILE_NAME, snapshot.committed())
+    }
+
     /// Links or copies the `.log` to a temporary name, and returns that. Returns `None` if the file that the copy has
     /// was extended instead.
     fn write_log(&mut self, piece: &SegmentPart<'_>) -> Result<Option<PathBuf>> {
-        if let Some(written) = &piece.written {
-            return Ok(written.clone());
-        }
         let log = name::log(piece.segment.base());
         let tmp = self.tmp(&log)?;
         if piece.can_link && self.link(&log, &tmp)? {
@@ -253,19 +256,19 @@ impl PartitionCopy<'_, '_> {
             Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
             None => (self.storage().open(&tmp, Open::New)?, 0),
         };
-        if piece.len > 0 {
-            copy_range(
-                piece.segment.file(Open::Read)?.as_ref(),
-                file.as_ref(),
-                from..piece.len,
-                &self.from.join(&log),
-            )?;
-        }
-        if piece.copied.is_some() && file.len()? > piece.len {
-            // This data was written by an interrupted checkpoint.
-            file.set_len(piece.len)?;
-        }
-        file.sync_data()?;
+        let write = || {
+            if piece.len > 0 {
+                let source = piece.segment.file(Open::Read)?;
+                copy_range(source.as_ref(), file.as_ref(), from..piece.len, &self.from.join(&log))?;
+            }
+            if piece.copied.is_some() && file.len()? > piece.len {
+                // This data was written by an interrupted checkpoint.
+                file.set_len(piece.len)?;
+            }
+            file.sync_data()
+        };
+        // Otherwise whoever opens the copy could read bytes from the cache that the device does not have.
+        write().inspect_err(|_| drop(file.set_len(from)))?;
         file.release(from..piece.len);
         self.copier.done.segments_copied += 1;
         self.copier.done.bytes_copied += piece.len - from;
@@ -305,7 +308,10 @@ impl PartitionCopy<'_, '_> {
                 write_new(storage, &tmp, bytes)?;
             }
         }
-        self.copier.begin_exchanges()?;
+        if let Some((log, renames)) = self.write_log(piece)?.zip(self.deferred.as_mut()) {
+            renames.add(&log, Some(piece.end));
+            return Ok(());
+        }
         compact::exchange_for(storage, self.to, base..piece.end)?;
         self.there = names(storage, self.to)?;
         Ok(())
@@ -330,13 +336,17 @@ impl PartitionCopy<'_, '_> {
         encoded()
     }
 
-    /// Copies the digest of a compacted segment if it differs. Also notes where the compacted part has no gaps, and
-    /// where it lacks a segment.
-    fn digest(&mut self, segment: &Segment) -> Result<()> {
+    /// Notes where the compacted part has no gaps, and where it lacks a segment.
+    fn note_without_gaps(&mut self, segment: &Segment) -> Result<()> {
         if let Some(base) = segment.base_to_note().filter(|base| *base < self.snapshot.cleaned.sparse_below) {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
             self.dirty = true;
         }
+        Ok(())
+    }
+
+    /// Copies the digest of a compacted segment if it differs.
+    fn digest(&mut self, segment: &Segment) -> Result<()> {
         let name = name::digest(segment.base());
         match segment.digest_bytes()? {
             Some(bytes) if !has_content(self.storage(), &self.to.join(&name), bytes)? => {
@@ -380,7 +390,10 @@ impl PartitionCopy<'_, '_> {
         let path = self.to.join(name);
         match bytes {
             Some(bytes) if read_small(self.storage(), &path)?.as_ref() != Some(&bytes) => {
-                replace(self.storage(), &path, &bytes)
+                let tmp = self.to.join(format!("{name}.tmp"));
+                write_new(self.storage(), &tmp, &bytes)?;
+                self.rename(&tmp, name)?;
+                self.settle()
             }
             None if self.there.contains_key(name) => {
                 self.storage().remove_file(&path)?;
@@ -404,6 +417,10 @@ impl PartitionCopy<'_, '_> {
     }
 
     fn rename(&mut self, from: &Path, name: &str) -> Result<()> {
+        if let Some(renames) = &mut self.deferred {
+            renames.add(from, None);
+            return Ok(());
+        }
         self.dirty = true;
         self.storage().rename(from, &self.to.join(name))
     }

@@ -1,6 +1,9 @@
 //! The files of the index by keys and headers in a checkpoint. They never change, so they are shared by hard links.
 
+use std::path::Path;
+
 use super::{Names, PartitionCopy};
+use crate::error::Result;
 use crate::key_index::range_of;
 use crate::storage::{Entry, Open, copy_range};
 
@@ -24,19 +27,26 @@ impl PartitionCopy<'_, '_> {
         }
         let kept: Vec<String> = kept.into_iter().map(|entry| entry.name.clone()).collect();
         for entry in here.values().filter(|entry| is_index(&entry.name) && !kept.contains(&entry.name)) {
-            self.dirty = true;
-            let (from, to) = (self.from.join(&entry.name), self.to.join(&entry.name));
-            let linked = self.copier.links && self.storage().hard_link(&from, &to).unwrap_or(false);
-            if !linked {
-                let copied = self.storage().open(&from, Open::Read).and_then(|source| {
-                    let copy = self.storage().open(&to, Open::New)?;
-                    copy_range(source.as_ref(), copy.as_ref(), 0..source.len()?, &from)?;
-                    copy.sync_data()
-                });
-                if copied.is_err() {
-                    let _ = self.storage().remove_file(&to);
-                }
+            let tmp = self.to.join(format!("{}.tmp", entry.name));
+            if self.put_key_index(&entry.name, &tmp).is_err() {
+                let _ = self.storage().remove_file(&tmp);
             }
         }
+    }
+
+    /// The file gets its name when it is durable, because a later refresh does not read it.
+    fn put_key_index(&mut self, name: &str, tmp: &Path) -> Result<()> {
+        let (storage, from) = (self.copier.storage, self.from.join(name));
+        let source = storage.open(&from, Open::Read)?;
+        self.dirty = true;
+        let link = || source.sync_data().and_then(|()| storage.hard_link(&from, &self.to.join(name)));
+        if self.copier.links && link().unwrap_or(false) {
+            return Ok(());
+        }
+        let copy = storage.open(tmp, Open::Truncate)?;
+        copy_range(source.as_ref(), copy.as_ref(), 0..source.len()?, &from)?;
+        copy.sync_data()?;
+        drop(copy);
+        self.rename(tmp, name)
     }
 }

@@ -1,6 +1,6 @@
 //! Decides what a partition's copy lacks, and checks these bytes before anything in the copy is changed.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::Names;
 use crate::error::Result;
@@ -42,8 +42,6 @@ pub(super) struct SegmentPart<'m> {
     /// How many of its bytes the copy has in a file that can be extended.
     pub(super) copied: Option<u64>,
     pub(super) step: Step,
-    /// Set if its `.log` was written in advance: to a temporary name, or in place.
-    pub(super) written: Option<Option<PathBuf>>,
     pub(super) index: Option<IndexBytes>,
     /// Whether the bytes that the copy lacks contain markers of transactions.
     pub(super) has_markers: bool,
@@ -196,17 +194,7 @@ impl DirectoryPair<'_> {
         };
         let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
         let can_link = !is_last && here.is_some_and(|here| here.len == len);
-        Ok(SegmentPart {
-            segment,
-            len,
-            end,
-            can_link,
-            copied,
-            step,
-            written: None,
-            index: None,
-            has_markers: false,
-        })
+        Ok(SegmentPart { segment, len, end, can_link, copied, step, index: None, has_markers: false })
     }
 
     fn has_digest_of(&self, segment: &Segment) -> Result<bool> {

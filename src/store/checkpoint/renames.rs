@@ -1,0 +1,81 @@
+//! Replaces the files of a compacted partition in a checkpoint, all together.
+//!
+//! A mix of old and new segments would lack keys, or have deleted ones. So all new files are first written under
+//! temporary names. Then the marker says `incomplete` and lists them, and they are renamed. If that is interrupted, the
+//! next refresh or the next opening for writing completes it, for which the source is not needed.
+//!
+//! The marker's line for a file is `<partition>/<temporary name> <end> 0`. For a `.log` that replaces older segments,
+//! `<end>` is the first offset after them. For other files it is 0.
+
+use std::path::Path;
+
+use super::marker::{Marker, Tail};
+use crate::error::{ErrorKind, Result};
+use crate::log::compact::{self, Cleaned, Unsettled};
+use crate::segment::name;
+use crate::storage::Storage;
+use crate::types::Offset;
+
+/// The temporary names of complete and synced files in one partition, each with its `<end>`.
+#[derive(Default)]
+pub(super) struct Renames(Vec<(String, Offset)>);
+
+impl Renames {
+    pub(super) fn add(&mut self, file: &Path, replaces_up_to: Option<Offset>) {
+        self.0.push((file_name(file), replaces_up_to.unwrap_or(0)));
+    }
+
+    /// Renames the files in `dir`, after which the partition has this tail. `marker` is that of the checkpoint in
+    /// `root`.
+    pub(super) fn apply(
+        self,
+        storage: &dyn Storage,
+        (root, dir): (&Path, &Path),
+        mut marker: Marker,
+        tail: Tail,
+    ) -> Result<()> {
+        storage.sync_dir(dir)?;
+        let dir = file_name(dir);
+        marker.tails.extend(self.0.into_iter().map(|(file, end)| (format!("{dir}/{file}"), (end, 0))));
+        marker.tails.insert(dir, tail);
+        marker.complete = false;
+        marker.write(storage, root)?;
+        complete(storage, root, &mut marker)
+    }
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Makes the renames that the marker lists, if there are any, and marks the checkpoint as complete. The directory must
+/// be locked.
+pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mut Marker) -> Result<()> {
+    let Some(partition) = marker.renamed_partition() else { return Ok(()) };
+    let dir = root.join(partition);
+    settle(storage, &dir)?;
+    // Exchanges come first, because they remove all files of the old segments.
+    for wants_exchanges in [true, false] {
+        for file in storage.list(&dir)? {
+            let Some((end, _)) = marker.tails.get(&format!("{partition}/{}", file.name)) else { continue };
+            let path = dir.join(&file.name);
+            match name::split_suffix(&file.name).filter(|(base, ..)| base < end) {
+                Some((base, ..)) => compact::exchange_for(storage, &dir, base..*end)?,
+                None if wants_exchanges => {}
+                None => storage.rename(&path, &path.with_extension(""))?,
+            }
+        }
+    }
+    storage.sync_dir(&dir)?;
+    marker.tails.retain(|name, _| !name.contains('/'));
+    marker.complete = true;
+    marker.write(storage, root)
+}
+
+/// Completes an exchange of segments that was interrupted. Returns what the directory says about compactions.
+pub(super) fn settle(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
+    compact::settle(storage, dir, false, &mut Vec::new()).map_err(|unsettled| match unsettled {
+        Unsettled::Disk(error) => error,
+        Unsettled::Neither(why) => ErrorKind::BadFile { file: dir.join(compact::FILE_NAME), why }.into(),
+    })
+}
