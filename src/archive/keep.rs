@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::reader::{Archive, is_full, unless_damaged};
 use super::state::{ObjectKind, ObjectName};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::storage::{check_sum, with_sum};
 use crate::sync::{AtomicBool, Ordering};
 
@@ -56,6 +56,12 @@ impl Keep {
         numbers.iter().rev().skip(1).try_for_each(|number| archive.delete(name(*number)))?;
         Ok(own)
     }
+}
+
+/// Returns the error for a stored setting that is damaged.
+pub(super) fn damage(archive: &Archive) -> Result<Option<Error>> {
+    let Some(last) = archive.numbered_objects(ObjectKind::Keep)?.pop() else { return Ok(None) };
+    Ok(unless_damaged(read(archive, last))?.err())
 }
 
 fn name(number: u64) -> ObjectName {

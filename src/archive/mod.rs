@@ -34,6 +34,7 @@ mod sent;
 mod state;
 mod timeout;
 mod upload;
+mod verify;
 mod writer;
 
 pub use archiver::Archiver;

@@ -151,37 +151,6 @@ impl Archive {
         Ok(partitions.collect())
     }
 
-    /// Reads every byte that a round needs, and returns an [`ErrorKind::ArchiveDamaged`] for each object that is
-    /// damaged, cut or missing. `progress` gets the number of rounds that are done, and that of all rounds.
-    ///
-    /// # Errors
-    /// Returns the errors of [`Archive::history`].
-    pub fn verify(&self, progress: impl Fn(u64, u64)) -> Result<Vec<Error>> {
-        let History { rounds, mut damaged } = self.history()?;
-        let mut checked = SortedSet::new();
-        for (done, round) in (0..).zip(&rounds) {
-            progress(done, rounds.len() as u64);
-            let mut found = Vec::new();
-            let changes = self.header(round.number).and_then(|header| self.changes(&header));
-            let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
-            for change in unless_damaged(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
-                let Change::Segment(_, Some((_, added))) = change else { continue };
-                added
-                    .extents
-                    .into_iter()
-                    .for_each(|extent| objects.entry(extent.object).or_default().push(extent));
-            }
-            for (_, extents) in objects.into_iter().filter(|(object, _)| checked.insert(*object)) {
-                found.extend(unless_damaged(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
-            }
-            // An archiver may have pruned the round meanwhile.
-            if !found.is_empty() && self.has(ObjectName::round(round.number))? {
-                damaged.append(&mut found);
-            }
-        }
-        Ok(damaged)
-    }
-
     /// Returns the objects of a kind, in the order of their rounds.
     pub(super) fn names(&self, kind: ObjectKind) -> Result<Vec<ObjectName>> {
         let files = self.list(kind.folder())?;

@@ -360,6 +360,10 @@ impl File for DiskFile {
         self.len().map(drop)
     }
 
+    fn is_unlinked(&self) -> Result<bool> {
+        self.with("stat", |file| Ok(sys::fs::size_and_names(file)?.1 == 0))
+    }
+
     fn check_name(&self) -> Result<()> {
         self.pool.check_name(&self.slot)
     }

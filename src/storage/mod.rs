@@ -203,6 +203,10 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn check_name(&self) -> Result<()> {
         Ok(())
     }
+    /// Returns `true` if the file has no name any more. This is faster than [`File::check_name`].
+    fn is_unlinked(&self) -> Result<bool> {
+        Ok(false)
+    }
     /// Reads from `position` until `into` is full or the file ends. Returns the number of bytes read.
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize>;
     /// Writes all of `bytes` at `position`. The file grows if necessary. After an error, any part may have

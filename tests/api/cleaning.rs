@@ -198,3 +198,24 @@ fn compaction_continues_when_the_damaged_segment_is_deleted() {
     store.compact_now("t").unwrap();
     assert_eq!(partition.scan(3).map(|records| records.unwrap().len()).sum::<usize>(), 1);
 }
+
+#[test]
+fn an_idle_topic_frees_its_records_soon_after_the_group_has_read_them() {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let store = manual(&clock).disk(&SimDisk::new(1)).open("/data").unwrap();
+    let topic = store
+        .create_topic("t", TopicConfig::default().retention_ms(1_000).hold_for(["g"]).hold_max_ms(3_600_000))
+        .unwrap();
+    let partition = topic.partition(0).unwrap();
+    partition.append([Record::to("t").value("v")], None, Acks::All).unwrap();
+    let start_after = |seconds| {
+        for _ in 0..seconds {
+            clock.advance(Duration::from_secs(1));
+            store.maintain().unwrap();
+        }
+        partition.try_log_start_offset().unwrap()
+    };
+    assert_eq!(start_after(100), 0);
+    store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    assert_eq!(start_after(16), 1);
+}

@@ -174,3 +174,13 @@ fn what_root_writes_belongs_to_the_owner_of_the_directory() {
     );
     assert!(ran.out.ends_with("others:\n"), "{} {}", ran.out, ran.err);
 }
+
+#[test]
+fn a_damaged_setting_of_how_long_history_is_kept_is_reported() {
+    let shell = orders();
+    shell.good(&words("archive safe --keep 7d"));
+    shell.good(&words("history safe --verify"));
+    fs::write(fs::read_dir(shell.path("safe/keep")).unwrap().next().unwrap().unwrap().path(), "logstead")
+        .unwrap();
+    assert_has(&shell.bad(1, &words("history safe --verify")), &["keep/", "nothing is pruned"]);
+}

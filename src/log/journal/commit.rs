@@ -98,6 +98,10 @@ impl<'c> Commit<'c> {
         last: &mut [Sealed],
     ) -> Option<(Arc<Segment>, u64)> {
         let (topic, partition) = (log.topic(), log.partition());
+        // If another program has deleted the segment, the sync of its file returns the error.
+        if log.segments.last()?.file(Open::Write).and_then(|file| file.is_unlinked()).ok()? {
+            return None;
+        }
         let mut tail = log.writer.lock_end();
         let (segment, next_offset) = (Arc::clone(tail.active()), tail.next_offset());
         let (position, bytes) = tail.copies().not_durable(&segment)?;

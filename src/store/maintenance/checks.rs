@@ -158,6 +158,10 @@ impl Checker {
             else {
                 continue;
             };
+            if matches!(oldest.fate, RetentionDecision::Held { .. }) {
+                // Positions can come from the program, which does not say when they move.
+                self.check_after(check, Some(CHECK_PAUSE));
+            }
             match oldest.until_ms {
                 Some(until_ms) => self.check_at(check, until_ms, time),
                 None if oldest.fate.goes() && deleted.is_err() => self.check_after(check, Some(CHECK_PAUSE)),

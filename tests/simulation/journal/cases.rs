@@ -455,3 +455,28 @@ fn the_records_of_the_journal_come_back_if_their_segment_is_lost() {
         |records: logstead::Records| Vec::from_iter(records.iter().map(|record| record.value().unwrap()[0]));
     assert!(Vec::from_iter(partition.scan(0).flatten().flat_map(first_bytes)).ends_with(b"23"));
 }
+
+#[cfg(unix)]
+#[test]
+fn no_commit_succeeds_after_another_program_has_deleted_its_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = eager().open(dir.path()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    let producer = store.producer().unwrap();
+    let write =
+        || producer.send_all([0, 1].map(|partition| Record::to("t").partition(partition).value("a value")));
+    for _ in 0..3 {
+        write().unwrap();
+        store.maintain().unwrap();
+    }
+    let mut files = std::fs::read_dir(dir.path().join(&JOURNAL[DIR.len() + 1..])).unwrap();
+    assert!(
+        files.any(|file| std::fs::read(file.unwrap().path())
+            .unwrap()
+            .windows(7)
+            .any(|part| part == b"a value"))
+    );
+    std::fs::remove_file(dir.path().join(format!("t-1/{:020}.log", 0))).unwrap();
+    let error = write().unwrap_err();
+    assert!(error.to_string().contains("0.log"), "{error}");
+}
