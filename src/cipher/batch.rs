@@ -7,7 +7,7 @@ use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::keyring::ask;
 #[cfg(feature = "events")]
 use super::prepared::Prepared;
-use super::{Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring};
+use super::{Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring, UsedKeys};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
@@ -139,7 +139,8 @@ impl LogCipher {
             delete_horizon: Some(header.base_timestamp),
             ..BatchFields::default()
         });
-        let (mut erased, mut failed) = (Vec::new(), None);
+        let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
+        let (mut keys, mut failed) = (UsedKeys { deletions, ..UsedKeys::default() }, None);
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             // No record has an earlier timestamp, unless somebody has changed it.
@@ -147,8 +148,13 @@ impl LogCipher {
             let fields = (record.offset_delta, timestamp, record.key);
             if needed.contains(&offset) && failed.is_none() {
                 match opener.open(header, offset, &record, (fields, &mut builder)) {
-                    Ok(true) => continue,
-                    Ok(false) => erased.push(record.offset_delta),
+                    Ok(Some(KeyId(id))) => {
+                        if keys.ids.last().is_none_or(|(_, last)| *last != id) {
+                            keys.ids.push((record.offset_delta, id));
+                        }
+                        continue;
+                    }
+                    Ok(None) => keys.erased.push(record.offset_delta),
                     Err(error) => failed = Some((offset, error)),
                 }
             }
@@ -159,7 +165,7 @@ impl LogCipher {
         }
         let (buffer, range) = builder.into_records();
         check_records(header, buffer.get(range.clone()).unwrap_or_default())?;
-        Ok(Opened { buffer, records: range, erased, failed })
+        Ok(Opened { buffer, records: range, keys, failed })
     }
 
     /// Returns the batch with every record encrypted as a new one would be. Returns `None` if that is the case already.
@@ -311,22 +317,22 @@ impl Envelope<'_> {
 }
 
 impl Opener<'_> {
-    /// Adds the decrypted record to a batch. Returns `false`, and adds nothing, if its key was deleted.
+    /// Adds the decrypted record to a batch, and returns the id of its key. Adds nothing if that key was deleted.
     fn open(
         &mut self,
         header: &BatchHeader,
         offset: Offset,
         record: &RawRecord<'_>,
         (fields, into): ((i32, i64, Option<&[u8]>), &mut BatchBuilder),
-    ) -> Result<bool> {
-        let Some(found) = self.look(offset, record)? else { return Ok(false) };
+    ) -> Result<Option<KeyId>> {
+        let Some(found) = self.look(offset, record)? else { return Ok(None) };
         // Somebody may have made a tombstone out of a record, or the other way round.
         let changed = || self.cipher.changed(offset);
         let check = |content: &[u8]| match (content.first() == EMPTY.first()) == record.value.is_none() {
             true => Ok(()),
             false => Err(changed()),
         };
-        let (codec, size) = (found.codec, found.content_size());
+        let (key, codec, size) = (found.key, found.codec, found.content_size());
         if codec == Compression::None {
             into.push_filled(fields, Fill::ValueAndHeaders, size, |into| {
                 self.decrypt(header, offset, record, found, into)?;
@@ -343,7 +349,7 @@ impl Opener<'_> {
                 Ok(())
             })?;
         }
-        Ok(true)
+        Ok(Some(key))
     }
 
     /// Finds the envelope of a record and its key. Returns `None` if the key was deleted.

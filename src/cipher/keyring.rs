@@ -74,7 +74,8 @@ pub trait Keyring: Send + Sync + 'static {
     }
 
     /// Returns a number that changes whenever a key is deleted, or `None` if the keyring cannot tell, which is the
-    /// default. Only with a number does an event store remember the states of commands over queries.
+    /// default. Only with a number does an event store remember the states of commands over queries, and only
+    /// then does a deletion reach the records that consumers, worker pools and subscriptions have read ahead.
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         Ok(None)
     }
@@ -163,9 +164,14 @@ impl SharedKeyring {
     }
 
     /// See [`Keyring::deletions`].
-    #[cfg(feature = "events")]
     pub(crate) fn deletions(&self) -> Result<Option<u64>> {
         self.keyring.as_deref().map_or(Ok(None), |keyring| ask(|| keyring.deletions()))
+    }
+
+    /// Returns `true` if the key with this id was deleted.
+    pub(crate) fn has_deleted(&self, id: [u8; 8]) -> Result<bool> {
+        let found = self.keyring.as_deref().map(|keyring| ask(|| keyring.find(KeyId(id)))).transpose()?;
+        Ok(matches!(found, Some(KeyLookup::Erased)))
     }
 
     /// Returns a checksum of [`Keyring::lost`], which is 0 without such keys.

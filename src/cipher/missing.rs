@@ -10,12 +10,16 @@ use crate::types::{Offset, TopicName};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SharedKeyring;
 
-#[cfg(feature = "events")]
 impl SharedKeyring {
     pub(crate) fn deletions(&self) -> Result<Option<u64>> {
         Ok(None)
     }
 
+    pub(crate) fn has_deleted(&self, _: [u8; 8]) -> Result<bool> {
+        Ok(false)
+    }
+
+    #[cfg(feature = "events")]
     pub(crate) fn sum_of_lost(&self) -> Result<u32> {
         Ok(0)
     }

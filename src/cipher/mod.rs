@@ -65,9 +65,19 @@ pub(crate) struct Opened {
     /// The records lie in this range of the buffer.
     pub(crate) buffer: Vec<u8>,
     pub(crate) records: std::ops::Range<usize>,
-    /// The offset deltas of the records whose keys were deleted. They have neither value nor headers.
-    pub(crate) erased: Vec<i32>,
+    pub(crate) keys: UsedKeys,
     /// The first record that could not be decrypted, and the reason. It and the following ones have neither value nor
     /// headers.
     pub(crate) failed: Option<(Offset, Error)>,
+}
+
+/// The keys of the decrypted records of a batch.
+#[derive(Debug, Default)]
+pub(crate) struct UsedKeys {
+    /// The offset deltas of the records whose keys were deleted. They have neither value nor headers.
+    pub(crate) erased: Vec<i32>,
+    /// For the other records: each offset delta at which the key changes, with the id of the key.
+    pub(crate) ids: Vec<(i32, [u8; 8])>,
+    /// What `Keyring::deletions` has returned before any key was used.
+    pub(crate) deletions: Option<u64>,
 }

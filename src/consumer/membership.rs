@@ -384,7 +384,7 @@ impl Consumer {
         self.config.counts_unpacked = true;
         if self.config.isolation_level.is_none() {
             self.config.isolation_level = Some(IsolationLevel::ReadCommitted);
-            self.assigned.iter_mut().for_each(Assigned::discard_fetched);
+            self.discard_fetched();
         }
     }
 

@@ -382,6 +382,11 @@ impl Consumer {
         partitions.into_iter().map(|(name, partition)| self.topics.get(name)?.log(partition)).collect()
     }
 
+    /// Has the records that were fetched and not returned read again.
+    pub(crate) fn discard_fetched(&mut self) {
+        self.assigned.iter_mut().for_each(Assigned::discard_fetched);
+    }
+
     /// Returns `true` once after a [`Waker`] was used, for callers that have records left from an earlier poll.
     #[cfg(feature = "events")]
     pub(crate) fn take_wake(&self) -> bool {

@@ -227,6 +227,9 @@ impl Assigned {
         config: &ConsumerConfig,
         gaps: &mut Gaps,
     ) -> Result<Records> {
+        if self.fetched.may_be_forgotten(&self.topic.env.keyring)? {
+            self.discard_fetched();
+        }
         if self.fetched.is_empty() {
             self.fetch(bytes_max, config, gaps)?;
         }

@@ -11,7 +11,7 @@ use crate::error::each;
 use crate::sync::{Arc, OnceLock};
 use crate::{Acks, Error, ErrorKind, Offset, Record, Result, Store, Topic, TopicConfig};
 
-const TOPIC: &str = "passphrase-key";
+const TOPIC: &str = TopicConfig::PASSPHRASE_TOPIC;
 const COPIES: i32 = 2;
 
 /// A keyring with one random key, which is kept in the store and encrypted with a passphrase. Give it to the store, and
@@ -74,7 +74,9 @@ impl PassphraseKey {
     /// - [`ErrorKind::InvalidConfig`] if the cost is out of range, or if the keyring has the key of another store
     /// - the errors of [`Store::open_topic`], of reading and of appending
     pub fn unlock(&self, store: &Store, passphrase: &str) -> Result<Key> {
-        let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(COPIES.unsigned_abs()))?;
+        // Partitions that were added to the topic are not used.
+        let partitions = store.topic(TOPIC).map_or(0, |topic| topic.partitions()).max(COPIES.unsigned_abs());
+        let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions))?;
         let (key, wrapped) = loop {
             if let Some(wrapped) = newest(&topic)? {
                 let wrong = || ErrorKind::WrongPassphrase { path: topic.store_dir().to_owned() };

@@ -21,7 +21,7 @@ use crate::{
     Acks, CleanupPolicy, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig,
 };
 
-const TOPIC: &str = "subject-keys";
+const TOPIC: &str = TopicConfig::SUBJECTS_TOPIC;
 
 const FORGOTTEN: &[u8] = b"forgotten";
 

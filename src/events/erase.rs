@@ -34,8 +34,13 @@ impl Events {
         self.inner.erasures.removals.load(Ordering::SeqCst)
     }
 
+    /// Returns a number that changes with each erasure in this process.
+    pub(super) fn erasures(&self) -> u64 {
+        self.inner.erasures.calls.load(Ordering::SeqCst)
+    }
+
     pub(super) fn epoch(&self) -> Result<Epoch> {
-        let erasures = self.inner.erasures.calls.load(Ordering::SeqCst);
+        let erasures = self.erasures();
         Ok(Epoch { generation: self.inner.partition.generation()?, erasures, deleted_keys: 0 })
     }
 
@@ -179,8 +184,8 @@ impl Store {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::InvalidTopic`] for an event store and for the topics of groups and transactions, and the
-    /// errors of [`Partition::read`](crate::Partition::read) and [`Store::compact_now`].
+    /// Returns [`ErrorKind::InvalidTopic`] for an event store and for the topics of groups, transactions and keys, and
+    /// the errors of [`Partition::read`](crate::Partition::read) and [`Store::compact_now`].
     pub fn erase_records(
         &self,
         topic: &str,
@@ -188,6 +193,7 @@ impl Store {
     ) -> Result<u64> {
         let topic = self.topic(topic)?;
         topic.check_user_topic()?;
+        topic.config().check_has_no_keys(topic.name())?;
         if topic.config().get_append_only() {
             let why = "it is append-only; erase events with Events::erase or Events::erase_tagged";
             return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());

@@ -115,7 +115,7 @@ impl Event {
 /// An event that was read. It is committed and never changes. Clones share its memory.
 #[derive(Clone, Debug)]
 pub struct RecordedEvent {
-    record: SharedRecord,
+    pub(super) record: SharedRecord,
     version: u64,
     /// The query by kind that has chosen it.
     #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]

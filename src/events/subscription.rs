@@ -58,6 +58,8 @@ pub struct Subscription {
     producer: Option<Producer>,
     /// A commit of a transaction has failed, so only the group knows where to continue.
     must_seek: bool,
+    /// [`Events::erasures`] before the events were read that are not returned yet.
+    erasures: u64,
 }
 
 impl Events {
@@ -185,6 +187,7 @@ impl Subscription {
             committed_at: events.now(),
             producer: None,
             must_seek: false,
+            erasures: events.erasures(),
             progress: ProgressGuard(Progress::default(), Process::current()),
         }
     }
@@ -332,9 +335,27 @@ impl Subscription {
             self.ready.clear();
             (self.read_to, self.must_seek) = (None, false);
         }
+        self.discard_outdated()?;
         self.mark_handled();
         let is_due = self.is_named && self.events.now() >= self.committed_at + STORE_INTERVAL;
         if is_due { self.store_position() } else { Ok(()) }
+    }
+
+    /// Discards the events that were read ahead, if some of them may have been erased or forgotten since.
+    fn discard_outdated(&mut self) -> Result<()> {
+        let (erasures, keyring) = (self.events.erasures(), self.events.inner.store.keyring());
+        let has_erased = erasures != self.erasures;
+        match self.ready.front() {
+            Some(next) if has_erased || next.record.may_be_forgotten(keyring)? => {
+                self.consumer.seek(self.events.name(), 0, next.position())?;
+                self.read_to = Some(next.position());
+                self.ready.clear();
+            }
+            None if has_erased => self.consumer.discard_fetched(),
+            _ => {}
+        }
+        self.erasures = erasures;
+        Ok(())
     }
 
     /// Keeps the events of a poll that the query means.

@@ -68,6 +68,24 @@ pub(crate) struct OffsetValue {
     pub(crate) expire_ms: Option<i64>,
 }
 
+/// Begins the last word of the metadata, if a worker pool has done records after the offset. The greatest of their
+/// offsets and a comma follow.
+pub(crate) const DONE_AHEAD: &str = "logstead-done=";
+
+impl OffsetValue {
+    /// Returns the offset after the last record that the group has done.
+    pub(super) fn done_to(&self) -> i64 {
+        let last = || self.metadata.split_once(DONE_AHEAD)?.1.split_once(',')?.0.parse::<i64>().ok();
+        last().map_or(self.offset, |last| self.offset.max(last.saturating_add(1)))
+    }
+
+    /// Returns the value for a partition that has lost records.
+    pub(super) fn moved_back_to(self, offset: i64) -> OffsetValue {
+        let kept = self.metadata.split_once(DONE_AHEAD).map_or(&*self.metadata, |(kept, _)| kept.trim_end());
+        OffsetValue { offset, metadata: kept.to_owned(), ..self }
+    }
+}
+
 /// The expiration time of an offset that never expires.
 const NEVER: i64 = i64::MAX;
 

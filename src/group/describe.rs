@@ -76,7 +76,7 @@ pub struct MemberDescription {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupLag {
-    /// The partitions for which the group committed an offset or that a member reads, by topic and partition.
+    /// The partitions that the group reads, by topic and partition.
     pub partitions: Vec<PartitionLag>,
     /// The sum of the lags of all partitions.
     pub total: u64,
@@ -96,7 +96,8 @@ pub struct PartitionLag {
     pub end_offset: Offset,
     /// The number of offsets from the committed one to the end, without those that were deleted. If no offset
     /// was committed, this counts the offsets that the partition's member has not read yet. Without a member it
-    /// counts those that a new member would read: see [`Group::lag_of`](crate::Group::lag_of).
+    /// counts those that a new member would read: see [`Group::lag_of`](crate::Group::lag_of). It is 0 if only
+    /// markers of transactions are left.
     pub lag: u64,
     /// The id of the member that reads the partition.
     pub owner: Option<String>,
@@ -234,13 +235,23 @@ impl Groups {
             .collect()
         });
         let mut lag = GroupLag::default();
-        let asked = topics.into_iter().flatten().flat_map(|topic| {
+        let partitions_of = |topic: Arc<TopicInner>| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
-            partitions.map(|partition| (topic.name.shared(), partition))
-        });
-        let all = self.all_stored(cell, owners.keys().cloned().chain(asked))?;
-        let with_offsets = all.iter().filter(|(_, stored)| stored.is_some());
+            partitions.map(move |partition| (topic.name.shared(), partition))
+        };
+        let stored = self.all_stored(cell, owners.keys().cloned())?;
+        let with_offsets = stored.iter().filter(|(_, stored)| stored.is_some());
         let read: SortedSet<Arc<str>> = with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
+        let whole = match topics {
+            Some(topics) => topics.to_vec(),
+            // Members subscribe to whole topics, so they will also read the partitions that were added since.
+            None if self.with_state(cell, |state, _, _| state.epoch > 0) => {
+                read.iter().filter_map(|name| self.topics.known(name).ok()).collect()
+            }
+            None => Vec::new(),
+        };
+        let all =
+            self.all_stored(cell, owners.keys().cloned().chain(whole.into_iter().flat_map(partitions_of)))?;
         for (at, stored) in all {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
                 continue;
@@ -261,6 +272,11 @@ impl Groups {
             let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
             let behind = u64::try_from(end.saturating_sub(next)).unwrap_or(0);
+            let has_only_markers = behind > 0
+                && inner
+                    .log(at.partition)
+                    .is_ok_and(|log| (next..end).all(|offset| log.has_marker_at(offset)));
+            let behind = if has_only_markers { 0 } else { behind };
             lag.total += behind;
             lag.partitions.push(PartitionLag {
                 owner: owner.map(|owner| owner.id.to_string()),

@@ -12,6 +12,7 @@
 //!   an offset that was committed for newer records.
 //! - An offset beyond that end is set to that end, durably. As long as this cannot be written, for example on
 //!   a full disk, reading the group's offsets fails.
+//! - If the metadata says that records beyond that end are done, this note is removed in the same way.
 //! - If committed offsets cannot be read at that time, they are compared later with the same ends.
 
 use super::offsets::{Change, Written};
@@ -148,9 +149,10 @@ impl Groups {
                     // Both locks stay held, so that another thread finds either the ends or the moved offsets.
                     let (replay, mut maintenance) = (replay.lock(), self.maintenance.lock());
                     for log in maintenance.uncompared.take(partition, up_to) {
-                        for (group, from) in replay.behind(&log.topic, log.partition, log.end) {
+                        for (group, value) in replay.behind(&log.topic, log.partition, log.end) {
+                            let (from, to) = (value.done_to(), value.offset.min(log.end));
                             let (group, topic) = (Arc::clone(group), Arc::clone(&log.topic));
-                            let moved = Moved { group, topic, partition: log.partition, from, to: log.end };
+                            let moved = Moved { group, topic, partition: log.partition, from, to };
                             maintenance.unreported.push(moved.report());
                             maintenance.moved.push(Arc::new(moved));
                         }
@@ -182,10 +184,10 @@ impl Groups {
             let is_pending = |entry: &&Arc<Moved>| pending.iter().any(|other| Arc::ptr_eq(other, entry));
             let now = |moved: &Moved| {
                 let value = group.offset(&moved.topic, moved.partition)?;
-                (value.offset == moved.from).then(|| value.clone())
+                (value.done_to() == moved.from).then(|| value.clone())
             };
             let changes = moved.iter().filter(is_pending).filter_map(|moved| {
-                let value = super::codec::OffsetValue { offset: moved.to, ..now(moved)? };
+                let value = now(moved)?.moved_back_to(moved.to);
                 let (topic, partition) = (Arc::clone(&moved.topic), moved.partition);
                 Some(Change::Offset { topic, partition, value: Some(value) })
             });

@@ -128,7 +128,8 @@ impl Group {
     /// offset or a member. A partition that cannot be opened is marked as
     /// [`PartitionLag::unavailable`](crate::PartitionLag).
     ///
-    /// Where the group committed an offset, every record from that offset on counts as not read.
+    /// Where the group committed an offset, every record from that offset on counts as not read. If it has ever had
+    /// members, so do the records in the other partitions of that topic.
     ///
     /// A group that has neither members nor committed offsets uses no topic yet, so its lag is empty and the total
     /// is 0, whether the group exists or not. [`Group::lag_of`] returns what such a group is going to read, and

@@ -48,6 +48,7 @@ use slots::{MemberNo, PartitionRef};
 use target::Installed;
 
 pub use assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
+pub(crate) use codec::DONE_AHEAD;
 #[cfg(feature = "testing")]
 pub(crate) use codec::{GroupValue, Key, OffsetValue};
 pub use commit::GroupMetadata;

@@ -99,7 +99,7 @@ pub(super) struct Replay {
     partition: i32,
     next: Offset,
     pub(super) groups: SortedMap<Arc<str>, GroupOffsets>,
-    /// The highest offset that any group committed, by topic and partition.
+    /// The highest [`OffsetValue::done_to`] that any group committed, by topic and partition.
     highest: HashMap<Arc<str>, SortedMap<i32, Offset>>,
     damage: Vec<Damage>,
     /// Offsets that were deleted after a damaged range, with the offset of the deletion. Damage before it
@@ -194,18 +194,17 @@ impl Replay {
         })
     }
 
-    /// Returns the groups whose committed offset of this partition is greater than `end`, with these offsets.
+    /// Returns the groups that have done records from `end` on in this partition, with their offsets.
     pub(super) fn behind(
         &self,
         topic: &str,
         partition: i32,
         end: Offset,
-    ) -> impl Iterator<Item = (&Arc<str>, Offset)> {
+    ) -> impl Iterator<Item = (&Arc<str>, &OffsetValue)> {
         let highest = self.highest.get(topic).and_then(|partitions| partitions.get(&partition));
         let groups = highest.is_some_and(|highest| *highest > end).then_some(&self.groups);
         groups.into_iter().flatten().filter_map(move |(id, group)| {
-            let offset = group.offset(topic, partition)?.offset;
-            (offset > end).then_some((id, offset))
+            Some((id, group.offset(topic, partition).filter(|value| value.done_to() > end)?))
         })
     }
 
@@ -265,7 +264,7 @@ impl Replay {
                     match value {
                         Some(value) => {
                             let value = OffsetValue::decode(value);
-                            let committed = value.as_ref().map_or(0, |value| value.offset);
+                            let committed = value.as_ref().map_or(0, OffsetValue::done_to);
                             partitions.insert(partition, Entry { at, value });
                             let highest = self.highest.entry(topic.as_str().into()).or_default();
                             let highest = highest.entry(partition).or_default();

@@ -54,8 +54,8 @@ impl Encryption {
         make: impl FnOnce(Region) -> Part,
         region: impl FnOnce(Vec<u8>) -> Region,
     ) -> Result<(Part, Option<Offset>)> {
-        let Opened { buffer, records, erased, failed } = self.cipher.open(header, section, from..to)?;
-        let part = make(region(buffer).slice(records)).with_erased(erased);
+        let Opened { buffer, records, keys, failed } = self.cipher.open(header, section, from..to)?;
+        let part = make(region(buffer).slice(records)).decrypted(keys);
         match failed {
             None => Ok((part, None)),
             Some((offset, error)) if offset <= from.max(header.base_offset) => Err(error),

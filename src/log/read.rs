@@ -148,6 +148,12 @@ impl Log {
         Ok(records)
     }
 
+    /// Returns `true` if a marker of a transaction is known to be at this offset.
+    pub(crate) fn has_marker_at(&self, offset: Offset) -> bool {
+        let found = self.segments.of(offset).and_then(|chosen| chosen.segment.find(offset).ok()?);
+        found.is_some_and(|found| found.header.is_control() && found.header.base_offset == offset)
+    }
+
     /// Returns the record at `offset`, or `None` if it was compacted away or is a transaction marker.
     pub(crate) fn get(
         &self,

@@ -6,6 +6,8 @@
 use std::fmt;
 
 use super::stored::{SharedFile, StoredBatch, StoredBatches};
+use crate::cipher::{SharedKeyring, UsedKeys};
+use crate::error::Result;
 use crate::limits::UNPACKED_PER_STORED_BYTE;
 use crate::metrics::{Pins, TrafficCounter};
 use crate::record::{BatchHeader, ControlType, Headers, RawRecord, RecordIter, TimestampType};
@@ -39,8 +41,8 @@ pub(crate) struct Part {
     next: Offset,
     /// Where the batch lies in its segment.
     position: u32,
-    /// The offset deltas of the records whose keys were deleted, if there are any.
-    erased: Option<Arc<[i32]>>,
+    /// Set in an encrypted log.
+    keys: Option<Arc<UsedKeys>>,
 }
 
 impl Part {
@@ -56,7 +58,7 @@ impl Part {
         let (next, len) = (header.next_offset(), u32::try_from(header.count).unwrap_or(0));
         let position = u32::try_from(position).unwrap_or(u32::MAX);
         let part =
-            Part { source: Arc::clone(source), header, section, start: 0, len, next, position, erased: None };
+            Part { source: Arc::clone(source), header, section, start: 0, len, next, position, keys: None };
         let before = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
         if before == 0 {
             return part;
@@ -69,8 +71,15 @@ impl Part {
         }
     }
 
-    pub(crate) fn with_erased(self, erased: Vec<i32>) -> Part {
-        Part { erased: (!erased.is_empty()).then(|| erased.into()), ..self }
+    pub(crate) fn decrypted(self, keys: UsedKeys) -> Part {
+        Part { keys: Some(Arc::new(keys)), ..self }
+    }
+
+    /// Returns `true` if some key was deleted since these records were decrypted.
+    #[inline]
+    fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        let then = self.keys.as_ref().and_then(|keys| keys.deletions);
+        Ok(then.is_some() && keyring.deletions()? != then)
     }
 
     /// Returns the records before this offset.
@@ -302,6 +311,15 @@ impl Records {
         self.parts.into_iter().find(|part| part.visible_len() > 0).map(SharedRecord::first_of)
     }
 
+    /// See [`Part::may_be_forgotten`]. The records must be those of one read.
+    #[inline]
+    pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        self.parts
+            .iter()
+            .find(|part| part.visible_len() > 0)
+            .map_or(Ok(false), |first| first.may_be_forgotten(keyring))
+    }
+
     /// Returns the stored size of the batches. A batch that decompresses to far more counts as larger.
     pub(crate) fn stored_bytes(&self) -> usize {
         self.bytes
@@ -451,7 +469,7 @@ impl<'a> RecordRef<'a> {
     /// Returns `true` if the key with which the record was encrypted has been deleted. Such a record has neither value
     /// nor headers. It is not a tombstone, although a reader that only looks at values treats it like one.
     pub fn is_erased(&self) -> bool {
-        let erased = self.part.erased.as_deref();
+        let erased = self.part.keys.as_ref().map(|keys| &keys.erased);
         erased.is_some_and(|erased| erased.binary_search(&self.raw.offset_delta).is_ok())
     }
 
@@ -535,10 +553,38 @@ impl SharedRecord {
         }
     }
 
+    pub(crate) fn batch_crc(&self) -> u32 {
+        self.part.header.crc
+    }
+
+    /// See [`Part::may_be_forgotten`].
+    pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        self.part.may_be_forgotten(keyring)
+    }
+
+    /// If the key of the record was deleted since it was decrypted, returns the record as a read would now.
+    pub(crate) fn forgotten(&self, keyring: &SharedKeyring) -> Result<Option<SharedRecord>> {
+        if !self.may_be_forgotten(keyring)? {
+            return Ok(None);
+        }
+        let (delta, ids) =
+            (self.record().raw.offset_delta, self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids));
+        let Some((_, id)) = ids[..ids.partition_point(|(from, _)| *from <= delta)].last() else {
+            return Ok(None);
+        };
+        let erased = || UsedKeys { erased: vec![delta], ..UsedKeys::default() };
+        Ok(keyring.has_deleted(*id)?.then(|| SharedRecord { part: self.part.clone().decrypted(erased()) }))
+    }
+
     /// Returns the record.
     pub fn record(&self) -> RecordRef<'_> {
         let raw = RecordIter::new(self.part.bytes()).next().unwrap_or_default();
-        RecordRef { part: &self.part, raw }
+        let mut record = RecordRef { part: &self.part, raw };
+        // After `forgotten` the bytes still have both.
+        if record.is_erased() {
+            (record.raw.value, record.raw.headers) = (None, Headers::default());
+        }
+        record
     }
 }
 

@@ -1,7 +1,8 @@
 //! The circuit breaker: it pauses all attempts when every attempt fails.
 //!
 //! Invariants:
-//! - While the breaker is open, no attempt begins. After its pause, one attempt at a time may begin.
+//! - While the breaker is open, no attempt begins. After its pause, one attempt may begin. If that one has not ended
+//!   after the longest pause, another one may, so that a handler which hangs does not stop the pool.
 //! - Any success closes it.
 
 use std::time::Duration;
@@ -45,20 +46,22 @@ impl CircuitBreaker {
 
     /// Returns `true` if an attempt may begin now.
     pub(super) fn allows(&self, now: Duration) -> bool {
-        self.open_until.is_none_or(|until| !self.trying && now >= until)
+        self.open_until.is_none_or(|until| now >= until)
     }
 
     pub(super) fn is_closed(&self) -> bool {
         self.open_until.is_none()
     }
 
-    /// Returns when the next attempt may begin, if only time has to pass for that.
+    /// Returns when the next attempt may begin, or `None` while the breaker is closed.
     pub(super) fn due(&self) -> Option<Duration> {
-        self.open_until.filter(|_| !self.trying)
+        self.open_until
     }
 
     /// Marks the beginning of an attempt. Returns `true` if its outcome decides whether the breaker closes.
-    pub(super) fn begin(&mut self) -> bool {
+    pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
+        let longest = Duration::from_millis(config.breaker_pause_max_ms);
+        self.open_until = self.open_until.map(|_| now.saturating_add(longest));
         self.trying = self.open_until.is_some();
         self.trying
     }
@@ -100,7 +103,7 @@ mod tests {
     fn it_opens_after_consecutive_failures_and_allows_one_attempt_after_each_pause() {
         let (config, mut breaker) = (config(), CircuitBreaker::new());
         for _ in 0..2 {
-            assert!(!breaker.begin());
+            assert!(!breaker.begin(ms(0), &config));
             breaker.failed(false, ms(0), &config);
         }
         assert!(breaker.allows(ms(0)));
@@ -111,16 +114,19 @@ mod tests {
             assert!(!breaker.allows(now + ms(pause - 1)));
             now += ms(pause);
             assert!(breaker.allows(now));
-            assert!(breaker.begin());
-            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Trying, None));
-            assert!(!breaker.allows(now + ms(1_000_000)), "one at a time");
+            assert!(breaker.begin(now, &config));
+            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Trying, Some(now + ms(350))));
+            assert!(
+                !breaker.allows(now + ms(349)) && breaker.allows(now + ms(350)),
+                "one at a time, unless it hangs"
+            );
             breaker.failed(true, now, &config);
         }
         now += ms(350);
-        assert!(breaker.allows(now) && breaker.begin());
+        assert!(breaker.allows(now) && breaker.begin(now, &config));
         breaker.succeeded();
         assert_eq!(breaker.view(), BreakerState::Closed);
-        assert!(breaker.allows(ms(0)) && !breaker.begin());
+        assert!(breaker.allows(ms(0)) && !breaker.begin(ms(0), &config));
     }
 
     #[test]
@@ -142,7 +148,7 @@ mod tests {
         }
         breaker.failed(false, ms(50), &config);
         assert_eq!(breaker.due(), Some(ms(100)));
-        assert!(breaker.begin());
+        assert!(breaker.begin(ms(100), &config));
         breaker.failed(false, ms(120), &config);
         assert_eq!(breaker.view(), BreakerState::Trying, "the other one decides");
     }

@@ -16,16 +16,20 @@ use super::progress::{InFlight, PartitionProgress, PoolProgress};
 use super::schedule::Schedule;
 use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
+use crate::cipher::SharedKeyring;
 use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex};
 use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable, Turn};
-use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
+use crate::{
+    Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, SharedRecord, TopicPartition, Waker,
+};
 
 pub(super) struct PoolContext {
     pub(super) group: Group,
     pub(super) config: PoolConfig,
     pub(super) clock: Arc<dyn Clock>,
+    pub(super) keyring: SharedKeyring,
     pub(super) watch: ClockWatch,
     pub(super) dead_letters: Option<DeadLetters>,
     /// Begins the transactions, if the records are processed in transactions.
@@ -80,6 +84,7 @@ impl PoolContext {
             suspects: group.store().attached(0, || Ok(Turn::default()))?,
             config,
             clock,
+            keyring: group.store().keyring().clone(),
             watch: ClockWatch::default(),
             dead_letters,
             exactly_once,
@@ -180,7 +185,7 @@ impl PoolContext {
         self.work.notify_all();
     }
 
-    /// Remembers an error of a poll that can pass by itself, and waits before the next poll, unless the pool stops.
+    /// Remembers an error of a read that can pass by itself, and waits before the next one, unless the pool stops.
     pub(super) fn pause_after(&self, error: &Error) {
         self.set_last_error(error);
         let (deadline, mut state) = (Instant::now() + Duration::from_secs(1), self.state.lock());
@@ -263,6 +268,10 @@ impl PoolContext {
 
     pub(super) fn end_of(&self, name: &TopicPartition) -> Result<Offset> {
         self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
+    }
+
+    pub(super) fn record_at(&self, name: &TopicPartition, offset: Offset) -> Result<Option<SharedRecord>> {
+        self.group.store().topic(&name.topic)?.partition(name.partition)?.get(offset)
     }
 
     /// Waits until all records are done that were committed to the assigned partitions when this call first

@@ -40,7 +40,7 @@ impl Handler {
         if let Handler::Transactional(_, producer) = self { Some(producer) } else { None }
     }
 
-    /// Calls the handler. Returns how many records are done, which are all unless the pool stops.
+    /// Calls the handler. Returns how many records are done: see [`Outcome::Handled`](super::outcome::Outcome).
     pub(super) fn call(
         &self,
         context: &PoolContext,
@@ -78,7 +78,8 @@ impl Handler {
             with_notes(&|| {
                 let mut count = 0;
                 for item in items {
-                    if count > 0 && context.is_stopping() {
+                    let is_current = || matches!(item.record.forgotten(&context.keyring), Ok(None));
+                    if count > 0 && (context.is_stopping() || !is_current()) {
                         break;
                     }
                     current.set(Some(count));

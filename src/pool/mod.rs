@@ -14,6 +14,7 @@ mod config;
 mod context;
 mod crashes;
 mod dead_letters;
+mod done_ahead;
 mod exactly_once;
 mod handler;
 #[cfg(test)]

@@ -7,10 +7,14 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::config::{OrderBy, PoolConfig};
+use super::done_ahead::DoneAhead;
 use super::outcome::{Failure, NextAction, Outcome};
+use super::schedule::Commit;
 use super::scheduler::{Next, Scheduler};
 use super::task::Task;
-use crate::{Acks, HandlerError, Record, SharedRecord, Store, TopicConfig, TopicPartition};
+use crate::{
+    Acks, HandlerError, OffsetAndMetadata, Record, SharedRecord, Store, TopicConfig, TopicPartition,
+};
 
 const TOPICS: [&str; 3] = ["high", "middle", "low"];
 /// Two for each topic.
@@ -75,6 +79,8 @@ struct Case {
     faults: Vec<(Id, Fault)>,
     call_time: Duration,
     poll_time: Duration,
+    /// The numbers of calls after which the pool is started again.
+    restarts: Vec<usize>,
 }
 
 fn case() -> impl Strategy<Value = Case> {
@@ -85,7 +91,8 @@ fn case() -> impl Strategy<Value = Case> {
     let memory = (select(vec![1, 1_000]), select(vec![6_000, 1 << 20]), select(vec![0, 5_000]));
     let kinds = select(vec![Fault::FailsTwice, Fault::AsksForPause, Fault::Permanent, Fault::AlwaysFails]);
     let faults = proptest::collection::vec(((0..PARTITIONS, 0..RECORDS), kinds), 0..8);
-    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (20..400_u64, 0..30_u64));
+    let restarts = proptest::collection::vec(0..200_usize, 0..4);
+    let (threads, times) = ((1..5_usize, any::<bool>(), 0..3_usize), (20..400_u64, 0..30_u64, restarts));
     (handler, threads, batches, rates, retries, memory, faults, times).prop_map(
         |(handler, (threads, by_key, preferred), batches, rates, retries, memory, faults, times)| {
             let by_key = by_key && handler != Handler::Transactional;
@@ -103,7 +110,14 @@ fn case() -> impl Strategy<Value = Case> {
                 .waiting_bytes(memory.2);
             config.batch_records = (handler != Handler::Record).then_some(batches.0);
             (config.records_per_second, config.bytes_per_second) = rates;
-            Case { config, handler, faults, call_time: ms(times.0), poll_time: ms(times.1) }
+            Case {
+                config,
+                handler,
+                faults,
+                call_time: ms(times.0),
+                poll_time: ms(times.1),
+                restarts: times.2,
+            }
         },
     )
 }
@@ -133,6 +147,7 @@ struct Run<'a> {
     running: Vec<(Duration, Task)>,
     /// The time, the records and the bytes of each call.
     calls: Vec<(Duration, usize, usize)>,
+    committed: Vec<(TopicPartition, OffsetAndMetadata)>,
 }
 
 fn ids(task: &Task) -> Vec<Id> {
@@ -273,8 +288,30 @@ impl Run<'_> {
         (0..PARTITIONS).filter(|at| !self.case.faults.iter().any(|fault| holds_up(*at, fault))).collect()
     }
 
+    /// Stops the pool, and starts another one with what it has committed.
+    fn restart(&mut self) {
+        while let Some((_, task)) = self.running.pop() {
+            self.end(task);
+        }
+        (0..PARTITIONS).for_each(|partition| _ = self.scheduler.schedule.leave(&name(partition)));
+        self.committed.extend(self.scheduler.schedule.to_commit(Commit::All));
+        for partition in 0..PARTITIONS {
+            let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
+            let last = last.map_or(0.into(), |(_, offset)| offset.clone());
+            let sum_at = |offset| Some(self.written[partition][offset as usize].batch_crc());
+            let ahead = DoneAhead::read(&last.metadata, sum_at).unwrap_or_default();
+            self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
+            self.scheduler.schedule.leave_out(&name(partition), ahead);
+            self.read[partition] = (last.offset as usize, false);
+        }
+        for known in self.known.iter_mut().flatten() {
+            (known.not_before, known.batch) = (Duration::ZERO, None);
+        }
+        self.poll_at = Some(self.now);
+    }
+
     fn run(&mut self) {
-        let must_end = self.must_end();
+        let (must_end, mut restarts) = (self.must_end(), self.case.restarts.clone());
         while !must_end.iter().all(|partition| self.known[*partition].iter().all(|known| known.is_done)) {
             assert!(self.calls.len() < CALLS_MAX, "progress: records that fail take all calls");
             if self.poll_at.is_some_and(|at| at <= self.now) {
@@ -299,6 +336,9 @@ impl Run<'_> {
             if let Some(at) = self.running.iter().position(|(end, _)| *end <= self.now) {
                 let (_, task) = self.running.remove(at);
                 self.end(task);
+            }
+            if restarts.pop_if(|calls| *calls <= self.calls.len()).is_some() {
+                self.restart();
             }
         }
     }
@@ -334,6 +374,7 @@ proptest! {
                 turn: 0,
                 running: Vec::new(),
                 calls: Vec::new(),
+                committed: Vec::new(),
             };
             (0..PARTITIONS).for_each(|partition| run.scheduler.schedule.assign(&name(partition), Some(0), None));
             run.run();

@@ -9,7 +9,7 @@ use crate::workers::HandlerError;
 
 /// The outcome of one attempt.
 pub(super) enum Outcome {
-    /// So many records are done. The others were not begun, because the pool stops.
+    /// So many records are done. The others were not begun, because the pool stops or the next one was forgotten.
     Handled(usize),
     Failed(Failure),
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use super::buffer::Amount;
 use super::crashes::CrashNotes;
+use super::done_ahead::DoneAhead;
 use super::task::Item;
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
 
@@ -25,6 +26,7 @@ pub(super) struct PartitionState {
     pub(super) leaving: bool,
     /// `None` if the pool does not count crashes.
     pub(super) notes: Option<CrashNotes>,
+    pub(super) ahead: DoneAhead,
 }
 
 /// A snapshot of [`PartitionState`] for callers.
@@ -51,6 +53,7 @@ impl PartitionState {
             paused: false,
             leaving: false,
             notes,
+            ahead: DoneAhead::default(),
         }
     }
 
@@ -70,7 +73,9 @@ impl PartitionState {
         self.open += 1;
     }
 
-    pub(super) fn finish(&mut self, offset: Offset) {
+    pub(super) fn finish(&mut self, item: &Item) {
+        let offset = item.offset;
+        self.ahead.finish(offset, item.record.batch_crc());
         let at = match self.added.front() {
             Some((first, _)) if *first == offset => Ok(0),
             _ => self.added.binary_search_by_key(&offset, |(offset, _)| *offset),
@@ -85,10 +90,13 @@ impl PartitionState {
         }
     }
 
-    /// Returns an offset to commit, with the note about crashes.
+    /// Returns an offset to commit, with the notes about crashes and about later records that are done.
     pub(super) fn with_note(&self, offset: Offset) -> OffsetAndMetadata {
         let note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving));
-        OffsetAndMetadata::from(offset).metadata(note.unwrap_or_default())
+        let mut note = note.unwrap_or_default();
+        let open = self.added.iter().filter(|(_, done)| !done).map(|(offset, _)| *offset);
+        self.ahead.write(&mut note, offset..self.position.map_or(offset, |at| at.max(offset)), open);
+        OffsetAndMetadata::from(offset).metadata(note)
     }
 
     pub(super) fn view(&self) -> PartitionSnapshot {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use super::context::PoolContext;
 use super::crashes::CrashNotes;
+use super::done_ahead::DoneAhead;
 use super::schedule::Commit;
 use crate::workers::Stoppable;
 use crate::{
@@ -255,8 +256,8 @@ fn commit_offsets(
     Ok(())
 }
 
-/// Adds partitions to the schedule, with what their committed offsets say about crashes. `resumes`: reading begins at
-/// these offsets.
+/// Adds partitions to the schedule, with the notes of their committed offsets. `resumes`: reading begins at these
+/// offsets.
 fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], resumes: bool) {
     let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
     // If the offsets cannot be read, the next poll returns the error.
@@ -266,10 +267,16 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             let metadata = committed.as_ref().map_or("", |committed| &committed.metadata);
             CrashNotes::read(metadata, || context.end_of(name).ok())
         });
-        (name, committed.filter(|_| resumes).map(|committed| committed.offset), notes)
+        let committed = committed.filter(|_| resumes);
+        let sum_at = |offset| Some(context.record_at(name, offset).ok()??.batch_crc());
+        let ahead = committed.as_ref().and_then(|committed| DoneAhead::read(&committed.metadata, sum_at));
+        (name, committed.map(|committed| committed.offset), notes, ahead.unwrap_or_default())
     }));
     context.change(|schedule| {
-        starts.into_iter().for_each(|(name, offset, notes)| schedule.assign(name, offset, notes))
+        for (name, offset, notes, ahead) in starts {
+            schedule.assign(name, offset, notes);
+            schedule.leave_out(name, ahead);
+        }
     });
 }
 

@@ -65,7 +65,7 @@ impl Scheduler {
             return Next::Wait(self.schedule.next_due(now));
         };
         self.rate.count(&task, now);
-        task.is_trial = self.breaker.begin();
+        task.is_trial = self.breaker.begin(now, &self.config);
         Next::Run(task)
     }
 

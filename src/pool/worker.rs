@@ -44,6 +44,9 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
 }
 
 fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
+    if !erase_forgotten(context, task) {
+        return Outcome::Handled(0);
+    }
     let crashes = task.first().crashes;
     let (Failed { error, record }, kind) =
         if context.config.crashes_max().is_some_and(|limit| crashes >= limit) {
@@ -70,10 +73,29 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
         FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(failed(context, task, error.to_string()))
         }
-        FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
-            .unwrap_or_else(|| give_up(context, thread, task, &error)),
+        FailureKind::Failed => match NextAction::after(&error, record, task, &context.config) {
+            Some(next) => next,
+            // A dead letter would store the value of a forgotten subject with a new key.
+            None if erase_forgotten(context, task) => give_up(context, thread, task, &error),
+            None => NextAction::Retry(None),
+        },
     };
     Outcome::Failed(Failure::new(&error, next))
+}
+
+/// Takes the values and headers from the records whose keys were deleted since they were read. Waits while the keyring
+/// fails, and returns `false` if the pool stops meanwhile.
+fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
+    task.items.iter_mut().all(|item| {
+        loop {
+            match item.record.forgotten(&context.keyring) {
+                Ok(None) => return true,
+                Ok(Some(erased)) => item.record = erased,
+                Err(_) if context.is_stopping() => return false,
+                Err(error) => context.pause_after(&error),
+            }
+        }
+    })
 }
 
 /// Otherwise a slow record of one pool could be blamed for each crash that a record of another pool causes.

@@ -2,7 +2,7 @@
 //!
 //! When a topic gets more partitions, the records of a key go to a different one. A program that resumes
 //! after a restart (`Producer::last_offset`) would then look for a record in the wrong partition. So before a
-//! topic gets more partitions, `logstead-partition_counts` is written to the directory of its first partition. It
+//! topic gets more partitions, `logstead-spread` is written to the directory of its first partition. It
 //! contains the number of partitions for every named producer that has stored something in the topic, or may
 //! be about to:
 //! ```text
@@ -159,7 +159,7 @@ impl Producer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::InvalidTopic`] for the topic of committed offsets,
-    /// or [`ErrorKind::BadFile`] if `logstead-partition_counts` is damaged.
+    /// or [`ErrorKind::BadFile`] if `logstead-spread` is damaged.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, topic: &str, key: &K) -> Result<i32> {
         let topic = self.0.topics.get(topic)?;
         let shared = &self.0.shared;

@@ -38,6 +38,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::cipher::SharedKeyring;
 use crate::config::{ConsumerConfig, ProducerConfig};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
@@ -432,6 +433,10 @@ impl Store {
 
     fn shared(&self) -> &Arc<StoreInner> {
         &self.0.shared
+    }
+
+    pub(crate) fn keyring(&self) -> &SharedKeyring {
+        &self.shared().env.keyring
     }
 
     pub(crate) fn clock(&self) -> Arc<dyn Clock> {

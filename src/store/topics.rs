@@ -118,6 +118,7 @@ impl Store {
     ///
     /// - [`ErrorKind::UnknownTopic`]
     /// - [`ErrorKind::InvalidConfig`], also if there would be fewer partitions than now
+    /// - [`ErrorKind::InvalidTopic`] if the topic has the keys of a keyring, and could lose them
     /// - [`ErrorKind::Full`]
     /// - [`ErrorKind::Poisoned`] if a partition could not be synced
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
@@ -317,6 +318,7 @@ impl StoreInner {
         let mut config = effective_config(&topic.name, config);
         let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
         config.check_stays_append_only(&before)?;
+        config.check_keeps_keys(name)?;
         // A topic that was found without its settings may have been encrypted.
         if catalog.topics.contains_key(&topic.name)
             || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)

@@ -92,11 +92,6 @@ impl Topic {
         self.inner.env.freeze_clock()
     }
 
-    /// Returns a number that changes when the store's keyring deletes a key, if the keyring has one.
-    pub(crate) fn key_deletions(&self) -> Result<Option<u64>> {
-        self.inner.env.keyring.deletions()
-    }
-
     /// Returns a checksum of the keys that count as lost in this topic, which is 0 without such keys.
     pub(crate) fn sum_of_lost_keys(&self) -> Result<u32> {
         if self.settings().get_encrypted() { self.inner.env.keyring.sum_of_lost() } else { Ok(0) }

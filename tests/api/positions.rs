@@ -554,3 +554,27 @@ fn a_plan_for_a_deleted_topic_is_not_applied_to_its_successor() {
     bench.store.create_topic("t", TopicConfig::keep_all()).unwrap();
     assert!(matches!(plan.apply().unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 }
+
+#[test]
+fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let (producer, group) = (store.producer().unwrap(), store.group("g"));
+    let read_all = |group: logstead::Group| {
+        let mut consumer = group.consumer().unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        let records = consumer.poll(Duration::ZERO).unwrap();
+        consumer.commit().unwrap();
+        records.len()
+    };
+    let open = [(); 2].map(|()| producer.begin().unwrap());
+    open.iter().for_each(|txn| _ = txn.send(Record::to("t").value("v")).unwrap().wait().unwrap());
+    assert_eq!(read_all(group.clone().from_beginning()), 2);
+    open.into_iter().for_each(|txn| txn.commit().unwrap());
+    topic.partition(0).unwrap().wait_committed(4, None).unwrap();
+    assert_eq!(group.lag().unwrap().total, 0, "only markers are left");
+
+    store.alter_topic("t", topic.config().partitions(2)).unwrap();
+    producer.send(Record::to("t").partition(1).value("v")).unwrap().wait().unwrap();
+    assert_eq!((group.lag().unwrap().total, read_all(group.clone()), group.lag().unwrap().total), (1, 1, 0));
+}

@@ -19,6 +19,12 @@ fn encrypted_topics_are_written_and_read_with_their_keys_only() {
     assert!(shell.bad(2, &["write", "notes", "notes.txt"]).contains("--key-file"));
     shell.good(&["write", "notes", "notes.txt", "--create", "--key-file", "key"]);
     assert_eq!(shell.good(&["read", "notes", "--key-file", "both"]), "one\ntwo\n");
+    let saved = format!("\u{feff}{}\r\n", hex(&key));
+    for bytes in [saved.encode_utf16().flat_map(u16::to_le_bytes).collect(), saved.into_bytes()] {
+        shell.file("saved", bytes);
+        assert_eq!(shell.good(&["read", "notes", "--key-file", "saved"]), "one\ntwo\n");
+    }
+    assert!(!shell.bad(2, &["read", "notes", "--key-file", &hex(&key)]).contains(&hex(&key)));
     // These commands need no values.
     let described = shell.good(&["describe", "notes"]);
     assert_eq!(described, shell.good(&["describe", "notes", "--key-file", "key"]));

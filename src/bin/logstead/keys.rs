@@ -11,8 +11,20 @@ use crate::failure::Failure;
 /// Reads the keys of a file, which has one on each line.
 pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
     let unusable = |why: String| Failure::Usage(format!("{}: {why}", file.display()));
-    let bytes = fs::read(file).map_err(|error| unusable(error.to_string()))?;
-    let text = String::from_utf8_lossy(&bytes);
+    let bytes = fs::read(file).map_err(|error| match key(file.to_string_lossy().trim()) {
+        // The message must not repeat a secret.
+        Some(_) => {
+            Failure::Usage("--key-file and LOGSTEAD_KEY_FILE take the name of a file, not a key".to_owned())
+        }
+        None => unusable(error.to_string()),
+    })?;
+    let text = match bytes.as_slice() {
+        // PowerShell writes UTF-16, and some editors begin UTF-8 with a byte order mark.
+        [0xff, 0xfe, text @ ..] => String::from_utf16_lossy(&Vec::from_iter(
+            text.as_chunks().0.iter().copied().map(u16::from_le_bytes),
+        )),
+        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
+    };
     let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty());
     let key = |(at, line)| {
         let why = || unusable(format!("line {} is not a key, which has 64 hexadecimal digits", at + 1));

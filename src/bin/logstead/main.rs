@@ -85,7 +85,14 @@ struct Common {
     #[arg(long, global = true, display_order = 101)]
     json: bool,
     /// A file with the keys of encrypted topics, 64 hexadecimal digits on each line. New records use the first key
-    #[arg(long, global = true, display_order = 102, env = "LOGSTEAD_KEY_FILE", value_name = "FILE")]
+    #[arg(
+        long,
+        global = true,
+        display_order = 102,
+        env = "LOGSTEAD_KEY_FILE",
+        hide_env_values = true,
+        value_name = "FILE"
+    )]
     key_file: Option<PathBuf>,
     /// If the command needs the store for itself, wait this long for another program to close it: 10s, 2m
     #[arg(long, global = true, display_order = 103, value_name = "DURATION", value_parser = when::duration)]

@@ -2,11 +2,17 @@
 
 use super::TopicConfig;
 use crate::config::check;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
+use crate::types::Durability;
 
 const ENCRYPTED: &str = "logstead.encrypted";
 
 impl TopicConfig {
+    /// The topic of `PassphraseKey`.
+    pub(crate) const PASSPHRASE_TOPIC: &str = "passphrase-key";
+    /// The topic of `SubjectKeys`, which is encrypted.
+    pub(crate) const SUBJECTS_TOPIC: &str = "subject-keys";
+
     /// `logstead.encrypted`: the topic stores the values and the headers of its records encrypted, with keys from
     /// [`StoreOptions::keyring`](crate::StoreOptions::keyring). Keys of records, offsets and timestamps stay readable.
     /// This can only be set when the topic is created. Default: off.
@@ -44,6 +50,24 @@ impl TopicConfig {
     pub(crate) fn check_stays_encrypted(&self, before: &TopicConfig) -> Result<()> {
         let why = "it can only be set when the topic is created; copy the records to another topic";
         check(self.encrypted == before.encrypted, ENCRYPTED, self.encrypted, why)
+    }
+
+    /// Returns an error if the topic with this name has keys, and could lose them with these settings.
+    pub(crate) fn check_keeps_keys(&self, topic: &str) -> Result<()> {
+        let keeps_all = self.has_no_retention() && self.durability == Durability::Disk;
+        // The records of a passphrase have no key, so compaction would remove them.
+        let is_safe = keeps_all && !(self.cleanup.compact && topic == Self::PASSPHRASE_TOPIC);
+        if is_safe { Ok(()) } else { self.check_has_no_keys(topic) }
+    }
+
+    /// Returns an error if the topic with this name and these settings has the keys of other topics.
+    pub(crate) fn check_has_no_keys(&self, topic: &str) -> Result<()> {
+        if topic == Self::PASSPHRASE_TOPIC || topic == Self::SUBJECTS_TOPIC && self.encrypted {
+            let why = "it has keys without which encrypted records cannot be read, and could lose them by this; \
+                       leave its records, retention, cleanup.policy and durability as they are";
+            return Err(ErrorKind::InvalidTopic { topic: topic.to_owned(), why }.into());
+        }
+        Ok(())
     }
 
     /// The property, where it is used. Other topics do not have it, so that older versions can open their stores.

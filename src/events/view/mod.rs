@@ -34,6 +34,7 @@ use super::kinds::Selector;
 use super::{Events, Query, RecordedEvent};
 use crate::codec::{Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
+use crate::store::Attachment;
 use crate::sync::{Arc, Condvar, Mutex, callback};
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
@@ -82,7 +83,13 @@ struct ViewInner {
     /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
     /// waits for it holds no other one.
     replica: parking_lot::Mutex<Option<Replica>>,
+    _version: Arc<OpenVersion>,
 }
+
+/// The version of the handles that are open for a topic. The topic itself has none until they store something.
+struct OpenVersion(u32);
+
+impl Attachment for OpenVersion {}
 
 #[derive(Default)]
 struct Settings {
@@ -184,20 +191,24 @@ impl Events {
         let store = &self.inner.store;
         let is_read_only = self.inner.topic.is_read_only();
         let mut topic = self.view_topic(name)?;
+        let open_version =
+            |topic: &Topic| store.attached(topic.identity(), || Ok(OpenVersion(settings.version)));
         if is_read_only {
             stored_position(&topic.partition(0)?, settings.version)?;
-        } else if !Position::can_continue(&topic.partition(0)?, settings.version, self)? {
+        } else if !Position::can_continue(&topic.partition(0)?, settings.version, self)?
+            || open_version(&topic)?.0 != settings.version
+        {
             store.delete_topic(topic.name())?;
             topic = self.view_topic(name)?;
         }
-        let partition = topic.partition(0)?;
+        let (partition, _version) = (topic.partition(0)?, open_version(&topic)?);
         let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
         let projector = Some(Box::new(Projector { apply, selector, cursor: None, rows, no_space: None }));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
         let (moved, replica) = (Condvar::new(), parking_lot::Mutex::new(None));
-        let inner = ViewInner { events, topic, partition, state, moved, settings, replica };
+        let inner = ViewInner { events, topic, partition, state, moved, settings, replica, _version };
         Ok(View { inner: Arc::new(inner) })
     }
 

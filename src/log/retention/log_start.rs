@@ -152,6 +152,7 @@ impl<'l> Retention<'l> {
             let why = "it is append-only (logstead.append.only), so none of its records can be deleted";
             return Err(ErrorKind::InvalidTopic { topic: self.log.topic.to_string(), why }.into());
         }
+        config.check_has_no_keys(self.log.topic.as_str())?;
         if !config.cleanup.delete {
             let (topic, policy) = (self.log.topic.to_string(), config.cleanup.to_string());
             return Err(ErrorKind::NotDeletable { topic, policy }.into());

@@ -157,6 +157,9 @@ impl Schedule {
         for shared in records {
             let record = shared.record();
             let offset = record.offset();
+            if progress.ahead.contains(offset) {
+                continue;
+            }
             let key = match self.config.order {
                 OrderBy::Partition => 0,
                 OrderBy::Key => record.key().map_or(offset as u64, hash),
@@ -235,7 +238,7 @@ impl Schedule {
             self.next_of(id);
             let Some(progress) = self.partitions.get_mut(&id.assignment) else { continue };
             progress.in_flight -= items.len();
-            items.iter().for_each(|item| progress.finish(item.offset));
+            items.iter().for_each(|item| progress.finish(item));
             self.needs_reader |= !std::mem::replace(&mut self.has_moved, true);
         }
         self.end(task);

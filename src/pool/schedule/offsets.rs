@@ -2,6 +2,7 @@
 
 use super::Schedule;
 use crate::pool::crashes::CrashNotes;
+use crate::pool::done_ahead::DoneAhead;
 use crate::pool::partition::PartitionState;
 use crate::pool::task::{Item, Task};
 use crate::{Offset, OffsetAndMetadata, TopicPartition};
@@ -24,6 +25,14 @@ impl Schedule {
         }
     }
 
+    /// Sets the records that an earlier pool has done after the committed offset. They are left out when they are
+    /// added.
+    pub(in crate::pool) fn leave_out(&mut self, name: &TopicPartition, ahead: DoneAhead) {
+        if let Some(progress) = self.progress(name) {
+            progress.ahead = ahead;
+        }
+    }
+
     /// Returns `true` if no offset of the partition is committed, and none can be committed by a thread with a record.
     pub(in crate::pool) fn begins(&self, name: &TopicPartition) -> bool {
         let progress = self.assigned.get(name).and_then(|assignment| self.partitions.get(assignment));
@@ -40,7 +49,8 @@ impl Schedule {
         }
     }
 
-    /// Returns the offsets that are done and not yet committed, and those whose note must not stay.
+    /// Returns the offsets that are done and not yet committed, and those whose notes change because their partition is
+    /// given back.
     pub(in crate::pool) fn to_commit(&self, which: Commit) -> Vec<(TopicPartition, OffsetAndMetadata)> {
         let done = |progress: &PartitionState| {
             let ends_note = progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
@@ -49,10 +59,10 @@ impl Schedule {
                 Commit::Idle => progress.open == 0,
                 Commit::IdleOrLeft => progress.open == 0 || ends_note && progress.in_flight == 0,
             };
-            let done = progress
-                .done()
-                .filter(|done| is_allowed && (ends_note || progress.committed != Some(*done)))?;
-            Some((progress.name.clone(), progress.with_note(done)))
+            let done = progress.done()?;
+            let has_new_notes = ends_note || progress.leaving && progress.ahead.has_any_from(done);
+            let is_due = is_allowed && (has_new_notes || progress.committed != Some(done));
+            is_due.then(|| (progress.name.clone(), progress.with_note(done)))
         };
         self.in_order().filter_map(done).collect()
     }

@@ -481,7 +481,7 @@ impl Store {
     /// # Errors
     /// - [`ErrorKind::OffsetOutOfRange`] if the offset is above the high watermark
     /// - [`ErrorKind::NotDeletable`] if the topic's `cleanup.policy` does not contain `delete`
-    /// - [`ErrorKind::InvalidTopic`] if the topic is append-only
+    /// - [`ErrorKind::InvalidTopic`] if the topic is append-only, or has the keys of a keyring
     /// - [`ErrorKind::UnknownTopic`], [`ErrorKind::UnknownPartition`], [`ErrorKind::Poisoned`] or
     ///   [`ErrorKind::ReadOnly`]
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this

@@ -2,10 +2,10 @@
 
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
-use logstead::pool::StopHandle;
+use logstead::pool::{OrderBy, StopHandle};
 use logstead::{
-    CleanupPolicy, Compression, ConsumerConfig, HandlerError, IsolationLevel, OnError, PoolConfig,
-    ProducerConfig, Record, TopicConfig, header,
+    CleanupPolicy, Compression, ConsumerConfig, Durability, HandlerError, IsolationLevel, OnError,
+    PoolConfig, ProducerConfig, Record, TopicConfig, header,
 };
 
 use super::{PATIENCE, World, committed, number, until};
@@ -159,4 +159,85 @@ fn a_new_group_gets_every_record_that_is_sent_after_its_pool_was_started() {
         assert!(pool.wait_caught_up(PATIENCE).unwrap());
         assert_eq!(pool.progress().handled, 1);
     }
+}
+
+#[test]
+fn the_next_pool_leaves_out_what_is_done_behind_a_waiting_record_unless_other_records_are_there() {
+    let world = World::new();
+    world.send("t", 0..6);
+    let run = |waiting: &'static [u32], calls: u64| {
+        let ((group, consumer), (sender, handled)) = (world.member("g", &["t"]), mpsc::channel());
+        let config =
+            PoolConfig::default().threads(1).order_by(OrderBy::Key).on_error(OnError::dead_letter("dead"));
+        let pool = group.run_with(consumer, config, move |record| match number(record) {
+            number if waiting.contains(&number) => Err(HandlerError::retry_after(PATIENCE, "busy")),
+            5 => Err(HandlerError::permanent("bad")),
+            number => Ok(sender.send(number)?),
+        });
+        let pool = pool.unwrap();
+        until(|| pool.progress().handled + pool.progress().failures >= calls);
+        pool.stop().unwrap();
+        Vec::from_iter(handled.try_iter())
+    };
+    assert_eq!(run(&[0, 3], 6), [1, 2, 4]);
+    world.send("t", [6]);
+    assert_eq!(run(&[0], 3), [3, 6]);
+    let (_, with_note) = world.store.group("g").committed().unwrap().remove(0);
+    assert_eq!((run(&[], 1), world.numbers("dead")), (vec![0], vec![5]));
+    assert_eq!(world.store.group("g").lag().unwrap().total, 0);
+
+    world.store.delete_topic("t").unwrap();
+    world.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    world.send("t", 10..17);
+    world.store.group("g").commit_offsets([("t", 0, with_note)]).unwrap();
+    assert_eq!(run(&[], 7), Vec::from_iter(10..17));
+}
+
+#[test]
+fn a_trial_of_the_circuit_breaker_that_hangs_does_not_stop_the_pool() {
+    let world = World::new();
+    world.send("t", [0]);
+    let ((group, consumer), (open, gate)) = (world.member("g", &["t"]), mpsc::channel::<()>());
+    let (gate, config) = (Mutex::new(gate), PoolConfig::default().threads(2).order_by(OrderBy::Key));
+    let pool = group.run_with(
+        consumer,
+        config.retries(0).on_error(OnError::Skip).breaker_failures(1),
+        move |record| match number(record) {
+            0 => Err("no connection".into()),
+            1 => Ok(gate.lock().unwrap().recv_timeout(2 * PATIENCE)?),
+            _ => Ok(()),
+        },
+    );
+    let pool = pool.unwrap();
+    until(|| pool.progress().skipped == 1);
+    world.send("t", 1..5);
+    world.run_until(|| pool.progress().handled == 3);
+    open.send(()).unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+}
+
+#[test]
+fn records_that_a_power_cut_has_taken_no_longer_count_as_done() {
+    let world = World::new();
+    world.send("t", [0]);
+    world.store.alter_topic("t", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
+    world.send("t", 1..4);
+    let (group, consumer) = world.member("g", &["t"]);
+    let pool =
+        group.run_with(consumer, PoolConfig::default().order_by(OrderBy::Key), |record| {
+            match number(record) {
+                0 => Err(HandlerError::retry_after(PATIENCE, "busy")),
+                _ => Ok(()),
+            }
+        });
+    until(|| pool.as_ref().unwrap().progress().handled == 3);
+    pool.unwrap().stop().unwrap();
+    let ends = Vec::from_iter((0..20).map(|seed| {
+        let next = World::on(world.disk.crash(seed), world.clock.clone());
+        let (end, (_, committed)) =
+            (next.numbers("t").len(), next.store.group("g").committed().unwrap().remove(0));
+        assert_eq!((committed.offset, committed.metadata.is_empty()), (0, end < 4));
+        end
+    }));
+    assert!(ends.contains(&1), "{ends:?}");
 }

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
 use logstead::events::{Append, Event, Events, Expected, Query};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
-use logstead::{Acks, Cleanup, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::{Acks, Cleanup, ConsumerConfig, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
 
 fn vault(disk: &SimDisk, dir: &str) -> Store {
     Store::options().disk(disk).keyring(Key::from_bytes([7; 32])).open(dir).unwrap()
@@ -256,4 +257,72 @@ fn a_table_of_a_plain_topic_keeps_the_row_with_the_key_of_a_forgotten_subject() 
     assert_eq!(rows(), [1, 1]);
     keys.forget("7").unwrap();
     assert_eq!(rows(), [0, 1]);
+}
+
+#[test]
+fn no_reader_gets_the_value_of_a_forgotten_subject_that_it_has_read_ahead() {
+    const PATIENCE: Duration = Duration::from_secs(60);
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, events) = shop(&disk, &keys);
+    let names = ["first", "ada", "bob", "eve", "last"];
+    store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
+    store.producer().unwrap().send_all(names.map(|name| Record::to("t").key(name).value(name))).unwrap();
+    names.iter().for_each(|name| _ = events.append(name, 0, [Event::new("came", "")]).unwrap());
+
+    let mut consumer = store.consumer_with(ConsumerConfig::default().max_poll_records(1)).unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer.seek_to_beginning().unwrap();
+    let mut next_has_value = || consumer.poll(PATIENCE).unwrap().iter().next().unwrap().value().is_some();
+    let mut subscription = events.subscribe("s", Query::all()).unwrap();
+    let mut next_stream = || subscription.next_within(PATIENCE).unwrap().unwrap().stream().to_owned();
+    assert!(next_has_value() && next_stream() == "first");
+
+    let (tell, told) = std::sync::mpsc::channel();
+    let pool = store.group("g").from_beginning().run(["t"], 1, move |record| {
+        if record.offset() == 0 {
+            keys.forget("ada")?;
+        }
+        Ok(tell.send(record.value().is_some())?)
+    });
+    assert!(pool.unwrap().wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(Vec::from_iter(told.try_iter()), [true, false, true, true, true]);
+    assert_eq!([next_has_value(), next_has_value()], [false, true]);
+    assert_eq!(next_stream(), "bob");
+    events.erase(["eve"]).unwrap();
+    assert_eq!(next_stream(), "last");
+}
+
+#[test]
+fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dead_letter() {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, _) = shop(&disk, &keys);
+    let [_, out, dead] =
+        ["t", "out", "dead"].map(|name| store.create_topic(name, TopicConfig::keep_all().encrypted()));
+    let names = ["first", "ada", "bob", "eve"];
+    store.producer().unwrap().send_all(names.map(|name| Record::to("t").key(name).value(name))).unwrap();
+    let group = store.group("g").from_beginning();
+    let mut consumer = group.consumer().unwrap();
+    consumer.subscribe(["t"]).unwrap();
+    let config = PoolConfig::default().batch_records(2).on_error(OnError::dead_letter("dead"));
+    let pool = group.run_transactional_with(consumer, config, move |record, txn| {
+        match record.offset() {
+            0 => _ = (keys.forget("ada")?, store.delete_records("t", 0, -1)?),
+            3 => {
+                keys.forget("eve")?;
+                return Err(HandlerError::permanent("bad"));
+            }
+            _ => {}
+        }
+        Ok(txn.send(Record::to("out").value(record.value().unwrap_or(b"-"))).map(drop)?)
+    });
+    assert!(pool.unwrap().wait_caught_up(Duration::from_secs(60)).unwrap());
+    let values = [out, dead].map(|topic| {
+        let records = topic.unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
+        String::from_iter(
+            records.iter().map(|record| String::from_utf8_lossy(record.value().unwrap_or(b"-"))),
+        )
+    });
+    assert_eq!(values, ["first-bob", "-"]);
 }

@@ -1,7 +1,7 @@
 //! A key that the store keeps, encrypted with a passphrase.
 
-use logstead::encryption::{Key, PassphraseKey};
-use logstead::{Acks, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::encryption::{Key, PassphraseKey, SubjectKeys};
+use logstead::{Acks, CleanupPolicy, Durability, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
 
 const DIR: &str = "/data";
 
@@ -144,5 +144,29 @@ fn a_store_with_another_key_can_change_to_a_passphrase() {
     let store = open(&disk, &key);
     key.unlock(&store, "secret").unwrap();
     store.reencrypt_all().unwrap();
+    assert_eq!(read(&disk, DIR, "secret").unwrap(), 1);
+}
+
+#[test]
+fn a_program_that_limits_all_its_topics_cannot_lose_keys() {
+    let (disk, _, store) = with_a_note("secret");
+    SubjectKeys::open(&store).unwrap();
+    let assert_refused =
+        |result: Result<()>| assert!(result.unwrap_err().to_string().contains("it has keys"));
+    for name in ["passphrase-key", "subject-keys"] {
+        let config = || store.topic(name).unwrap().config();
+        assert_refused(
+            store.alter_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_ms(1)),
+        );
+        assert_refused(
+            store.alter_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_bytes(1)),
+        );
+        assert_refused(store.alter_topic(name, config().durability(Durability::PageCache)));
+        assert_refused(store.delete_records(name, 0, -1).map(drop));
+        assert_refused(store.erase_records(name, |_| true).map(drop));
+        store.alter_topic(name, config().segment_bytes(1 << 20).partitions(3)).unwrap();
+    }
+    let compacted = TopicConfig::keep_all().partitions(2).cleanup_policy(CleanupPolicy::COMPACT);
+    assert_refused(store.alter_topic("passphrase-key", compacted));
     assert_eq!(read(&disk, DIR, "secret").unwrap(), 1);
 }

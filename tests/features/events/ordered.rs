@@ -253,10 +253,11 @@ fn another_version_builds_the_view_again() {
         };
         let early = open(9);
         for (version, expected_calls) in [(0, 1), (0, 1), (2, 2), (2, 2), (1, 3)] {
-            assert_eq!(open(version).rows().take(9).unwrap(), [(version, true)]);
-            assert_eq!(calls.load(Ordering::Relaxed), expected_calls);
-            // It finds the rows of another version, or its topic is gone.
+            let view = open(version);
+            // The version that was opened last counts, also before anything is stored.
             early.rows().take(9).unwrap_err();
+            assert_eq!(view.rows().take(9).unwrap(), [(version, true)]);
+            assert_eq!(calls.load(Ordering::Relaxed), expected_calls);
         }
     }
 }
