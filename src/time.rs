@@ -148,13 +148,19 @@ impl ClockWatch {
 
     /// Returns how long a thread sleeps that waits until `left` has passed on the clock.
     pub(crate) fn sleep_time(&self, left: Duration) -> Duration {
-        if self.wake.get().is_some() { left } else { left.min(UNWATCHED_SLEEP) }
+        sleep_for(if self.wake.get().is_some() { left } else { left.min(UNWATCHED_SLEEP) })
     }
 
     /// Like [`ClockWatch::sleep_time`]. Returns `None` if the sleep never ends.
     pub(crate) fn deadline(&self, left: Duration) -> Option<Instant> {
         Instant::now().checked_add(self.sleep_time(left))
     }
+}
+
+/// Returns how long to sleep until `left` has passed on a clock. The system's clock moves in steps of some
+/// milliseconds. A thread that slept only for a few microseconds would wake hundreds of times before the next step.
+pub(crate) fn sleep_for(left: Duration) -> Duration {
+    if left.is_zero() { left } else { left.max(Duration::from_millis(1)) }
 }
 
 /// The times that a clock returned at one moment.
@@ -367,5 +373,12 @@ mod tests {
             assert_eq!(steady.now(&clock), CheckedTime { now_ms: clock.now_ms(), ahead_ms: 0 });
             clock.advance(Duration::from_secs(300));
         }
+    }
+
+    #[test]
+    fn a_deadline_just_after_a_step_of_the_clock_causes_no_busy_wait() {
+        let sleeps = [0, 1, 5_000]
+            .map(|left| ClockWatch::default().sleep_time(Duration::from_micros(left)).as_micros());
+        assert_eq!(sleeps, [0, 1_000, 5_000]);
     }
 }

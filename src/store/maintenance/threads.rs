@@ -16,7 +16,7 @@ use crate::error::Result;
 use crate::log::LogEnv;
 use crate::store::StoreInner;
 use crate::sync::{Arc, Background, DedicatedThread, Mutex, Task, TaskQueue};
-use crate::time::ClockWatch;
+use crate::time::{ClockWatch, sleep_for};
 
 /// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
@@ -146,7 +146,7 @@ impl Tasks {
         work.timer(env).prepare_sleep();
         let (due, now) = (work.due(scheduler), env.clock.monotonic());
         if due > now {
-            return Some(work.timer(env).sleep_time(now, (due - now).min(IDLE)));
+            return Some(work.timer(env).sleep_time(now, sleep_for(due - now).min(IDLE)));
         }
         let tasks = Arc::clone(self);
         let run = move || {
