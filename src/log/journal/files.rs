@@ -1,6 +1,7 @@
 //! The directory of the journal, and its two files.
 
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
@@ -57,9 +58,10 @@ pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
         file.write_at(&[0; ALIGNMENT], FIRST_FRAME as u64)?;
         file.sync_data()?;
     }
-    let zeros = vec![0; ZEROS_BYTES.min(end)];
+    // Any worker can do this, and the allocator would keep a freed buffer for each of them.
+    static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; ZEROS_BYTES]);
     for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES) {
-        file.write_at(zeros.get(..end - at).unwrap_or(&zeros), at as u64)?;
+        file.write_at(ZEROS.get(..end - at).unwrap_or(&ZEROS), at as u64)?;
         file.sync_data()?;
     }
     Ok(())

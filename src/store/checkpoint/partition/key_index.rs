@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{Names, PartitionCopy};
 use crate::error::Result;
-use crate::key_index::range_of;
+use crate::key_index::{Run, range_of};
 use crate::storage::{Entry, Open, copy_range};
 
 impl PartitionCopy<'_, '_> {
@@ -37,6 +37,10 @@ impl PartitionCopy<'_, '_> {
     /// The file gets its name when it is durable, because a later refresh does not read it.
     fn put_key_index(&mut self, name: &str, tmp: &Path) -> Result<()> {
         let (storage, from) = (self.copier.storage, self.from.join(name));
+        // A crash can have left an incomplete file in the source.
+        if Run::open(storage, self.from, name)?.is_none_or(|run| run.check().is_err()) {
+            return Ok(());
+        }
         let source = storage.open(&from, Open::Read)?;
         self.dirty = true;
         let link = || source.sync_data().and_then(|()| storage.hard_link(&from, &self.to.join(name)));
