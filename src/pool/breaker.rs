@@ -3,11 +3,14 @@
 //! Invariants:
 //! - While the breaker is open, no attempt begins. After its pause, one attempt may begin. If that one has not ended
 //!   after the longest pause, another one may, so that a handler which hangs does not stop the pool.
+//! - A retry that fails as the trial says little about other records. So a new record waits only for the first pause
+//!   after it.
 //! - Any success closes it.
 
 use std::time::Duration;
 
 use super::config::PoolConfig;
+use super::schedule::Choice;
 
 /// The state of a pool's circuit breaker.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -27,13 +30,15 @@ pub(super) struct CircuitBreaker {
     failures: u32,
     /// No attempt begins before this time. `None` while the breaker is closed.
     open_until: Option<Duration>,
+    /// A new record may begin from this time on, even before `open_until`.
+    new_from: Option<Duration>,
     pause: Duration,
     trying: bool,
 }
 
 impl CircuitBreaker {
     pub(super) fn new() -> Self {
-        CircuitBreaker { failures: 0, open_until: None, pause: Duration::ZERO, trying: false }
+        CircuitBreaker { failures: 0, open_until: None, new_from: None, pause: Duration::ZERO, trying: false }
     }
 
     pub(super) fn view(&self) -> BreakerState {
@@ -44,25 +49,25 @@ impl CircuitBreaker {
         }
     }
 
-    /// Returns `true` if an attempt may begin now.
-    pub(super) fn allows(&self, now: Duration) -> bool {
-        self.open_until.is_none_or(|until| now >= until)
+    /// Returns the records for which an attempt may begin now.
+    pub(super) fn choice(&self, now: Duration) -> Option<Choice> {
+        match self.open_until {
+            None => Some(Choice::Any),
+            Some(until) if now >= until => Some(Choice::NewFirst),
+            Some(_) => self.new_from.filter(|from| now >= *from).map(|_| Choice::OnlyNew),
+        }
     }
 
-    pub(super) fn is_closed(&self) -> bool {
-        self.open_until.is_none()
-    }
-
-    /// Returns when the next attempt may begin, or `None` while the breaker is closed.
-    pub(super) fn due(&self) -> Option<Duration> {
-        self.open_until
+    /// Returns the next time at which [`CircuitBreaker::choice`] changes.
+    pub(super) fn due(&self, now: Duration) -> Option<Duration> {
+        self.open_until.into_iter().chain(self.new_from).filter(|due| now < *due).min()
     }
 
     /// Marks the beginning of an attempt. Returns `true` if its outcome decides whether the breaker closes.
     pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
         self.open_until = self.open_until.map(|_| now.saturating_add(longest));
-        self.trying = self.open_until.is_some();
+        (self.new_from, self.trying) = (None, self.open_until.is_some());
         self.trying
     }
 
@@ -85,6 +90,11 @@ impl CircuitBreaker {
         };
         (self.pause, self.open_until, self.trying) = (pause, Some(now + pause), false);
     }
+
+    /// Notes that the trial which has just failed was a retry, and will be tried again.
+    pub(super) fn let_new_record_try(&mut self, now: Duration, config: &PoolConfig) {
+        self.new_from = self.open_until.map(|_| now + Duration::from_millis(config.breaker_pause_ms));
+    }
 }
 
 #[cfg(test)]
@@ -106,27 +116,27 @@ mod tests {
             assert!(!breaker.begin(ms(0), &config));
             breaker.failed(false, ms(0), &config);
         }
-        assert!(breaker.allows(ms(0)));
+        assert!(breaker.choice(ms(0)).is_some());
         breaker.failed(false, ms(0), &config);
         let mut now = ms(0);
         for pause in [100, 200, 350, 350] {
-            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Open, Some(now + ms(pause))));
-            assert!(!breaker.allows(now + ms(pause - 1)));
+            assert_eq!((breaker.view(), breaker.due(ms(0))), (BreakerState::Open, Some(now + ms(pause))));
+            assert!(breaker.choice(now + ms(pause - 1)).is_none());
             now += ms(pause);
-            assert!(breaker.allows(now));
+            assert!(breaker.choice(now).is_some());
             assert!(breaker.begin(now, &config));
-            assert_eq!((breaker.view(), breaker.due()), (BreakerState::Trying, Some(now + ms(350))));
+            assert_eq!((breaker.view(), breaker.due(ms(0))), (BreakerState::Trying, Some(now + ms(350))));
             assert!(
-                !breaker.allows(now + ms(349)) && breaker.allows(now + ms(350)),
+                breaker.choice(now + ms(349)).is_none() && breaker.choice(now + ms(350)).is_some(),
                 "one at a time, unless it hangs"
             );
             breaker.failed(true, now, &config);
         }
         now += ms(350);
-        assert!(breaker.allows(now) && breaker.begin(now, &config));
+        assert!(breaker.choice(now).is_some() && breaker.begin(now, &config));
         breaker.succeeded();
         assert_eq!(breaker.view(), BreakerState::Closed);
-        assert!(breaker.allows(ms(0)) && !breaker.begin(ms(0), &config));
+        assert!(breaker.choice(ms(0)).is_some() && !breaker.begin(ms(0), &config));
     }
 
     #[test]
@@ -147,7 +157,7 @@ mod tests {
             breaker.failed(false, ms(0), &config);
         }
         breaker.failed(false, ms(50), &config);
-        assert_eq!(breaker.due(), Some(ms(100)));
+        assert_eq!(breaker.due(ms(0)), Some(ms(100)));
         assert!(breaker.begin(ms(100), &config));
         breaker.failed(false, ms(120), &config);
         assert_eq!(breaker.view(), BreakerState::Trying, "the other one decides");
@@ -159,6 +169,6 @@ mod tests {
         for _ in 0..1_000 {
             breaker.failed(false, ms(0), &config);
         }
-        assert!(breaker.allows(ms(0)));
+        assert!(breaker.choice(ms(0)).is_some());
     }
 }

@@ -10,6 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::breaker::BreakerState;
 use super::config::PoolConfig;
 use super::outcome::Outcome;
 use super::progress::{InFlight, PartitionProgress, PoolProgress};
@@ -21,9 +22,7 @@ use crate::sorted::SortedMap;
 use crate::sync::{Condvar, Mutex};
 use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable, Turn};
-use crate::{
-    Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, SharedRecord, TopicPartition, Waker,
-};
+use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
 
 pub(super) struct PoolContext {
     pub(super) group: Group,
@@ -147,7 +146,7 @@ impl PoolContext {
         state.running[thread] = None;
         // Otherwise only one record can follow, which this thread takes.
         let frees_others = matches!(outcome, Outcome::Failed(_))
-            || !state.scheduler.breaker.is_closed()
+            || state.scheduler.breaker.view() != BreakerState::Closed
             || self.config.batch_records.is_some()
             || task.is_suspect;
         if let Err(error) = state.scheduler.end(task, outcome, now) {
@@ -202,7 +201,9 @@ impl PoolContext {
 
     /// Counts records that were deleted before the pool read them.
     pub(super) fn count_gap(&self, gap: &Gap) {
-        self.state.lock().scheduler.counts.missed += gap.count();
+        let scheduler = &mut self.state.lock().scheduler;
+        scheduler.counts.missed +=
+            gap.count() - scheduler.schedule.done_earlier(&gap.partition, &gap.offsets);
     }
 
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
@@ -270,8 +271,11 @@ impl PoolContext {
         self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
     }
 
-    pub(super) fn record_at(&self, name: &TopicPartition, offset: Offset) -> Result<Option<SharedRecord>> {
-        self.group.store().topic(&name.topic)?.partition(name.partition)?.get(offset)
+    /// Returns `true` if the batch at this offset has this checksum, or if the partition begins after it.
+    pub(super) fn has_batch(&self, name: &TopicPartition, offset: Offset, sum: u32) -> Result<bool> {
+        let partition = self.group.store().topic(&name.topic)?.partition(name.partition)?;
+        Ok(offset < partition.try_log_start_offset()?
+            || partition.get(offset)?.is_some_and(|record| record.batch_crc() == sum))
     }
 
     /// Waits until all records are done that were committed to the assigned partitions when this call first

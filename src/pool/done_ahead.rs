@@ -22,8 +22,8 @@ pub(super) struct DoneAhead {
 }
 
 impl DoneAhead {
-    /// Returns `None` if the metadata has no word that counts. `sum_at` returns the checksum of an offset's batch.
-    pub(super) fn read(metadata: &str, sum_at: impl FnOnce(Offset) -> Option<u32>) -> Option<DoneAhead> {
+    /// Returns `None` if the metadata has no word that counts. `is_same` checks `<last>` and `<sum>`.
+    pub(super) fn read(metadata: &str, is_same: impl FnOnce(Offset, u32) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
@@ -35,13 +35,19 @@ impl DoneAhead {
             earlier.push(start..end);
         }
         let sum = u32::try_from(*sum).ok()?;
-        (end - 1 <= *last && sum_at(*last)? == sum).then_some(DoneAhead { earlier, last: Some((*last, sum)) })
+        (end - 1 <= *last && is_same(*last, sum)).then_some(DoneAhead { earlier, last: Some((*last, sum)) })
     }
 
     /// Returns `true` if an earlier pool has done this record.
     pub(super) fn contains(&self, offset: Offset) -> bool {
         let at = self.earlier.partition_point(|range| range.end <= offset);
         self.earlier.get(at).is_some_and(|range| range.contains(&offset))
+    }
+
+    /// Returns how many of these offsets an earlier pool has done.
+    pub(super) fn count_in(&self, offsets: &Range<Offset>) -> u64 {
+        let shared = |range: &Range<Offset>| range.end.min(offsets.end) - range.start.max(offsets.start);
+        self.earlier.iter().map(|range| shared(range).max(0).unsigned_abs()).sum()
     }
 
     /// Notes that a record is done. `sum` is the checksum of its batch.
@@ -86,7 +92,7 @@ mod tests {
 
     #[test]
     fn a_word_that_is_invalid_or_about_other_records_does_not_count() {
-        let read = |numbers: &str| DoneAhead::read(&format!("{DONE_AHEAD}{numbers}"), |_| Some(7));
+        let read = |numbers: &str| DoneAhead::read(&format!("{DONE_AHEAD}{numbers}"), |_, sum| sum == 7);
         assert!(read("9,7,2,8").unwrap().contains(9));
         for numbers in
             ["", "9", "9,7,2", "9,8,2,8", "9,7,2,9", "9,7,-2,8", "9,7,x,1", "9,7,9223372036854775807,1"]
@@ -101,7 +107,7 @@ mod tests {
         ahead.finish(9_999, 7);
         ahead.write(&mut metadata, 0..10_000, (0..10_000).step_by(2));
         assert!(metadata.len() <= OFFSET_METADATA_BYTES_MAX);
-        let next = DoneAhead::read(&metadata, |_| Some(7)).unwrap();
+        let next = DoneAhead::read(&metadata, |_, sum| sum == 7).unwrap();
         let done = Vec::from_iter((0..10_000).filter(|offset| next.contains(*offset)));
         assert!(done.len() > 1_000 && done.iter().copied().eq((1..).step_by(2).take(done.len())));
     }

@@ -298,8 +298,8 @@ impl Run<'_> {
         for partition in 0..PARTITIONS {
             let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
             let last = last.map_or(0.into(), |(_, offset)| offset.clone());
-            let sum_at = |offset| Some(self.written[partition][offset as usize].batch_crc());
-            let ahead = DoneAhead::read(&last.metadata, sum_at).unwrap_or_default();
+            let is_same = |offset, sum| self.written[partition][offset as usize].batch_crc() == sum;
+            let ahead = DoneAhead::read(&last.metadata, is_same).unwrap_or_default();
             self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
             self.scheduler.schedule.leave_out(&name(partition), ahead);
             self.read[partition] = (last.offset as usize, false);

@@ -268,8 +268,8 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             CrashNotes::read(metadata, || context.end_of(name).ok())
         });
         let committed = committed.filter(|_| resumes);
-        let sum_at = |offset| Some(context.record_at(name, offset).ok()??.batch_crc());
-        let ahead = committed.as_ref().and_then(|committed| DoneAhead::read(&committed.metadata, sum_at));
+        let is_same = |offset, sum| context.has_batch(name, offset, sum).unwrap_or(false);
+        let ahead = committed.as_ref().and_then(|committed| DoneAhead::read(&committed.metadata, is_same));
         (name, committed.map(|committed| committed.offset), notes, ahead.unwrap_or_default())
     }));
     context.change(|schedule| {
@@ -320,6 +320,7 @@ impl RebalanceListener for Listener {
 mod tests {
     use super::*;
     use crate::pool::config::PoolConfig;
+    use crate::pool::schedule::Choice;
     use crate::{Acks, Record, Store, TopicConfig};
 
     #[test]
@@ -343,7 +344,7 @@ mod tests {
         });
         assert!(reader.pause_and_resume().is_ok(), "it is to be paused, and the consumer has it no more");
         context.change(|schedule| {
-            while let Some(task) = schedule.take(Duration::ZERO, false) {
+            while let Some(task) = schedule.take(Duration::ZERO, Choice::Any) {
                 schedule.finish(task, 1);
             }
         });

@@ -54,15 +54,12 @@ impl Scheduler {
 
     /// Begins an attempt, if one may begin at `now`.
     pub(super) fn next(&mut self, now: Duration) -> Next {
-        if !self.breaker.allows(now) {
-            return Next::Wait(self.breaker.due());
-        }
+        let Some(choice) = self.breaker.choice(now) else { return Next::Wait(self.breaker.due(now)) };
         if let Some(due) = self.rate.due().filter(|due| now < *due) {
             return Next::Wait(Some(due));
         }
-        // A few records that always fail must not keep the breaker open for the others.
-        let Some(mut task) = self.schedule.take(now, !self.breaker.is_closed()) else {
-            return Next::Wait(self.schedule.next_due(now));
+        let Some(mut task) = self.schedule.take(now, choice) else {
+            return Next::Wait(self.schedule.next_due(now).into_iter().chain(self.breaker.due(now)).min());
         };
         self.rate.count(&task, now);
         task.is_trial = self.breaker.begin(now, &self.config);
@@ -98,6 +95,9 @@ impl Scheduler {
             // The search for one bad record fails many times in a row, which is no sign of an outage. Neither are
             // the retries of a record that was failing while others succeeded.
             self.breaker.failed(task.is_trial, now, &self.config);
+        }
+        if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
+            self.breaker.let_new_record_try(now, &self.config);
         }
         let random = self.random();
         let backoff = self.config.backoff(task.failures().saturating_add(1), random);

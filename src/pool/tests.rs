@@ -4,7 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::config::{OrderBy, PoolConfig};
-use super::schedule::{Commit, Schedule};
+use super::schedule::{Choice, Commit, Schedule};
 use super::task::Task;
 use crate::{Acks, Offset, Record, Records, Store, TopicConfig, TopicPartition};
 
@@ -72,8 +72,8 @@ fn done_is_the_lowest_offset_that_is_not_done() {
     let mut schedule = Schedule::new(&PoolConfig::default().order_by(OrderBy::Key).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO, false).unwrap()).collect();
-    assert!(schedule.take(Duration::ZERO, false).is_none());
+    let mut tasks: Vec<Task> = (0..4).map(|_| schedule.take(Duration::ZERO, Choice::Any).unwrap()).collect();
+    assert!(schedule.take(Duration::ZERO, Choice::Any).is_none());
     let first = tasks.remove(0);
     for task in tasks.into_iter().rev() {
         finish(&mut schedule, task);
@@ -96,16 +96,16 @@ fn finishing_a_record_of_a_revoked_partition_changes_nothing() {
         Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let task = schedule.take(Duration::ZERO, false).unwrap();
+    let task = schedule.take(Duration::ZERO, Choice::Any).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
-    assert!(schedule.take(Duration::ZERO, false).is_none(), "it gives out nothing more");
+    assert!(schedule.take(Duration::ZERO, Choice::Any).is_none(), "it gives out nothing more");
     schedule.forget(&name(0));
     // The partition is assigned again, from its committed offset.
     schedule.assign(&name(0), Some(0), None);
     finish(&mut schedule, task);
     assert_eq!((done(&schedule, 0), schedule.to_commit(Commit::All)), (Some(0), vec![]));
     add(&mut schedule, &records, 0, 0..4);
-    assert_eq!(offset(&schedule.take(Duration::ZERO, false).unwrap()), 0);
+    assert_eq!(offset(&schedule.take(Duration::ZERO, Choice::Any).unwrap()), 0);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_record_being_handled_at_a_revocation_counts_until_the_partition_is_forgotte
         Schedule::new(&PoolConfig::default().order_by(OrderBy::Partition).buffered_records(1_000));
     schedule.assign(&name(0), Some(0), None);
     add(&mut schedule, &records, 0, 0..4);
-    let task = schedule.take(Duration::ZERO, false).unwrap();
+    let task = schedule.take(Duration::ZERO, Choice::Any).unwrap();
     assert_eq!(schedule.leave(&name(0)), 1);
     finish(&mut schedule, task);
     assert_eq!(schedule.leave(&name(0)), 0);
@@ -136,7 +136,7 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
     schedule.has_moved = true;
     for left in (0..15).rev() {
-        let task = schedule.take(Duration::ZERO, false).unwrap();
+        let task = schedule.take(Duration::ZERO, Choice::Any).unwrap();
         assert_eq!(std::mem::take(&mut schedule.needs_reader), left <= 5, "{left} left");
         finish(&mut schedule, task);
         if left == 5 {
@@ -242,7 +242,7 @@ fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
                 *next = offsets.end;
                 add(&mut schedule, records, *p, offsets);
             }
-            Event::Take => match schedule.take(now, false) {
+            Event::Take => match schedule.take(now, Choice::Any) {
                 None => assert_eq!(model.may_go(order, now, &[]), BTreeSet::new(), "these could go"),
                 Some(task) => {
                     let mut taken = Vec::new();

@@ -26,6 +26,7 @@ use super::partition::{PartitionSnapshot, PartitionState};
 use super::task::{Item, NO_PART, QueueId, Task};
 use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
 pub(super) use offsets::Commit;
+pub(super) use take::Choice;
 
 #[derive(Debug, Default)]
 struct RecordQueue {

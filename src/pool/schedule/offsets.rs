@@ -1,5 +1,7 @@
 //! Which offsets a pool commits, with their notes about crashes.
 
+use std::ops::Range;
+
 use super::Schedule;
 use crate::pool::crashes::CrashNotes;
 use crate::pool::done_ahead::DoneAhead;
@@ -31,6 +33,11 @@ impl Schedule {
         if let Some(progress) = self.progress(name) {
             progress.ahead = ahead;
         }
+    }
+
+    /// Returns how many of these offsets an earlier pool has done.
+    pub(in crate::pool) fn done_earlier(&mut self, name: &TopicPartition, offsets: &Range<Offset>) -> u64 {
+        self.progress(name).map_or(0, |progress| progress.ahead.count_in(offsets))
     }
 
     /// Returns `true` if no offset of the partition is committed, and none can be committed by a thread with a record.

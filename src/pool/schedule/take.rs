@@ -16,20 +16,37 @@ struct Batch {
     due: Duration,
 }
 
+/// The records that may be taken. A trial of the circuit breaker prefers new ones, so that a few records which always
+/// fail do not keep it open for the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::pool) enum Choice {
+    Any,
+    NewFirst,
+    OnlyNew,
+}
+
 impl Schedule {
-    /// Takes the next records that may be handled at `now`. With `prefers_new`, retries have no turn.
-    pub(in crate::pool) fn take(&mut self, now: Duration, prefers_new: bool) -> Option<Task> {
+    /// Takes the next records that may be handled at `now`.
+    pub(in crate::pool) fn take(&mut self, now: Duration, choice: Choice) -> Option<Task> {
         self.batch_due = None;
         while !self.has_suspect {
             let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
             let last = self.ranks.len() - 1;
             let rank = (0..last).find(has_new).unwrap_or(last);
+            if choice != Choice::Any {
+                self.prefer_newest(rank);
+            }
             let mut new = self.batch(rank);
             if new.as_ref().is_some_and(|new| now < new.due) && !self.would_be_overtaken(rank, now) {
                 self.batch_due = new.take().map(|new| new.due);
             }
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
-            if let Some((key, rank)) = retry.filter(|_| new.is_none() || !(prefers_new || self.has_retried)) {
+            let may_retry = match choice {
+                Choice::Any => new.is_none() || !self.has_retried,
+                Choice::NewFirst => new.is_none(),
+                Choice::OnlyNew => false,
+            };
+            if let Some((key, rank)) = retry.filter(|_| may_retry) {
                 self.has_retried = true;
                 let items = self.ranks[rank].waiting.remove(&key)?;
                 return Some(self.begin(items));
@@ -53,6 +70,15 @@ impl Schedule {
     pub(in crate::pool) fn next_due(&self, now: Duration) -> Option<Duration> {
         let retries = self.ranks.iter().filter_map(|rank| Some(rank.waiting.first_key_value()?.0.0));
         retries.chain(self.batch_due).filter(|due| now < *due).min()
+    }
+
+    /// Makes the last ready queue the first. The others follow the records that have failed, and more often fail too.
+    fn prefer_newest(&mut self, rank: usize) {
+        // The queues of a part must stay together.
+        if self.ready_queues(rank).all(|mut queue| queue.next().is_some_and(|item| item.part == NO_PART)) {
+            let ready = &mut self.ranks[rank].ready;
+            ready.rotate_right(ready.len().min(1));
+        }
     }
 
     /// Returns `true` if the reader is about to add records of this rank that could begin.

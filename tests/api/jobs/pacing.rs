@@ -110,6 +110,32 @@ fn records_that_always_fail_do_not_keep_the_breaker_open_for_a_new_one() {
 }
 
 #[test]
+fn a_good_record_waits_for_one_pause_of_the_breaker_however_many_bad_ones_are_before_it() {
+    // Many bad records that were not tried yet, or one whose retries have made the pause long.
+    for (bad, pauses) in [(30, vec![]), (1, vec![1, 2, 4, 8])] {
+        let world = World::new();
+        world.send("t", 0..bad);
+        let (group, consumer) = world.member("g", &["t"]);
+        let config = PoolConfig::default().threads(1).order_by(OrderBy::Key).retries(u32::MAX);
+        let handler = move |record: logstead::RecordRef<'_>| match number(record) < bad {
+            true => Err("bad".into()),
+            false => Ok(()),
+        };
+        let pool = group.run_with(consumer, config.breaker_failures(1), handler).unwrap();
+        until(|| pool.progress().failures == 1);
+        for (failures, seconds) in (2..).zip(pauses) {
+            world.clock.advance(seconds * SECOND);
+            until(|| pool.progress().failures == failures);
+        }
+        world.send("t", [bad]);
+        until(|| pool.progress().partitions[0].buffered == bad as usize + 1);
+        assert_eq!(pool.progress().breaker, BreakerState::Open);
+        world.clock.advance(SECOND);
+        until(|| pool.progress().handled == 1);
+    }
+}
+
+#[test]
 fn records_of_preferred_topics_go_before_a_backlog() {
     let world = World::new();
     for topic in ["high", "middle"] {

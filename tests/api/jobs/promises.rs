@@ -241,3 +241,28 @@ fn records_that_a_power_cut_has_taken_no_longer_count_as_done() {
     }));
     assert!(ends.contains(&1), "{ends:?}");
 }
+
+#[test]
+fn deleted_records_that_an_earlier_pool_has_done_do_not_count_as_missed() {
+    for (start, missed) in [(5, 2), (9, 3)] {
+        let world = World::new();
+        world.send("t", 0..9);
+        let start_pool = || {
+            let (group, consumer) = world.member("g", &["t"]);
+            let config = PoolConfig::default().order_by(OrderBy::Key);
+            let pool = group.run_with(consumer, config, |record| match number(record) {
+                0 | 3 | 6 => Err(HandlerError::retry_after(PATIENCE, "busy")),
+                _ => Ok(()),
+            });
+            pool.unwrap()
+        };
+        let pool = start_pool();
+        until(|| pool.progress().handled == 6);
+        pool.stop().unwrap();
+        world.store.delete_records("t", 0, start).unwrap();
+        world.send("t", [9]);
+        let pool = start_pool();
+        until(|| pool.progress().handled == 1);
+        assert_eq!(pool.progress().missed, missed);
+    }
+}
