@@ -468,7 +468,7 @@ impl<A: Aggregate> Aggregates<A> {
     fn epoch(&self, scope: &Scope) -> Result<Option<Epoch>> {
         let mut epoch = self.events.epoch()?;
         if scope.record_key().is_none() && self.events.is_encrypted() {
-            let Some(deletions) = self.events.inner.store.keyring().deletions()? else {
+            let Some(deletions) = self.events.key_deletions()? else {
                 return Ok(None);
             };
             epoch.deleted_keys = deletions;

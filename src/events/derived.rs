@@ -2,7 +2,7 @@
 
 use super::Events;
 use crate::{
-    Acks, BatchReceipt, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic, TopicConfig,
+    Acks, BatchReceipt, Error, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic, TopicConfig,
 };
 
 /// The header of a position or a snapshot that was computed while keys were lost: see [`Events::lost_keys`].
@@ -24,6 +24,11 @@ impl Events {
         Ok(Some(self.inner.topic.sum_of_lost_keys()?).filter(|sum| *sum != 0).map(|sum| sum.to_string()))
     }
 
+    /// Returns a number that changes when a subject of these events may have been forgotten.
+    pub(super) fn key_deletions(&self) -> Result<Option<u64>> {
+        if self.is_encrypted() { self.inner.store.keyring().deletions() } else { Ok(None) }
+    }
+
     /// Returns false if a position or a snapshot may lack events whose key was lost, and has been found since.
     pub(super) fn has_same_keys(&self, record: &RecordRef<'_>) -> Result<bool> {
         let Some(lost) = record.headers().get(LOST_KEYS) else { return Ok(true) };
@@ -43,19 +48,33 @@ impl Events {
     }
 
     /// Appends one batch to the topic of a view or of snapshots. If it is too large, the limit of the topic is raised.
+    ///
+    /// A subject may have been forgotten since the records were computed, and they must not get its next key. So an
+    /// encrypted topic asks `is_current` after it has chosen the keys. If that returns `false`, this returns `None`.
     pub(super) fn append_derived<'r>(
         &self,
         to: &Partition,
         records: impl Iterator<Item = Record<'r>> + Clone,
         expected_end: Option<Offset>,
         acks: Acks,
-    ) -> Result<BatchReceipt> {
-        let appended = to.append(records.clone(), expected_end, acks);
+        is_current: &dyn Fn() -> Result<bool>,
+    ) -> Result<Option<BatchReceipt>> {
+        let is_outdated = || Ok::<_, Error>(self.is_encrypted() && !is_current()?);
+        // The first check only avoids making a key for a forgotten subject.
+        if is_outdated()? {
+            return Ok(None);
+        }
+        let keys = to.prepare_keys(records.clone().filter_map(|record| record.key))?;
+        if is_outdated()? {
+            return Ok(None);
+        }
+        let append = || keys.use_for(|| to.append(records.clone(), expected_end, acks)).map(Some);
+        let appended = append();
         let Err(ErrorKind::RecordTooLarge { bytes, .. }) = appended.as_ref().map_err(|error| error.kind())
         else {
             return appended;
         };
         self.inner.store.accept_batches_of(to.topic().name(), *bytes)?;
-        to.append(records, expected_end, acks)
+        append()
     }
 }

@@ -10,6 +10,7 @@ use super::event::{KIND, TAG};
 use super::kinds::Selector;
 use super::query::Item;
 use super::{Events, Query, RecordedEvent};
+use crate::cipher::SharedKeyring;
 use crate::topic::internal::SearchTerm;
 use crate::types::offset_range;
 use crate::{KeyRecords, Offset, Partition, Records, Result, SharedRecord};
@@ -65,7 +66,7 @@ impl Events {
         if let Some(all) = lists.iter().position(|list| matches!(list.source, Source::FullScan(_))) {
             lists = vec![lists.swap_remove(all)];
         }
-        Ok(EventIter { selector, lists, failed: false })
+        Ok(EventIter { selector, lists, keyring: self.inner.store.keyring().clone(), failed: false })
     }
 
     fn lists(&self, item: &Item, positions: &Range<Offset>, lists: &mut Vec<List>) -> Result<()> {
@@ -205,6 +206,7 @@ impl Events {
 pub struct EventIter {
     selector: Selector,
     lists: Vec<List>,
+    keyring: SharedKeyring,
     failed: bool,
 }
 
@@ -277,7 +279,9 @@ impl EventIter {
             for slot in self.lists.iter_mut().map(|list| list.slot(end)) {
                 found = slot.take_if(|event| event.position() == next).or(found);
             }
-            if let Some(event) = found.and_then(|event| event.chosen(&self.selector)) {
+            if let Some(event) = found.and_then(|event| event.chosen(&self.selector))
+                && event.record.forgotten(&self.keyring)?.is_none()
+            {
                 return Ok(Some(event));
             }
         }

@@ -138,7 +138,7 @@ impl Snapshots {
         }
     }
 
-    /// Stores a snapshot. Returns `false` if its last event was erased meanwhile.
+    /// Stores a snapshot. Returns `false` if its last event was erased or forgotten meanwhile.
     pub(super) fn write(&self, key: &str, saved: &Snapshot, expected_end: Option<Offset>) -> Result<bool> {
         let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
         let Some(sum) = self.sum_before(saved.next)? else { return Ok(false) };
@@ -146,9 +146,9 @@ impl Snapshots {
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
-        self.events
-            .append_derived(&self.partition, [record].into_iter(), expected_end, Acks::Leader)
-            .map(|_| true)
+        let is_current = || Ok(self.sum_before(saved.next)?.is_some());
+        let (records, to) = ([record].into_iter(), &self.partition);
+        Ok(self.events.append_derived(to, records, expected_end, Acks::Leader, &is_current)?.is_some())
     }
 
     fn sum_before(&self, next: Offset) -> Result<Option<u32>> {
@@ -169,17 +169,26 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
             continue;
         }
-        let partition = topic.partition(0)?.keys_only();
+        let partition = topic.partition(0)?;
         let mut offsets: Vec<Offset> = Vec::new();
-        for records in partition.scan(partition.try_log_start_offset()?) {
-            let records = records?;
-            // A topic of the program can have such a name too.
-            let snapshots =
-                records.iter().filter(|record| record.is_erased() || record.headers().get(NEXT).is_some());
-            let erased = snapshots.filter(|record| record.key().is_some_and(is_erased));
-            offsets.extend(erased.map(|record| record.offset()));
+        for records in partition.keys_only().scan(partition.try_log_start_offset()?) {
+            for record in records?.iter().filter(|record| record.key().is_some_and(is_erased)) {
+                // A topic of the program can have such a name too.
+                offsets.extend(is_snapshot(&partition, record.offset())?.then_some(record.offset()));
+            }
         }
         partition.erase("Events::erase", &offsets)?;
     }
     Ok(())
+}
+
+/// Returns `true` if the record at this offset is a snapshot, or cannot be decrypted.
+fn is_snapshot(partition: &Partition, offset: Offset) -> Result<bool> {
+    let fits = |record: RecordRef<'_>| record.is_erased() || record.headers().get(NEXT).is_some();
+    match partition.get(offset) {
+        Err(error) if matches!(error.kind(), ErrorKind::KeyNotFound { .. } | ErrorKind::Forged { .. }) => {
+            Ok(true)
+        }
+        found => Ok(found?.is_some_and(|found| fits(found.record()))),
+    }
 }

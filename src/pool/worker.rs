@@ -118,7 +118,9 @@ fn give_up(context: &PoolContext, worker: usize, task: &Task, error: &HandlerErr
         },
         // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead)) if dead.topic() != record.topic() => {
-            let failure = FailureReport { error, worker };
+            // The text of the error can quote the value.
+            let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
+            let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
             let sent = match &context.exactly_once {
                 // The dead letter and the offset of the record are committed together.
                 Some(producer) => dead.send_by(record, &failure, &|letter| {

@@ -9,6 +9,7 @@
 //! - One thread at a time applies events. The user's function runs without a lock, and calls that wait return an error
 //!   in it.
 //! - A view never has events that the event store does not have. See [`Position::is_known`].
+//! - Changes are calculated again if a key was deleted meanwhile, so a forgotten subject gets no row.
 //! - Changes for which there is no space stay in memory, and readers get them from there.
 //!
 //! Single keys are found by the index of the topic. Ranges are read from a sorted copy of it (`replica`).
@@ -124,6 +125,8 @@ struct Projector {
     rows: Rows,
     /// Why the current call has stopped storing changes.
     no_space: Option<Error>,
+    /// [`Events::key_deletions`] before the events and the rows were read.
+    deletions: Option<u64>,
 }
 
 /// The positions after which the next batch continues.
@@ -203,7 +206,8 @@ impl Events {
         }
         let (partition, _version) = (topic.partition(0)?, open_version(&topic)?);
         let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
-        let projector = Some(Box::new(Projector { apply, selector, cursor: None, rows, no_space: None }));
+        let projector = Projector { apply, selector, cursor: None, rows, no_space: None, deletions: None };
+        let projector = Some(Box::new(projector));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let (state, events) = (Mutex::new(ViewState { seen, unstored: None, projector }), self.clone());
@@ -437,21 +441,25 @@ impl Projector {
             self.cursor = self.cursor.filter(|_| self.rows.changed.is_empty());
             self.rows.forget();
         }
+        let mut batch_events = usize::MAX;
         loop {
-            self.no_space = None;
-            let followed = self.apply_events(view, end);
+            (self.no_space, self.deletions) = (None, view.events.key_deletions()?);
+            let followed = self.apply_events(view, end, batch_events);
             if !matches!(followed, Ok(true)) {
                 self.reset();
             }
             match followed {
+                // With small batches the view advances also while many subjects are being forgotten.
+                Ok(false) if view.events.key_deletions()? != self.deletions => batch_events = 1,
                 Ok(false) => {}
                 followed => return followed.map(drop),
             }
         }
     }
 
-    /// Returns `false` if another handle of the view has stored something in the meantime.
-    fn apply_events(&mut self, view: &ViewInner, end: Offset) -> Result<bool> {
+    /// Returns `false` if another handle of the view has stored something in the meantime, or a key was deleted. The
+    /// first batch has at most `batch_events` events, and each further one at most as many as all before it.
+    fn apply_events(&mut self, view: &ViewInner, end: Offset, mut batch_events: usize) -> Result<bool> {
         let cursor = self.cursor.map_or_else(|| Cursor::read(view), Ok)?;
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
@@ -460,12 +468,13 @@ impl Projector {
         let mut stored_at = view.events.now();
         let positions = cursor.seen..end.max(cursor.seen);
         self.selector.begin(&view.events, &positions)?;
-        for event in view.events.read_with(self.selector.clone(), positions)? {
+        for (count, event) in (1..).zip(view.events.read_with(self.selector.clone(), positions)?) {
             let event = event?;
             self.apply(view, &event)?;
             let now = view.events.now();
-            if self.rows.changed_bytes >= CHANGED_BYTES || now >= stored_at + STORE_INTERVAL {
-                stored_at = now;
+            let is_full = self.rows.changed_bytes >= CHANGED_BYTES || count >= batch_events;
+            if is_full || now >= stored_at + STORE_INTERVAL {
+                (stored_at, batch_events) = (now, batch_events.max(count.saturating_mul(2)));
                 if !self.store(view, event.position() + 1)? {
                     return Ok(false);
                 }
@@ -504,8 +513,8 @@ impl Projector {
         })
     }
 
-    /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` if another handle
-    /// has stored something since the cursor was read. Stores nothing once `no_space` is set.
+    /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` like
+    /// [`Projector::apply_events`]. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<bool> {
         let is_due = |cursor: &&mut Cursor| cursor.seen < seen || !self.rows.changed.is_empty();
         let Some(cursor) = self.cursor.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
@@ -526,13 +535,22 @@ impl Projector {
             });
             let records =
                 rows.chain([Record::to(&view.topic).key(POSITION).value(&position).headers(&headers)]);
-            match view.events.append_derived(&view.partition, records, Some(cursor.end), Acks::All) {
+            let is_current = || Ok(view.events.key_deletions()? == self.deletions);
+            match view.events.append_derived(
+                &view.partition,
+                records,
+                Some(cursor.end),
+                Acks::All,
+                &is_current,
+            ) {
+                Ok(None) => return Ok(false),
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => return Ok(false),
                 Err(full) if full.is_full() => {
                     self.no_space = Some(full);
                     return Ok(true);
                 }
-                receipt => cursor.end = receipt?.offsets.end,
+                Err(error) => return Err(error),
+                Ok(Some(receipt)) => cursor.end = receipt.offsets.end,
             }
             cursor.stored = seen;
             self.rows.keep();

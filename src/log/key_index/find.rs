@@ -318,8 +318,12 @@ impl Search {
                     continue;
                 }
             };
-            if let Some(record) = self.read(place)? {
-                return Ok(Some(record));
+            let Some(record) = self.read(place)? else { continue };
+            // The record can have been read with an earlier one of its batch.
+            match record.forgotten(&self.log.env.keyring)? {
+                None => return Ok(Some(record)),
+                Some(erased) if self.wanted.is_in(&erased.record()) => return Ok(Some(erased)),
+                Some(_) => {}
             }
         }
     }

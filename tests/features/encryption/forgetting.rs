@@ -1,5 +1,7 @@
 //! What forgetting a subject costs, and what cannot undo or abuse it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
@@ -311,18 +313,83 @@ fn a_subject_that_is_forgotten_during_a_transaction_is_in_no_later_result_or_dea
             0 => _ = (keys.forget("ada")?, store.delete_records("t", 0, -1)?),
             3 => {
                 keys.forget("eve")?;
-                return Err(HandlerError::permanent("bad"));
+                return Err(HandlerError::permanent("\"eve\" is no number"));
             }
             _ => {}
         }
         Ok(txn.send(Record::to("out").value(record.value().unwrap_or(b"-"))).map(drop)?)
     });
     assert!(pool.unwrap().wait_caught_up(Duration::from_secs(60)).unwrap());
-    let values = [out, dead].map(|topic| {
+    let values = [out, dead.clone()].map(|topic| {
         let records = topic.unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
         String::from_iter(
             records.iter().map(|record| String::from_utf8_lossy(record.value().unwrap_or(b"-"))),
         )
     });
     assert_eq!(values, ["first-bob", "-"]);
+    let letter = dead.unwrap().partition(0).unwrap().get(0).unwrap().unwrap();
+    let mut headers = letter.record().headers().iter();
+    assert!(headers.all(|header| !String::from_utf8_lossy(header.value.unwrap()).contains("\"eve")));
+}
+
+#[test]
+fn an_open_iterator_returns_no_data_of_a_subject_that_is_forgotten() {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (store, events) = shop(&disk, &keys);
+    events.append("ada", 0, (0..6).map(|_| Event::new("said", "secret").tag("t"))).unwrap();
+    let queries = [Query::all(), Query::stream("ada"), Query::matching([], ["t"])];
+    let mut readers = queries.map(|query| events.read(&query, ..).unwrap());
+    let mut records = store.topic("shop").unwrap().partition(0).unwrap().of_key("ada", ..).unwrap();
+    for _ in 0..2 {
+        assert!(readers.iter_mut().all(|reader| reader.next().is_some() && reader.next_back().is_some()));
+        assert!(records.next().unwrap().unwrap().record().value().is_some());
+    }
+    keys.forget("ada").unwrap();
+    assert_eq!(readers.map(Iterator::count), [0; 3]);
+    assert_eq!(Vec::from_iter(records.map(|record| record.unwrap().record().is_erased())), [true; 4]);
+}
+
+#[test]
+fn a_view_that_catches_up_stores_no_row_of_a_subject_that_is_forgotten_meanwhile() {
+    let disk = SimDisk::new(1);
+    let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
+    let (_store, events) = shop(&disk, &keys);
+    for number in 0..20 {
+        events.append(&number.to_string(), 0, [Event::new("said", "secret")]).unwrap();
+    }
+    let (forgetting, calls) = (keys.clone(), Arc::new(AtomicU32::new(0)));
+    let counted = Arc::clone(&calls);
+    let view = events.view("said", Query::all(), move |event, rows| {
+        counted.fetch_add(1, Ordering::SeqCst);
+        rows.put(event.stream(), event.data());
+        if event.position() % 2 == 1 {
+            // The function of a view must not wait for the vault itself.
+            let forget = || forgetting.forget((event.position() - 1).to_string());
+            std::thread::scope(|scope| scope.spawn(forget).join().unwrap())?;
+        }
+        Ok(())
+    });
+    let rows = view.unwrap().all().unwrap();
+    assert!(rows.len() == 10 && rows.keys().all(|key| key.parse::<u32>().unwrap() % 2 == 1), "{rows:?}");
+    assert!(!keys.contains("0").unwrap() && calls.load(Ordering::SeqCst) <= 60);
+}
+
+#[test]
+fn an_erasure_removes_the_snapshots_whether_the_events_are_encrypted_or_not() {
+    for config in [TopicConfig::default(), TopicConfig::default().encrypted()] {
+        let store = vault(&SimDisk::new(1), "/data");
+        let events = Events::open_with(&store, "shop", config).unwrap();
+        let snapshots = events.snapshots("state").unwrap();
+        let streams = ["ada", "bob", "eve"];
+        for stream in streams {
+            events.append(stream, 0, [Event::new("said", "secret").tag(stream)]).unwrap();
+        }
+        // The snapshots are compared with this event, which stays.
+        events.append("last", 0, [Event::new("came", "")]).unwrap();
+        assert!(streams.iter().all(|stream| snapshots.save(stream, 1, b"secret").unwrap()));
+        events.erase(["ada"]).unwrap();
+        events.erase_tagged(["bob"]).unwrap();
+        assert_eq!(streams.map(|stream| snapshots.load(stream).is_some()), [false, false, true]);
+    }
 }
