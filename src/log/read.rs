@@ -141,6 +141,7 @@ impl Log {
                 Some(next) if next >= chosen.next_base && records.stored_bytes() < options.max_bytes => {
                     at = next
                 }
+                Some(next) if next > at && !options.keeps_stored && records.are_compacted_away() => at = next,
                 Some(_) => break,
             }
         }

@@ -260,6 +260,11 @@ impl Records {
         self.bytes = self.bytes.max(least);
     }
 
+    /// Returns `true` if batches were read, and compaction has removed all their records that were asked for.
+    pub(super) fn are_compacted_away(&self) -> bool {
+        !self.parts.is_empty() && self.parts.iter().all(|part| part.len == 0)
+    }
+
     /// Notes that reading continues at `next`, after batches that are not returned.
     pub(crate) fn pass(&mut self, next: Offset) {
         self.next = Some(next);

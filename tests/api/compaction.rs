@@ -814,3 +814,21 @@ fn a_checkpoint_that_the_start_of_the_log_has_passed_has_its_old_records_or_the_
         assert!(report.is_sound(), "seed {seed}: {report}");
     }
 }
+
+#[test]
+fn the_smallest_read_at_any_offset_returns_the_next_record_that_exists() {
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("c", config(Durability::Disk).segment_bytes(200)).unwrap();
+    let partition = topic.partition(0).unwrap();
+    for number in 0..8 {
+        let keys = [number.to_string(), "replaced".to_owned()];
+        partition
+            .append(keys.iter().map(|key| Record::to(&topic).key(key).value("v")), None, Acks::All)
+            .unwrap();
+    }
+    store.compact_now("c").unwrap();
+    for from in 0..15 {
+        let first = partition.read(from, 1).unwrap().iter().next().map(|record| record.offset());
+        assert_eq!(first, Some(from + from % 2));
+    }
+}
