@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use super::checkpoint::marker::{self, Marker};
+use super::checkpoint::renames;
 use super::dirs::{is_neutral, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::open::{CLEAN_MARK, CLEAN_SHUTDOWN, LOCK, check_ours};
 use super::verify::verify_store;
@@ -72,6 +73,16 @@ impl ClosedStore {
         Ok(lock)
     }
 
+    /// Completes the renames of a checkpoint's refresh that was interrupted, and returns the directory of their
+    /// partition. The store must be locked.
+    pub(crate) fn complete_renames(&self) -> Result<Option<PathBuf>> {
+        let storage = self.storage.as_ref();
+        // Verification reports a marker that cannot be read.
+        let Ok(Some(mut marker)) = Marker::read(storage, &self.root) else { return Ok(None) };
+        let dir = marker.renamed_partition().map(|dir| self.root.join(dir));
+        renames::complete(storage, &self.root, &mut marker).map(|()| dir)
+    }
+
     pub(crate) fn check_exists(&self) -> Result<()> {
         let missing =
             |why: &str| Err(ErrorKind::NotAStore { path: self.root.clone(), why: why.to_owned() }.into());
@@ -93,6 +104,11 @@ impl ClosedStore {
 
     pub(crate) fn is_checkpoint(&self) -> Result<bool> {
         self.has(marker::FILE_NAME)
+    }
+
+    /// See [`Marker::is_mixed`]. Verification does not report this while the store is locked.
+    pub(crate) fn is_mixed(&self) -> bool {
+        matches!(Marker::read(self.storage.as_ref(), &self.root), Ok(Some(marker)) if marker.is_mixed())
     }
 
     fn has(&self, name: &str) -> Result<bool> {

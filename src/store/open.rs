@@ -27,6 +27,7 @@ use crate::storage::{Entry, EntryKind, LockGuard, Storage, read_small};
 use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{TopicInner, Topics};
+use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
@@ -124,6 +125,10 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
     }
     if let Some(marker) = marker {
         leave_checkpoint(env, &marker, &opened.catalog, &mut found)?;
+        if marker.is_mixed() && !env.is_read_only() {
+            let (topic, events) = (STATE_TOPIC.to_owned(), vec![RecoveryEvent::RefreshUnfinished]);
+            opened.report.add([PartitionReport { topic, partition: 0, events }]);
+        }
     }
     if !env.is_read_only() {
         remove_deleted(env, &entries);

@@ -38,6 +38,7 @@ mod pool;
 mod positions;
 mod producer;
 mod quiet;
+mod refresh;
 mod resume;
 mod retention;
 mod space;

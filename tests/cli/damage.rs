@@ -81,3 +81,14 @@ fn lost_segments_are_named_and_a_backup_keeps_what_the_store_has_lost() {
     assert_has(&shell.bad(1, &words("backup old")), &["orders", "logstead-topics"]);
     assert_eq!(shell.good(&words("-d old read orders")), records);
 }
+
+#[test]
+fn the_exit_code_tells_of_damage_also_if_the_output_has_no_reader() {
+    let shell = orders();
+    flip_last_byte(&shell.store().join("orders-0/00000000000000000000.log"));
+    for line in ["verify", "verify --json", "repair"] {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        assert_eq!(shell.command(&words(line)).stdout(writer).status().unwrap().code(), Some(1), "{line}");
+    }
+}

@@ -188,9 +188,13 @@ impl Repair {
     pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         let lock = store.lock()?;
+        let renamed = store.complete_renames()?;
         let mut report = self.run(&store, true)?;
+        renamed
+            .into_iter()
+            .for_each(|dir| report.note(dir, 0, "the renames of an interrupted refresh are completed"));
         drop(lock);
-        if report == RepairReport::default() {
+        if report == RepairReport::default() && !store.is_mixed() {
             return Ok(report);
         }
         // Opening a checkpoint for writing would make it a store of its own.

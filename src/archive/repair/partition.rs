@@ -314,8 +314,9 @@ fn draft_of(path: &Path) -> PathBuf {
 }
 
 fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
-    // Retention uses this time if records have no timestamps.
-    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms))?;
+    // Retention uses this time if records have no timestamps. It is a little later than before, so that a checkpoint
+    // which has shared the damaged file replaces it.
+    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms.saturating_add(1)))?;
     draft.sync_data()?;
     draft.drop_cache()
 }

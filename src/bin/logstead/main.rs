@@ -41,6 +41,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Parser, Subcommand};
+use logstead::admin::{Maintenance, RecoveryEvent};
 use logstead::encryption::SubjectKeys;
 use logstead::{ErrorKind, Store, StoreOptions};
 
@@ -147,7 +148,11 @@ impl Common {
 
     /// Opens or creates the store, and applies neither retention nor compaction to it.
     fn open(&self) -> Result<Store, Failure> {
-        Ok(self.options()?.maintenance(logstead::admin::Maintenance::Manual).open(&self.dir)?)
+        let store = self.options()?.maintenance(Maintenance::Manual).open(&self.dir)?;
+        let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
+        // From now on `verify` cannot tell this any more.
+        events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
+        Ok(store)
     }
 }
 

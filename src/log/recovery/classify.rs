@@ -80,6 +80,9 @@ pub enum RecoveryEvent {
         /// The offset of its first record.
         first_offset: i64,
     },
+    /// The store was a checkpoint whose last refresh did not finish. Some partitions may have a transaction that
+    /// others lack. This is reported for `__transaction_state`.
+    RefreshUnfinished,
     /// The partition cannot be used.
     Damaged {
         /// Why.
@@ -130,6 +133,9 @@ impl fmt::Display for RecoveryEvent {
                      read_committed consumers stop before it until Store::abort_transaction(\"{producer_id}\") aborts it"
                 )
             }
+            RecoveryEvent::RefreshUnfinished => f.write_str(
+                "the last refresh of this checkpoint did not finish, so a transaction can be here in part",
+            ),
             RecoveryEvent::Damaged { why } => write!(f, "damaged: {why}"),
         }
     }

@@ -12,6 +12,7 @@
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
 //! that segment are known to be correct. A line `logstead-topics <time> 0` says when this file of the store was
 //! written. A line `logstead-mixed 0 0` says that a store with transactions has begun a refresh and not finished it.
+//! A line `<partition>:damaged 0 0` says that the partition was copied with damage.
 //! Lines whose first word has a `/` are the [renames](super::renames) of a refresh.
 //!
 //! Invariants:
@@ -40,6 +41,11 @@ pub(super) const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
 
 /// The entry that says that some partitions may be newer than others.
 pub(super) const MIXED: &str = "logstead-mixed";
+
+/// Returns the entry that says that the partition with this directory was copied with damage.
+pub(super) fn damaged(dir: &str) -> String {
+    format!("{dir}:damaged")
+}
 
 const VERSION_LINE: &str = "logstead-checkpoint 1";
 
@@ -77,7 +83,7 @@ impl Marker {
     }
 
     /// Returns the directory of the partition whose files are being renamed.
-    pub(super) fn renamed_partition(&self) -> Option<&str> {
+    pub(in crate::store) fn renamed_partition(&self) -> Option<&str> {
         let (dir, _) = self.tails.keys().find_map(|name| name.split_once('/'))?;
         let (topic, number) = dir.rsplit_once('-')?;
         (TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok()).then_some(dir)
@@ -86,7 +92,9 @@ impl Marker {
     /// Returns the error for using the checkpoint in `root` while it is incomplete.
     pub(in crate::store) fn unfinished(&self, root: &Path) -> Error {
         let advice = match self.renamed_partition() {
-            Some(_) => "repeat the checkpoint, or open it for writing, which completes it",
+            Some(_) => {
+                "repeat the checkpoint, or complete it with Repair::execute or \"logstead repair --execute\""
+            }
             None => "repeat the checkpoint or the restore, or delete the directory",
         };
         let why = format!("the checkpoint in it is not finished; {advice}");

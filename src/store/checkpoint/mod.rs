@@ -85,8 +85,8 @@ impl Store {
     /// topics that were deleted since**. If the first call is interrupted, the directory cannot be opened until another
     /// call succeeds. If a later call is interrupted, each partition is in its previous state or newer, so a
     /// transaction can be in the copy in part. [`Store::verify`] reports that until a refresh has succeeded. If it is
-    /// interrupted just while it renames the segments of a compacted partition, the copy opens only for writing until
-    /// then.
+    /// interrupted just while it renames the segments of a compacted partition, the copy cannot be read until then,
+    /// or until a [repair](crate::archive::Repair) or opening it for writing has completed these renames.
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
@@ -127,7 +127,7 @@ impl Store {
     /// - [`ErrorKind::Damaged`] or [`ErrorKind::Poisoned`] if a partition is damaged or has failed. The error names the
     ///   first one. **Everything else is in the copy**, which can be opened. The partition and the offsets of groups
     ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
-    ///   cannot be opened. So if the damage cannot be repaired, continue with a new directory.
+    ///   cannot be opened. Each refresh returns the error again until the store is repaired.
     /// - [`ErrorKind::Damaged`] if the store lacks a topic of the copy and seems to be set back to an older state: it
     ///   also lacks records of another topic, or its list of topics is older than before. Then nothing was changed.
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
@@ -172,7 +172,10 @@ impl CheckpointWriter<'_> {
     /// Keeps the state of a partition from the previous copy.
     fn leave(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
-        self.tails.extend(self.target.marker.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
+        // The other partitions can have transactions that this one lacks.
+        for entry in [dir.clone(), marker::damaged(&dir), marker::MIXED.to_owned()] {
+            self.tails.extend(self.target.marker.tails.get(&entry).map(|tail| (entry, *tail)));
+        }
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
         self.left.push(dir);
     }
@@ -204,12 +207,14 @@ impl CheckpointWriter<'_> {
             id,
             snapshot,
             known,
+            self.target.marker.tails.contains_key(&marker::damaged(&dir)),
         )?;
         let key = (topic.name.to_string(), partition);
         self.ends.ends.insert(key.clone(), snapshot.end);
         if snapshot.log_start > 0 {
             self.ends.log_starts.insert(key, snapshot.log_start);
         }
+        self.tails.extend(copied.damage.is_some().then(|| (marker::damaged(&dir), (0, 0))));
         self.tails.insert(dir, (snapshot.last.base(), snapshot.position));
         self.stale.extend(copied.stale);
         self.damage = self.damage.take().or(copied.damage);

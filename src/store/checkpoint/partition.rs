@@ -84,13 +84,21 @@ impl<'s> PartitionCopier<'s> {
     /// Returns an error if the store lacks records that the directory `to` has of the same topic. Nothing is changed.
     pub(super) fn check_continues(&self, to: &Path, snapshot: &LogSnapshot, known: Tail) -> Result<()> {
         let (here, there) = (Names::new(), names(self.storage, to)?);
-        DirectoryPair { here: &here, storage: self.storage, to, there: &there, known: Some(known) }
-            .check_continues(snapshot)
+        DirectoryPair {
+            here: &here,
+            storage: self.storage,
+            to,
+            there: &there,
+            known: Some(known),
+            rechecks: false,
+        }
+        .check_continues(snapshot)
     }
 
     /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id`
     /// is that of the topic, if the catalog has it. `known` is the partition's entry in the marker of the previous
-    /// checkpoint. After [`ErrorKind::Damaged`] the directory has the same records as before.
+    /// checkpoint, and `was_damaged` says that this marker notes damage. After [`ErrorKind::Damaged`] the directory has
+    /// the same records as before.
     pub(super) fn copy_partition(
         &mut self,
         from: &Path,
@@ -98,6 +106,7 @@ impl<'s> PartitionCopier<'s> {
         id: Option<TopicId>,
         snapshot: &LogSnapshot,
         known: Option<Tail>,
+        was_damaged: bool,
     ) -> Result<CopiedPartition> {
         let (storage, root, source) = (self.storage, self.root, snapshot.storage());
         let here = names(source, from)?;
@@ -106,7 +115,9 @@ impl<'s> PartitionCopier<'s> {
             None => read_small(source, &from.join(METADATA))?,
         };
         let (cleaned, there) = self.settle(to, known.is_none(), metadata.as_deref())?;
-        let plan = DirectoryPair { here: &here, storage, to, there: &there, known }.plan(snapshot);
+        // An interrupted checkpoint may have copied damage without noting it.
+        let rechecks = was_damaged || known.is_none();
+        let plan = DirectoryPair { here: &here, storage, to, there: &there, known, rechecks }.plan(snapshot);
         let Plan { mut pieces, damage } = plan.map_err(|error| {
             // In a read-only store the writer may have removed a file. Otherwise it is lost.
             let is_lost = !snapshot.is_read_only() && (error.is_not_found() || error.is_corrupt());

@@ -92,7 +92,8 @@ impl StoreInner {
                 let _frozen = source.env.freeze_clock();
                 let _names = snapshot.keep_file_names()?;
                 let to = partition_dir(&self.env, name, partition);
-                let copied = copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None)?;
+                let copied =
+                    copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
                 copied.damage.map_or(Ok(()), Err)?;
                 Ok(OpenHints {
                     recovery_point: Some(snapshot.end),

@@ -14,14 +14,18 @@ use crate::failure::Done;
 
 pub(crate) use escape::{is_plain, json_text, text};
 
+/// For commands that print records, and end when the reader has closed the pipe.
 pub(crate) fn out() -> BufWriter<StdoutLock<'static>> {
     BufWriter::with_capacity(1 << 16, io::stdout().lock())
 }
 
+/// If the reader has closed the pipe, the command goes on, so that its exit code still tells the result.
 pub(crate) fn bytes(bytes: &[u8]) -> Done {
-    let mut out = out();
-    out.write_all(bytes)?;
-    Ok(out.flush()?)
+    let mut out = io::stdout().lock();
+    match out.write_all(bytes).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+        written => Ok(written?),
+    }
 }
 
 pub(crate) fn line(line: impl std::fmt::Display) -> Done {
@@ -66,11 +70,7 @@ pub(crate) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<It
             column.set_cell_alignment(CellAlignment::Right);
         }
     }
-    let mut out = out();
-    for line in table.lines() {
-        writeln!(out, "{}", line.trim_end())?;
-    }
-    Ok(out.flush()?)
+    bytes(String::from_iter(table.lines().map(|line| format!("{}\n", line.trim_end()))).as_bytes())
 }
 
 /// Returns the beginning of a text that is too long for a message.

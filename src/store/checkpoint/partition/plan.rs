@@ -61,6 +61,8 @@ pub(super) struct DirectoryPair<'s> {
     pub(super) there: &'s Names,
     /// The partition's entry in the marker of the previous checkpoint.
     pub(super) known: Option<Tail>,
+    /// The copy may have got damage from the source, so the segments that it has are checked too.
+    pub(super) rechecks: bool,
 }
 
 impl DirectoryPair<'_> {
@@ -74,12 +76,20 @@ impl DirectoryPair<'_> {
         }
         let (mut plan, mut room) = (Plan { pieces: Vec::new(), damage: None }, INDEX_BYTES_MAX);
         let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
-        if logs.is_empty() && snapshot.log_start < first {
+        if (logs.is_empty() || self.rechecks) && snapshot.log_start < first {
             plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
         }
         let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
         for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
             let mut piece = self.piece(snapshot, segment, end, &logs)?;
+            if self.rechecks && self.there.contains_key(&name::log(segment.base())) {
+                let damage = segment.check(0..piece.len, end)?.damage;
+                if damage.is_none() && piece.step != Step::Exchange && self.is_damaged(segment)? {
+                    let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
+                    (piece.step, piece.copied) = (if is_put { Step::Put } else { Step::Exchange }, None);
+                }
+                plan.damage = plan.damage.or(damage);
+            }
             if matches!(piece.step, Step::Put | Step::Exchange) {
                 // A link replaces all bytes of the copy.
                 let from = piece.copied.filter(|_| !piece.can_link).unwrap_or(0);
@@ -180,17 +190,19 @@ impl DirectoryPair<'_> {
         let is_shared = there.zip(here).is_some_and(|(there, here)| there.file == here.file);
         let below = |offset| logs.partition_point(|(other, _)| *other < offset);
         let covered = below(end) - below(base);
+        let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms >= here.modified_ms);
         let step = if is_last {
             let is_own = there.is_some_and(|there| there.links == 1);
             if self.known == Some((base, len)) && is_own && has_indexes { Step::Keep } else { Step::Put }
         } else if is_shared && covered == 1 {
             if is_finished { Step::Keep } else { Step::Index }
         } else if !segment.is_contiguous() && covered > 0 {
-            let is_same = covered == 1 && there.is_some() && self.has_digest_of(segment)?;
+            let is_same = covered == 1 && there.is_some_and(is_newer) && self.has_digest_of(segment)?;
             if is_same { Step::Keep } else { Step::Exchange }
+        } else if is_finished && there.is_some_and(is_newer) {
+            Step::Keep
         } else {
-            let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms >= here.modified_ms);
-            if is_finished && there.is_some_and(is_newer) { Step::Keep } else { Step::Put }
+            Step::Put
         };
         let copied = if step == Step::Put { self.copied(segment, len)? } else { None };
         let can_link = !is_last && here.is_some_and(|here| here.len == len);
