@@ -15,6 +15,8 @@ const NOT_STORED: i64 = i64::MIN;
 pub(super) struct Clock {
     /// The greatest timestamp that the step has seen.
     pub(super) now: i64,
+    /// The time up to which windows are closed. It is stored, so that a longer grace period opens none of them again.
+    pub(super) closes: i64,
     /// The time up to which closed windows have been emitted.
     pub(super) closed: i64,
     /// In a join of streams, the timestamp of the waiting record where the last search ended.
@@ -25,7 +27,7 @@ pub(super) struct Clock {
 
 impl Default for Clock {
     fn default() -> Self {
-        Clock { now: UNKNOWN, closed: UNKNOWN, oldest: None, due: None }
+        Clock { now: UNKNOWN, closes: i64::MIN, closed: UNKNOWN, oldest: None, due: None }
     }
 }
 
@@ -49,6 +51,7 @@ impl Clock {
             self.closed = (self.now - wait).max(UNKNOWN);
         }
         self.now = self.now.max(time);
-        Ok(self.now - wait)
+        self.closes = self.closes.max(self.now - wait);
+        Ok(self.closes)
     }
 }

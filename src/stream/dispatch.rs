@@ -50,9 +50,11 @@ impl Graph {
             if !task.has_state(timer.state) {
                 continue;
             }
-            task.clock(timer.state).due.get_or_insert(match timer.clock {
-                TimerClock::Stream => 0,
-                TimerClock::Wall => now.saturating_add(timer.every),
+            let due = &mut task.clock(timer.state).due;
+            *due = Some(match timer.clock {
+                TimerClock::Stream => due.unwrap_or(0),
+                // The program may have a shorter interval now.
+                TimerClock::Wall => due.unwrap_or(i64::MAX).min(now.saturating_add(timer.every)),
             });
         }
     }

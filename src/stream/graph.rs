@@ -16,6 +16,13 @@ pub(super) struct Step {
     pub(super) kind: StepKind,
 }
 
+impl Step {
+    /// The name without its number.
+    pub(super) fn kind_name(&self) -> &str {
+        self.name.rsplit_once('-').map_or("", |(kind, _)| kind)
+    }
+}
+
 pub(super) enum StepKind {
     Source(TopicId),
     Processor,
@@ -263,9 +270,19 @@ impl Graph {
 
     /// A step and all steps whose results reach it, sorted. `crosses` says through which topics they can go.
     pub(super) fn upstream(&self, step: StepId, crosses: impl Fn(TopicId) -> bool) -> Vec<StepId> {
+        self.upstream_through(step, crosses, |_| true)
+    }
+
+    /// Like [`Graph::upstream`], but does not look before the steps for which `passes` returns `false`.
+    pub(super) fn upstream_through(
+        &self,
+        step: StepId,
+        crosses: impl Fn(TopicId) -> bool,
+        passes: impl Fn(StepId) -> bool,
+    ) -> Vec<StepId> {
         let (mut seen, mut open) = (vec![false; self.steps.len()], vec![step]);
         while let Some(step) = open.pop() {
-            if !std::mem::replace(&mut seen[step.0], true) {
+            if !std::mem::replace(&mut seen[step.0], true) && passes(step) {
                 open.extend(&self.steps[step.0].after);
                 if let Some(topic) = self.source(step).filter(|topic| crosses(*topic)) {
                     open.extend(self.sinks(topic));

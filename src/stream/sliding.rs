@@ -84,7 +84,7 @@ where
         before: (Option<Row<R>>, bool),
     ) -> StepResult {
         let clock = task.clock(self.state);
-        if start + self.size < clock.now - self.grace {
+        if start + self.size < clock.closes {
             return Ok(());
         }
         let AddedRecord { key, value, time } = added;
@@ -184,7 +184,7 @@ where
     /// Returns the windows that have closed since the last call, if they wait for that.
     fn take_closed(&self, task: &mut Task) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        let closed = clock.now - self.grace;
+        let closed = clock.closes;
         if !self.results.on_close || closed <= clock.closed {
             return Ok(Vec::new());
         }

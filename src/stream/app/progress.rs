@@ -31,6 +31,9 @@ pub(super) struct StateDescription {
     pub(super) name: String,
     /// The meaning of the rows. Rows that were stored with another text cannot be used.
     pub(super) meaning: String,
+    /// The windows and the steps of tables from which the rows follow. Rows that were stored with other ones cannot be
+    /// used. Earlier versions of this crate have not stored this.
+    pub(super) inputs: Option<Vec<String>>,
     /// `Stored::encodings` of the keys and values. Earlier versions of this crate have stored none.
     pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
@@ -184,10 +187,10 @@ impl Description {
     }
 
     pub(super) fn encode(&self) -> String {
-        let state = |StateDescription { name, meaning, encodings, partitions, sources, derived }: &StateDescription| {
+        let state = |StateDescription { name, meaning, inputs, encodings, partitions, sources, derived }: &StateDescription| {
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
             json!({
-                "name": name, "meaning": meaning, "encodings": encodings,
+                "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
                 "partitions": partitions, "sources": sources, "derived": derived,
             })
         };
@@ -200,6 +203,7 @@ impl Description {
             Some(StateDescription {
                 name: field(state, "name")?,
                 meaning: field(state, "meaning")?,
+                inputs: field(state, "inputs"),
                 encodings: field(state, "encodings").unwrap_or_default(),
                 partitions: field(state, "partitions")?,
                 sources: field(state, "sources")?,
@@ -222,7 +226,7 @@ pub(super) const RECORD_OVERHEAD: usize = 256;
 impl StateMetadata {
     pub(super) fn encode(&self) -> String {
         let StateMetadata {
-            clock: Clock { now, closed, oldest, due },
+            clock: Clock { now, closes, closed, oldest, due },
             top,
             sequence,
             written,
@@ -230,7 +234,7 @@ impl StateMetadata {
             start,
         } = self;
         let meta = json!({
-            "now": now, "closed": closed, "oldest": oldest, "due": due,
+            "now": now, "closes": closes, "closed": closed, "oldest": oldest, "due": due,
             "top": top, "sequence": sequence, "written": written, "deleted": deleted, "start": start,
         });
         meta.to_string()
@@ -238,8 +242,10 @@ impl StateMetadata {
 
     fn decode(value: &Value) -> Option<StateMetadata> {
         let (now, closed) = (field(value, "now")?, field(value, "closed")?);
+        // Earlier versions of this crate have not stored this.
+        let closes = field(value, "closes").unwrap_or(Clock::default().closes);
         Some(StateMetadata {
-            clock: Clock { now, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },
+            clock: Clock { now, closes, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },
             top: field(value, "top")?,
             sequence: field(value, "sequence")?,
             written: field(value, "written")?,

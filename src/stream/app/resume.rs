@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{Plan, changelog_name, find_topic, is_used, numbers};
 use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
-use crate::stream::graph::StateSpec;
+use crate::sorted::sort;
+use crate::stream::graph::{Graph, StateSpec, StepKind};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::stream::serde::JSON;
 use crate::{Error, ErrorKind, IsolationLevel, Offset, Partition, Result, Store, Topic, TopicConfig};
@@ -328,6 +329,7 @@ impl Comparison<'_> {
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
     (&old.name, &old.meaning) == (&new.name, &new.meaning)
+        && (old.inputs.is_none() || old.inputs == new.inputs)
         && old.encodings.iter().zip(&new.encodings).all(fits)
         && old.sources.keys().all(|topic| new.sources.contains_key(topic))
 }
@@ -348,7 +350,8 @@ fn can_read(state: &StateSpec, changelog: Partition, written: Offset) -> bool {
     rows.take(ROWS).all(|(key, row)| state.can_read(key, row))
 }
 
-/// How the names of these two kinds of steps begin.
+/// How the names of these kinds of steps begin.
+const TO_STREAM: &str = "KTABLE-TOSTREAM";
 const PROCESSOR: &str = "KSTREAM-PROCESSOR";
 const TABLE_OF_TOPIC: &str = "KTABLE-SOURCE";
 
@@ -361,7 +364,7 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let (topology, steps) = (&plan.topology, steps_before(plan, id));
     let state = &topology.states[id.0];
     let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
-    let kind = name_of(&state.step).rsplit_once('-').map_or("", |(kind, _)| kind);
+    let kind = topology.steps[state.step.0].kind_name();
     let mut meaning = vec![kind, &state.method];
     let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
@@ -395,7 +398,34 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     };
     let (name, meaning, partitions) = (state.name.clone(), meaning.join(" "), plan.partitions_of(id));
     let encodings = state.encodings.iter().map(|name| (*name).to_owned()).collect();
-    StateDescription { name, meaning, encodings, partitions, sources: sources.collect(), derived }
+    let inputs = Some(inputs_of(topology, state.step, &steps));
+    StateDescription { name, meaning, inputs, encodings, partitions, sources: sources.collect(), derived }
+}
+
+/// Describes the steps before a state that its rows must agree with. The rows of earlier windows would stay beside those
+/// of new ones. And a step after a table takes back the old value of a row, which must be the one that it has got.
+fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
+    let kind = |step: StepId| topology.steps[step.0].kind_name();
+    let passes_changes = |step: StepId| match topology.steps[step.0].kind {
+        StepKind::Processor => {
+            kind(step).starts_with("KTABLE-") && ![TABLE_OF_TOPIC, TO_STREAM].contains(&kind(step))
+        }
+        StepKind::Source(topic) | StepKind::Sink(topic) => topology.topics[topic.0].internal,
+    };
+    let is_internal = |topic: TopicId| topology.topics[topic.0].internal;
+    let tables = topology.upstream_through(own, is_internal, passes_changes);
+    let steps = tables
+        .iter()
+        .filter(|step| **step != own && matches!(topology.steps[step.0].kind, StepKind::Processor));
+    let states = topology.states.iter().filter(|state| state.step != own && !state.method.is_empty());
+    let states = states.filter(|state| {
+        tables.contains(&state.step) || state.layout.has_windows() && before.contains(&state.step)
+    });
+    let steps = steps.filter(|step| passes_changes(**step)).map(|step| kind(*step));
+    let mut inputs =
+        Vec::from_iter(steps.chain(states.map(|state| state.method.as_str())).map(str::to_owned));
+    sort(&mut inputs);
+    inputs
 }
 
 fn open_changelog(store: &Store, app: &str, state: &StateDescription, encrypted: bool) -> Result<Topic> {

@@ -242,6 +242,12 @@ impl LocalState {
         self.top - retention
     }
 
+    /// Returns `true` if the rows of the window with this start and end are gone.
+    pub(super) fn has_expired(&self, layout: Layout, (start, end): (i64, i64)) -> bool {
+        let time = if matches!(layout, Layout::Spans { of: SpansOf::Sessions, .. }) { end } else { start };
+        layout.retention().is_some_and(|retention| time <= self.expired(retention))
+    }
+
     /// Calls `write` with the empty buffer for a key.
     fn set_key(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.key.clear();

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
-use logstead::stream::{self, AppConfig, Builder, StateStore, Stored, Tumbling, Windowed};
+use logstead::stream::{self, AppConfig, Builder, Session, Sliding, StateStore, Stored, Tumbling, Windowed};
 use logstead::{CleanupPolicy, ErrorKind, HandlerError, Offset, SimDisk, Store};
 
 use super::{DIR, PATIENCE, caught_up, count, counter, once, run, send, store, values, with_topics};
@@ -352,4 +352,70 @@ fn two_applications_do_not_share_a_changelog() {
     }
     start("shop", "orders").unwrap().stop().unwrap();
     assert!(store.topic("shop-eu-orders-changelog").is_ok());
+}
+
+#[test]
+fn a_total_is_built_again_when_the_steps_after_its_table_change() {
+    let store = store(&[("in", 2)]);
+    let total = |has_filter: bool| {
+        let app = Builder::new("app");
+        let rows = app.table::<String, String>("in").named("rows");
+        let rows = if has_filter { rows.filter(|_, value| value == "yes") } else { rows };
+        rows.group_by(|_, value| ("all".to_owned(), value.clone())).count().named("total");
+        count(&run(app, &store, once()), "total", "all")
+    };
+    send(&store, "in", &[("a", "yes", 1), ("b", "no", 1)]);
+    assert_eq!([total(false), total(true), total(true), total(false)], [2, 1, 1, 2].map(Some));
+    store.delete_records("in", store.topic("in").unwrap().partition_for_key("a"), 1).unwrap();
+    assert_eq!(total(false), Some(2));
+}
+
+#[test]
+fn the_tables_after_a_window_are_built_again_when_it_gets_longer() {
+    let store = store(&[("in", 1), ("out", 1)]);
+    let starts = |ms| {
+        let app = Builder::new("app");
+        let counts =
+            app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_ms(ms)).count();
+        counts.map_values(|_, count| *count).named("mapped");
+        counts.to_stream().to_table().named("copied");
+        let closed = counts.suppress_until_window_closes().to_stream();
+        closed.map(|window, count| (window.key.clone(), format!("{} {count:?}", window.end))).to("out");
+        let running = run(app, &store, once());
+        ["mapped", "copied"].map(|name| {
+            let rows = running.table::<Windowed<String>, u64>(name).unwrap().rows().unwrap();
+            Vec::from_iter(rows.iter().map(|row| (row.key.start, row.value)))
+        })
+    };
+    send(&store, "in", &[("a", "v", 1), ("a", "v", 12), ("a", "v", 25)]);
+    starts(10);
+    send(&store, "in", &[("a", "v", 31)]);
+    assert_eq!(starts(30), [[(0, 3), (30, 1)]; 2]);
+    assert_eq!(values(&store, "out")["a"], ["10 Some(1)", "20 Some(1)", "30 Some(3)"]);
+}
+
+#[test]
+fn a_longer_grace_period_opens_no_window_again() {
+    for kind in 0..3 {
+        let store = store(&[("in", 1), ("out", 1)]);
+        let late = |grace| {
+            let app = Builder::new("app");
+            let groups = app.stream::<String, String>("in").group_by_key();
+            let counts = match kind {
+                0 => groups.windowed_by(Tumbling::of_ms(10).grace_ms(grace)).count(),
+                1 => groups.windowed_by(Sliding::of_ms(10).grace_ms(grace)).count(),
+                _ => groups.by_session(Session::of_ms(10).grace_ms(grace)).count(),
+            };
+            let closed = counts.named("counts").suppress_until_window_closes().to_stream();
+            closed
+                .map(|window, _| (window.key.clone(), format!("{} {}", window.start, window.end)))
+                .to("out");
+            run(app, &store, once()).dropped().late
+        };
+        send(&store, "in", &[("a", "v", 21), ("a", "v", 22), ("b", "v", 80)]);
+        assert_eq!(late(0), 0);
+        let before = values(&store, "out")["a"].clone();
+        send(&store, "in", &[("a", "v", 23), ("b", "v", 500)]);
+        assert_eq!((late(100), &values(&store, "out")["a"]), (1, &before), "{kind}");
+    }
 }

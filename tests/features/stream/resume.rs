@@ -319,3 +319,37 @@ fn stores_with_the_same_options_run_applications_of_the_same_name() {
     both.iter().for_each(caught_up);
     assert_eq!(both.each_ref().map(|running| count(running, "counts", "a")), [Some(1), None]);
 }
+
+#[test]
+fn a_shorter_interval_of_a_timer_counts_from_the_start() {
+    let clock = ManualClock::new(0);
+    let store = by_hand(&clock, &[("in", 1), ("out", 1)]);
+    for hours in [24, 1] {
+        let app = Builder::new("app");
+        app.stream("in").process(Every::wall_clock(HOUR * hours), || Ticks(None)).to("out");
+        let running = run(app, &store, AppConfig::default());
+        clock.advance(HOUR * 2);
+        caught_up(&running);
+    }
+    assert_eq!(values(&store, "out")["tick"], [(HOUR * 4).as_millis().to_string()]);
+}
+
+#[test]
+fn a_change_counts_as_late_if_its_window_has_expired_in_the_table_that_it_is_joined_with() {
+    for (retention, joined, late) in [(10, 1, 2), (200, 3, 0)] {
+        let store = store(&[("x", 1), ("y", 1)]);
+        let app = Builder::new("app");
+        let [x, y] = ["x", "y"].map(|topic| {
+            let groups = app.stream::<String, String>(topic).group_by_key();
+            groups.windowed_by(Tumbling::of_ms(10)).retention_ms(retention).count()
+        });
+        x.join(&y, |x, y| x + y).named("both");
+        let records = [("a", "v", 3), ("a", "v", 12), ("a", "v", 102)];
+        send(&store, "x", &records);
+        let running = run(app, &store, once());
+        send(&store, "y", &records);
+        caught_up(&running);
+        let rows = running.table::<Windowed<String>, u64>("both").unwrap().rows().unwrap();
+        assert_eq!((rows.len(), running.dropped().late), (joined, late));
+    }
+}
