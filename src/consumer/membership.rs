@@ -19,6 +19,7 @@ use crate::group::{
     AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
     MemberHandle, Moment, NamedAssignor, Signal,
 };
+use crate::log::Records;
 use crate::sorted::sort;
 use crate::sync::{Arc, Notify, Ordering};
 use crate::topic::{TopicInner, Topics};
@@ -58,6 +59,8 @@ pub(super) struct Membership {
     topics_seen: u64,
     /// When the next automatic commit is due.
     auto_commit_at: Option<Duration>,
+    /// Records were returned since the last automatic commit.
+    has_returned: bool,
 }
 
 impl Membership {
@@ -92,6 +95,7 @@ impl Membership {
             listening: false,
             topics_seen: topics.version(),
             auto_commit_at: None,
+            has_returned: false,
         })))
     }
 
@@ -100,7 +104,7 @@ impl Membership {
     pub(super) fn wants(&self, topic: &str) -> bool {
         match &self.wanted {
             Subscription::Nothing => false,
-            Subscription::Topics => self.list.iter().any(|wanted| **wanted == *topic),
+            Subscription::Topics => self.list.binary_search_by(|wanted| (**wanted).cmp(topic)).is_ok(),
             Subscription::Matching(matches) => !topic.starts_with("__") && matches(topic),
         }
     }
@@ -130,19 +134,20 @@ impl Membership {
     }
 
     /// Notes which partitions exist at the time of a new subscription. For topics that the consumer wanted before, the
-    /// earlier subscription counts.
+    /// earlier subscription counts. This may call the user's code.
     fn note_existing(&self, topics: &Topics, wanted: &Subscription, list: &[Arc<str>]) {
         let by_pattern = matches!(wanted, Subscription::Matching(_));
         let found = match by_pattern {
             true => topics.sorted(),
             false => list.iter().filter_map(|name| topics.known(name).ok()).collect(),
         };
+        let were_wanted = Vec::from_iter(found.iter().map(|topic| self.wants(topic.name.as_str())));
         let mut existing = self.signal.existing.lock();
-        let count = |topic: &Arc<TopicInner>| match self.list.binary_search(&topic.name.shared()) {
-            Ok(_) => existing.partitions.get(&topic.index).copied().unwrap_or(0),
-            Err(_) => topic.partitions(),
+        let count = |(topic, was_wanted): (&Arc<TopicInner>, bool)| match was_wanted {
+            true => (topic.index, existing.partitions.get(&topic.index).copied().unwrap_or(0)),
+            false => (topic.index, topic.partitions()),
         };
-        let partitions = found.iter().map(|topic| (topic.index, count(topic))).collect();
+        let partitions = found.iter().zip(were_wanted).map(count).collect();
         (existing.partitions, existing.by_pattern) = (partitions, by_pattern);
     }
 
@@ -567,13 +572,31 @@ impl Consumer {
     pub(super) fn begin_poll(&mut self) -> Result<()> {
         let Some(member) = &mut self.member else { return Ok(()) };
         member.check_not_listening("Consumer::poll")?;
-        if !self.config.enable_auto_commit {
-            return Ok(());
+        self.auto_commit(false)
+    }
+
+    /// Notes that a poll returns these records.
+    pub(super) fn note_returned(&mut self, records: &Records) {
+        if let Some(member) = &mut self.member {
+            member.has_returned |= self.config.enable_auto_commit && !records.is_empty();
         }
+    }
+
+    /// Returns the time until the automatic commit of records that earlier polls have returned, if there are any.
+    pub(super) fn until_auto_commit(&self) -> Option<Duration> {
+        let member = self.member.as_ref().filter(|member| member.has_returned)?;
+        Some(member.auto_commit_at?.saturating_sub(member.groups.now()))
+    }
+
+    /// Makes the automatic commit if it is due, or `at_once`. The current poll must not have taken records.
+    pub(super) fn auto_commit(&mut self, at_once: bool) -> Result<()> {
+        let Some(member) = self.member.as_mut().filter(|_| self.config.enable_auto_commit) else {
+            return Ok(());
+        };
         let now = member.groups.now();
         let next = now + Duration::from_millis(self.config.auto_commit_interval_ms);
         match member.auto_commit_at.replace(next) {
-            Some(at) if at <= now => {}
+            Some(at) if at <= now || at_once => member.has_returned = false,
             at => {
                 member.auto_commit_at = at.or(Some(next));
                 return Ok(());

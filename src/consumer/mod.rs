@@ -25,6 +25,7 @@ use crate::group::{Assignor, Groups};
 use crate::limits::FOLLOW_INTERVAL;
 use crate::log::{Log, LogEnv, Records, stable_ends};
 use crate::sync::{Arc, AtomicBool, Notify, Ordering};
+use crate::time::sleep_for;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
 pub use batches::Batches;
@@ -434,7 +435,7 @@ impl Consumer {
         self.begin_poll()?;
         let polled = self.poll_until(timeout);
         self.end_poll(false);
-        polled
+        polled.inspect(|records| self.note_returned(records))
     }
 
     fn poll_until(&mut self, timeout: Duration) -> Result<Records> {
@@ -467,7 +468,11 @@ impl Consumer {
                 Ok(false) if Instant::now() >= until => return Ok(records),
                 // The library polls without a timeout, and must learn that its partitions have changed.
                 Ok(false) if self.is_driven && self.assigned.len() != partitions => return Ok(records),
-                Ok(false) => self.sleep(until, records.is_empty()),
+                Ok(false) => match self.until_auto_commit().filter(|_| records.is_empty()) {
+                    Some(Duration::ZERO) => self.auto_commit(true),
+                    Some(left) => self.sleep(until.min(Instant::now() + sleep_for(left.min(AGES))), true),
+                    None => self.sleep(until, records.is_empty()),
+                },
                 Err(error) => Err(error),
             };
             match waited {
@@ -506,7 +511,14 @@ impl Consumer {
                 return task::Poll::Ready(Err(error));
             }
             if !records.is_empty() {
+                self.note_returned(&records);
                 return task::Poll::Ready(Ok(records));
+            }
+            // Nothing would wake the task when the commit is due.
+            if self.until_auto_commit().is_some()
+                && let Err(error) = self.auto_commit(true)
+            {
+                return task::Poll::Ready(Err(error));
             }
             self.notify.wake_task(cx.waker());
             if let Err(error) = self.arm() {

@@ -1389,3 +1389,42 @@ fn deleting_a_topic_keeps_offsets_that_are_committed_for_its_successor() {
     assert!(task.done.get().is_some());
     assert_eq!(bench.committed(0), Some(4));
 }
+
+#[test]
+fn an_automatic_commit_is_made_also_while_the_consumer_waits() {
+    let bench = Bench::new();
+    let mut a = member(&bench.group(), config().enable_auto_commit(true).auto_commit_interval_ms(5));
+    bench.fill("t", 0, 3);
+    assert_eq!(poll(&mut a).len(), 3);
+    let waker = a.waker();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert!(a.poll(Duration::MAX).is_err()));
+        let deadline = std::time::Instant::now() + Duration::from_secs(60);
+        while bench.committed(0) != Some(3) && std::time::Instant::now() < deadline {
+            bench.pass(1);
+            std::thread::yield_now();
+        }
+        waker.wake();
+    });
+    assert_eq!(bench.committed(0), Some(3));
+
+    bench.fill("t", 0, 2);
+    let mut task = std::task::Context::from_waker(std::task::Waker::noop());
+    assert!(a.poll_ready(&mut task).is_ready() && a.poll_ready(&mut task).is_pending());
+    assert_eq!(bench.committed(0), Some(5));
+}
+
+#[test]
+fn a_topic_that_was_created_after_a_subscription_is_read_whole_also_after_the_next_one() {
+    let store = Store::in_memory().unwrap();
+    let mut consumer = store.group("g").consumer().unwrap();
+    consumer.subscribe_matching(|name| name.starts_with("orders")).unwrap();
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+    for name in ["orders", "other"] {
+        store.create_topic(name, TopicConfig::default()).unwrap();
+        store.producer().unwrap().send(Record::to(name).value("v")).unwrap().wait().unwrap();
+    }
+    consumer.subscribe_matching(|_| true).unwrap();
+    let records = consumer.poll(Duration::ZERO).unwrap();
+    assert_eq!(Vec::from_iter(records.iter().map(|record| record.topic())), ["orders"]);
+}
