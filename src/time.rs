@@ -216,6 +216,17 @@ struct ClockReading {
     steady: Duration,
 }
 
+impl ClockReading {
+    /// Returns what the wall clock shows at a later moment, if it does not jump.
+    fn expected_at(self, steady: Duration) -> i64 {
+        self.wall_ms.saturating_add(to_ms(steady.saturating_sub(self.steady)))
+    }
+}
+
+fn to_ms(duration: Duration) -> i64 {
+    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
+}
+
 /// The current time, after the check of the wall clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CheckedTime {
@@ -266,24 +277,63 @@ const FIRST_STORES_MS: i64 = 1_735_689_600_000;
 /// The first reading is trusted. After that, the wall clock may gain up to [`CLOCK_TOLERANCE`] on the steady
 /// clock from one reading to the next. If it gains more, time is counted by the steady clock, from the last
 /// moment at which both agreed. If the wall clock falls behind, it is used as it is, because that makes
-/// nothing older.
+/// nothing older. If it then returns, what was written meanwhile seems too old: see [`CheckedClock::restored`].
 #[derive(Debug, Default)]
-pub(crate) struct CheckedClock(Mutex<Option<ClockReading>>);
+pub(crate) struct CheckedClock(Mutex<Readings>);
+
+#[derive(Debug, Default)]
+struct Readings {
+    agreed: Option<ClockReading>,
+    /// The steady clock at the last reading.
+    last: Duration,
+    /// Set while the wall clock is far behind.
+    current: Option<Setback>,
+    /// The last one from which the wall clock has returned.
+    ended: Option<Setback>,
+}
+
+/// A period in which the wall clock was far behind.
+#[derive(Clone, Copy, Debug)]
+struct Setback {
+    /// The first and the last time that it may have shown.
+    shown_ms: (i64, i64),
+    behind_ms: i64,
+}
+
+impl Readings {
+    fn note_setback(&mut self, seen: ClockReading) {
+        let Some(expected) = self.agreed.map(|agreed| agreed.expected_at(seen.steady)) else { return };
+        let behind_ms = expected.saturating_sub(seen.wall_ms);
+        if behind_ms > to_ms(CLOCK_TOLERANCE) {
+            let first = seen.wall_ms.saturating_sub(to_ms(seen.steady.saturating_sub(self.last)));
+            self.current.get_or_insert(Setback { shown_ms: (first, first), behind_ms });
+        } else if let Some(Setback { shown_ms: (first, _), behind_ms }) = self.current.take() {
+            self.ended = Some(Setback { shown_ms: (first, expected.saturating_sub(behind_ms)), behind_ms });
+        }
+    }
+}
 
 impl CheckedClock {
     pub(crate) fn now(&self, clock: &dyn Clock) -> CheckedTime {
         // The clock may be the user's code, so it is called before the lock is taken.
         let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
-        let mut agreed = self.0.lock();
-        let (trusted, now) = trust(*agreed, seen);
-        *agreed = Some(now);
+        let mut readings = self.0.lock();
+        readings.note_setback(seen);
+        let (trusted, agreed) = trust(readings.agreed, seen);
+        (readings.agreed, readings.last) = (Some(agreed), seen.steady);
         trusted
+    }
+
+    /// Returns the real time, if the wall clock may have shown `ms` while it was behind, and otherwise `ms`.
+    pub(crate) fn restored(&self, ms: i64) -> i64 {
+        let was_shown = |setback: &Setback| (setback.shown_ms.0..=setback.shown_ms.1).contains(&ms);
+        self.0.lock().ended.filter(was_shown).map_or(ms, |setback| ms.saturating_add(setback.behind_ms))
     }
 
     /// Trusts the current wall-clock time.
     pub(crate) fn trust_wall_clock(&self, clock: &dyn Clock) {
         let seen = ClockReading { wall_ms: clock.now_ms(), steady: clock.steady() };
-        *self.0.lock() = Some(seen);
+        *self.0.lock() = Readings { agreed: Some(seen), last: seen.steady, ..Readings::default() };
     }
 }
 
@@ -291,9 +341,7 @@ impl CheckedClock {
 fn trust(agreed: Option<ClockReading>, seen: ClockReading) -> (CheckedTime, ClockReading) {
     let sure = CheckedTime { now_ms: seen.wall_ms, ahead_ms: 0 };
     let Some(agreed) = agreed else { return (sure, seen) };
-    let went_by = i64::try_from(seen.steady.saturating_sub(agreed.steady).as_millis()).unwrap_or(i64::MAX);
-    let expected = agreed.wall_ms.saturating_add(went_by);
-    let tolerance = i64::try_from(CLOCK_TOLERANCE.as_millis()).unwrap_or(i64::MAX);
+    let (expected, tolerance) = (agreed.expected_at(seen.steady), to_ms(CLOCK_TOLERANCE));
     match seen.wall_ms.saturating_sub(expected) {
         ahead if ahead > tolerance => {
             (CheckedTime { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed)

@@ -155,12 +155,13 @@ impl<'a> Ages<'a> {
     }
 
     /// While a jump of the wall clock is ignored, new records and files have times that are ahead by this jump.
+    /// Those of a time in which it was set back are behind.
     fn corrected(&self, ms: i64) -> i64 {
         let before_jump = ms.saturating_sub_unsigned(self.now.ahead_ms);
         let is_since_jump = is_future(ms, self.now.now_ms)
             && before_jump >= self.env.opened_ms
             && !is_future(before_jump, self.now.now_ms);
-        if is_since_jump { before_jump } else { ms }
+        if is_since_jump { before_jump } else { self.env.restored_time(ms) }
     }
 
     fn files(&self) -> Result<&[(Offset, i64)]> {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
 };
@@ -21,6 +21,8 @@ pub(super) struct SavedOffsets {
     pub(super) recovery_points: Offsets,
     pub(super) log_starts: Offsets,
     pub(super) cleaned: Offsets,
+    /// Whether the file of high watermarks exists.
+    pub(super) has_high_watermarks: bool,
 }
 
 pub(super) struct OffsetFiles {
@@ -68,7 +70,7 @@ impl OffsetFiles {
     }
 
     fn write_changed(&self, saved: &mut SavedOffsets) -> Result<()> {
-        let SavedOffsets { mut recovery_points, mut log_starts, mut cleaned } = saved.clone();
+        let SavedOffsets { mut recovery_points, mut log_starts, mut cleaned, .. } = saved.clone();
         for (_, log) in self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()) {
             recovery_points.insert(log.key(), log.recovery_point_to_remember());
             cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
@@ -79,7 +81,13 @@ impl OffsetFiles {
         }
         replace(&self.env, RECOVERY_POINTS, &mut saved.recovery_points, recovery_points)?;
         replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
-        replace(&self.env, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)
+        replace(&self.env, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)?;
+        if !saved.has_high_watermarks && !saved.recovery_points.is_empty() {
+            // This file is also the reserve for `making_room`. Nothing else needs it before the store is closed.
+            let (storage, path) = (self.env.storage.as_ref(), self.env.root.join(HIGH_WATERMARKS));
+            saved.has_high_watermarks = write_offsets(storage, &path, &saved.recovery_points).is_ok();
+        }
+        Ok(())
     }
 
     /// Saves new starts of logs, and then calls `publish`. No other write comes in between, because it would use the
@@ -98,6 +106,23 @@ impl OffsetFiles {
         replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
         publish();
         Ok(())
+    }
+
+    /// Calls `write`, which is about to free space. If the disk is too full for it, this removes the file of high
+    /// watermarks, which only a broker reads, and calls it again.
+    pub(super) fn making_room(&self, write: impl Fn() -> Result<()>) -> Result<()> {
+        let remove = || {
+            let (saved, _) = &mut *self.saved.lock();
+            saved.has_high_watermarks = false;
+            self.env.storage.remove_file(&self.env.root.join(HIGH_WATERMARKS)).is_ok()
+        };
+        match write() {
+            Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) && remove() => {
+                // The first call may have done a part, for which the second one is refused with another error.
+                write().map_err(|_| error)
+            }
+            written => written,
+        }
     }
 
     /// See [`SavedOffsets::forget`].

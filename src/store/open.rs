@@ -17,7 +17,7 @@ use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::journal::{DIR_NAME as JOURNAL_DIR, has_entries};
 use crate::log::offset_files::{
-    CLEANER_OFFSETS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::log::producers::names;
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
@@ -108,13 +108,14 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
     let recovery_points = read_offset_file(env, RECOVERY_POINTS, &mut report);
     let log_starts = read_offset_file(env, LOG_STARTS, &mut report);
     let cleaned = read_offset_file(env, CLEANER_OFFSETS, &mut report);
+    let has_high_watermarks = entries.iter().any(|entry| entry.name == HIGH_WATERMARKS);
     let mut found = partition_dirs(storage, root, &entries, &catalog);
     let mut opened = OpenedStore {
         lock,
         catalog,
         dirs: (env.is_read_only() && marker.is_none()).then(|| found.clone()),
         topics: Topics::new(env),
-        saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned },
+        saved_offsets: SavedOffsets { recovery_points, log_starts, cleaned, has_high_watermarks },
         clean: clean && !env.is_read_only(),
         report,
         // A copy has the transactions that were open when it was made.

@@ -126,7 +126,7 @@ impl Store {
         config.validate()?;
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
-        self.shared().alter_topic(name, config)?;
+        self.shared().offset_files.making_room(|| self.shared().alter_topic(name, config.clone()))?;
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // A log gets its cipher when it is opened.
@@ -177,7 +177,7 @@ impl Store {
     /// the next open removes its remaining files.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         span!("delete_topic", topic = name);
-        let deleted = self.shared().delete_topic(name);
+        let deleted = self.shared().offset_files.making_room(|| self.shared().delete_topic(name));
         self.shared().topics.notify_change();
         deleted
     }

@@ -430,6 +430,22 @@ fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 4);
 }
 
+#[test]
+fn records_from_a_time_in_which_the_clock_was_set_back_are_kept_for_their_whole_time() {
+    let bench = Bench::new();
+    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+    bench.store.run_retention_now().unwrap();
+    bench.clock.jump(-2 * DAY);
+    append(&topic, 7, NOW - 2 * DAY);
+    bench.store.run_retention_now().unwrap();
+    bench.clock.jump(2 * DAY);
+    bench.advance(DAY - 1);
+    assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
+    bench.advance(2);
+    bench.store.run_retention_now().unwrap();
+    assert_eq!(bench.partition().try_log_start_offset().unwrap(), 7);
+}
+
 // ───────── when retention runs
 
 #[test]

@@ -250,3 +250,51 @@ fn compact_now_removes_expired_tombstones_without_new_records() {
         assert_eq!((bench.store.compact_now("t").unwrap().len(), bench.keys_of("t")), (passes, left));
     }
 }
+
+#[test]
+fn a_disk_that_one_segment_has_filled_can_be_freed_in_each_way() {
+    type Free = fn(&Bench) -> logstead::Result<()>;
+    let by_age: Free = |bench| {
+        bench.clock.advance(8 * DAY);
+        bench.store.run_retention_now().map(drop)
+    };
+    let by_setting: Free = |bench| {
+        bench.store.alter_topic("t", bench.store.topic("t")?.config().retention_bytes(0))?;
+        bench.store.run_retention_now().map(drop)
+    };
+    let by_offset: Free = |bench| bench.store.delete_records("t", 0, -1).map(drop);
+    for (way, free) in
+        [by_age, by_setting, by_offset, |bench| bench.store.delete_topic("t")].iter().enumerate()
+    {
+        let mut bench = Bench::new(|options| options);
+        // On the simulated disk a file takes no whole blocks. This topic makes the offset files as large as one.
+        let other =
+            bench.store.create_topic(&"n".repeat(200), TopicConfig::keep_all().partitions(20)).unwrap();
+        bench
+            .store
+            .producer()
+            .unwrap()
+            .send_all((0..20).map(|number| Record::to(&other).partition(number)))
+            .unwrap();
+        bench.topic(TopicConfig::default());
+        bench.clock.advance(DAY);
+        bench.store.maintain().unwrap();
+        let (topic, used) = (bench.store.topic("t").unwrap(), crate::common::used(&bench.disk));
+        bench.disk.set_capacity(Some(used + 3 * MIB));
+        for size in [64 * KIB, KIB, 1] {
+            let value = vec![1; size as usize];
+            while topic
+                .partition(0)
+                .unwrap()
+                .append([Record::to(&topic).value(&value)], None, Acks::All)
+                .is_ok()
+            {}
+        }
+        bench.disk.set_capacity(Some(crate::common::used(&bench.disk)));
+        free(&bench).unwrap_or_else(|error| panic!("way {way}: {error}"));
+        drop((topic, other));
+        bench.restart(|options| options);
+        assert!(crate::common::used(&bench.disk) < used + MIB, "way {way}");
+        assert!(Store::options().disk(&bench.disk).verify("/s").unwrap().is_sound(), "way {way}");
+    }
+}

@@ -294,6 +294,11 @@ impl LogEnv {
         self.checked_clock.now(self.clock.as_ref())
     }
 
+    /// See [`CheckedClock::restored`].
+    pub(crate) fn restored_time(&self, ms: i64) -> i64 {
+        self.checked_clock.restored(ms)
+    }
+
     /// Uses the wall clock from now on, however far it has jumped.
     pub(crate) fn trust_clock(&self) {
         self.checked_clock.trust_wall_clock(self.clock.as_ref());

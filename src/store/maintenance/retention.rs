@@ -374,7 +374,8 @@ impl Cleaner {
             }
         }
         locked.retain(|(log, plan, _)| {
-            match with_space_freed(|| log.retention().begin_move(*plan), || log.retention().drop_hints(*plan))
+            match self
+                .with_space_freed(|| log.retention().begin_move(*plan), || log.retention().drop_hints(*plan))
             {
                 Ok(()) => true,
                 Err(error) => {
@@ -387,7 +388,7 @@ impl Cleaner {
             return (run, done);
         }
         let free = || locked.iter().for_each(|(log, plan, _)| log.retention().drop_hints(*plan));
-        if let Err(error) = with_space_freed(|| self.move_log_starts(&locked), free) {
+        if let Err(error) = self.with_space_freed(|| self.move_log_starts(&locked), free) {
             return (run, done.and(Err(error)));
         }
         let mut told = Vec::new();
@@ -402,6 +403,17 @@ impl Cleaner {
         drop(still);
         told.iter().for_each(|(log, start, gone)| log.retention().trace_deletion(*start, *gone));
         (run, done)
+    }
+
+    /// Calls `write`. If the disk is full, calls `free` and tries again.
+    fn with_space_freed(&self, write: impl Fn() -> Result<()>, free: impl FnOnce()) -> Result<()> {
+        match write() {
+            Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
+                free();
+                self.offset_files.making_room(write)
+            }
+            written => written,
+        }
     }
 
     /// Saves the new starts in the store's file, and then makes them visible to readers.
@@ -510,17 +522,6 @@ impl Store {
     /// wall clock is set back, or when the store is reopened.
     pub fn trust_clock(&self) {
         self.shared().env.trust_clock();
-    }
-}
-
-/// Writes something that needs a little space. On a full disk, calls `free` and tries once more.
-fn with_space_freed(write: impl Fn() -> Result<()>, free: impl FnOnce()) -> Result<()> {
-    match write() {
-        Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
-            free();
-            write()
-        }
-        written => written,
     }
 }
 
