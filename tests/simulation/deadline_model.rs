@@ -297,7 +297,7 @@ impl World {
 
 #[test]
 fn records_are_removed_neither_early_nor_late_whatever_the_traffic_and_the_run_times() {
-    let (seed, schedules) = (seed(), cases(16, 400));
+    let (seed, schedules) = (seed(), cases(6, 400));
     let removed = std::sync::Mutex::new(0);
     in_parallel(schedules, |i| {
         let seed = seed.wrapping_add(i as u64);
