@@ -283,7 +283,11 @@ fn a_refresh_keeps_compacted_segments_and_aborted_transactions_that_the_store_ha
         let disk = grown.with(&file, |_| None);
         let refreshed = options(&disk).open(DATA).unwrap().checkpoint(COPY);
         assert_eq!(refreshed.is_ok(), file.extension().unwrap() == "txnindex", "{file:?}: {refreshed:?}");
-        assert_sound(&disk, &format!("{file:?}"));
+        // No segment is damaged, but a partition that keeps its older state may lack a part of a transaction.
+        let found =
+            Vec::from_iter(options(&disk).verify(COPY).unwrap().damaged.into_iter().map(|it| it.file));
+        let marker = refreshed.is_err().then(|| PathBuf::from(COPY).join("logstead-checkpoint"));
+        assert_eq!(found, Vec::from_iter(marker), "{file:?}");
         let copy = first(&options(&disk).open_read_only(COPY).unwrap(), "t");
         let records = copy.isolation_level(IsolationLevel::ReadCommitted).read(0, 1 << 20);
         assert!(records.unwrap().iter().all(|record| record.value().unwrap().len() == 600), "{file:?}");
@@ -301,7 +305,7 @@ fn a_first_checkpoint_of_a_damaged_partition_names_it_and_has_its_other_records(
         "{error}"
     );
     append(&store, "t", "k", "later");
-    store.checkpoint("/b/new").unwrap();
+    assert_eq!(store.checkpoint("/b/new").unwrap_err().to_string(), error.to_string());
     let copy = first(&options(&disk).open_read_only("/b/new").unwrap(), "t");
     let unreadable: Vec<i64> =
         (0..46).filter(|offset| !copy.get(*offset).is_ok_and(|got| got.is_some())).collect();

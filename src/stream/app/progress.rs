@@ -187,7 +187,8 @@ impl Description {
     }
 
     pub(super) fn encode(&self) -> String {
-        let state = |StateDescription { name, meaning, inputs, encodings, partitions, sources, derived }: &StateDescription| {
+        let state = |state: &StateDescription| {
+            let StateDescription { name, meaning, inputs, encodings, partitions, sources, derived } = state;
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
             json!({
                 "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,

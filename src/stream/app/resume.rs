@@ -402,8 +402,8 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     StateDescription { name, meaning, inputs, encodings, partitions, sources: sources.collect(), derived }
 }
 
-/// Describes the steps before a state that its rows must agree with. The rows of earlier windows would stay beside those
-/// of new ones. And a step after a table takes back the old value of a row, which must be the one that it has got.
+/// Describes the steps before a state that its rows must agree with. If a window changed, the rows of the old windows
+/// would stay beside the new ones. If a step after a table changed, a total would subtract values that it never added.
 fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
     let kind = |step: StepId| topology.steps[step.0].kind_name();
     let passes_changes = |step: StepId| match topology.steps[step.0].kind {

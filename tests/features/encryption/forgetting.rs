@@ -356,7 +356,7 @@ fn a_view_that_catches_up_stores_no_row_of_a_subject_that_is_forgotten_meanwhile
     let keys = SubjectKeys::open(&vault(&disk, "/vault")).unwrap();
     let (_store, events) = shop(&disk, &keys);
     for number in 0..20 {
-        events.append(&number.to_string(), 0, [Event::new("said", "secret")]).unwrap();
+        events.append(number.to_string(), 0, [Event::new("said", "secret")]).unwrap();
     }
     let (forgetting, calls) = (keys.clone(), Arc::new(AtomicU32::new(0)));
     let counted = Arc::clone(&calls);
