@@ -405,6 +405,11 @@ impl World {
         if let Some(first) = &mut self.members[0] {
             first.stalls_until = 0;
         }
+        // A consumer whose instance id was taken never joins again, also after the other one has left.
+        if self.members.iter().flatten().all(|member| member.replaced || member.stalls_until > before) {
+            self.members[0] = None;
+            self.join(0);
+        }
         // Stalled members stay stalled for longer than this loop takes.
         let bound = POLL_MS + if self.has_static { SESSION_MS } else { 0 };
         for member in self.members.iter_mut().flatten() {
