@@ -5,7 +5,7 @@
 //! - `cron`: the requests of a call that adds one record and prunes, after a month of such calls every five minutes.
 //! - `appends`: durable appends of 100 bytes beside an archiver with the default settings, and without one.
 //! - `restore`: a restore, compared with copying and syncing the files of the store. Both read from the page cache.
-//! - `memory`: the most memory that a first round and a restore add to the heap, for two sizes of the store.
+//! - `memory`: the most memory that a first round and a restore add, for two sizes of the store. It needs Linux.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 #![allow(
     clippy::disallowed_methods,
@@ -192,16 +192,26 @@ fn appends() {
     support::print_ratios("archive/appends", "appends/s", 1.0, sides);
 }
 
-/// Runs some work, and returns the most MiB that it has added to the heap.
+/// Returns the bytes in the heap, and the resident bytes without a file. The heap lacks the buffers of a round, which
+/// are anonymous maps. The second number does not grow while the allocator reuses freed memory.
+fn memory() -> [usize; 2] {
+    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let kib =
+        status.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+    [heap::held(), kib.unwrap_or(0) * 1024]
+}
+
+/// Runs some work, and returns the most MiB that it has added to either number of [`memory`].
 fn peak_mib(work: impl FnOnce()) -> f64 {
-    let (before, is_done) = (heap::held(), AtomicBool::new(false));
+    let (before, is_done) = (memory(), AtomicBool::new(false));
     let sample = || {
-        let mut most = before;
+        let mut most = 0;
         while !is_done.load(Ordering::Relaxed) {
-            most = most.max(heap::held());
+            let added = memory().into_iter().zip(before).map(|(now, before)| now.saturating_sub(before));
+            most = added.fold(most, usize::max);
             std::thread::sleep(Duration::from_micros(100));
         }
-        (most - before) as f64 / MIB as f64
+        most as f64 / MIB as f64
     };
     std::thread::scope(|scope| {
         let sampler = scope.spawn(sample);

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
 
+use super::buffer::Buffer;
 use super::objects::Objects;
 use crate::limits::ARCHIVE_OBJECT_BYTES;
 use crate::sync::{Arc, Mutex, OnceLock, spawn};
@@ -115,7 +116,7 @@ impl Objects for WithTimeout {
     }
 
     fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let copy = bytes.to_vec();
+        let copy = Buffer::copy_of(bytes);
         self.request(name, bytes.len(), move |objects, name| objects.put_new(name, &copy))
     }
 

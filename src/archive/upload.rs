@@ -14,6 +14,7 @@
 
 use std::hash::{Hash as _, Hasher as _};
 
+use super::buffer::Buffer;
 use super::capture::CapturedSegment;
 use super::format::Header;
 use super::objects::random_id;
@@ -75,12 +76,12 @@ pub(super) struct Upload<'u> {
     progress: Counter<'u>,
     pace: &'u dyn Fn() -> Pace,
     /// The object of the round, with room for its header.
-    round: Vec<u8>,
-    extra: Option<(ObjectName, Vec<u8>)>,
+    round: Buffer,
+    extra: Option<(ObjectName, Buffer)>,
     /// The segments that end in `extra`.
     packed: Vec<(SegmentId, Arc<ArchivedSegment>)>,
     /// Batches of the current segment that are in no extent yet.
-    batches: Vec<u8>,
+    batches: Buffer,
     last: LastBatch,
     has_put_piece: bool,
 }
@@ -94,8 +95,9 @@ impl<'u> Upload<'u> {
         progress: Counter<'u>,
         pace: &'u dyn Fn() -> Pace,
     ) -> Self {
-        let (round, (extra, packed, batches, last, has_put_piece)) =
-            (vec![0; Header::BYTES], Default::default());
+        let (mut round, (extra, packed, batches, last, has_put_piece)) =
+            (Buffer::default(), Default::default());
+        round.grow(Header::BYTES);
         Upload {
             archive,
             sent,
@@ -119,7 +121,6 @@ impl<'u> Upload<'u> {
         let mut copy = ArchivedSegment { version, extents: kept.to_vec() };
         let mut position = len_of(kept);
         self.last = copy.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
-        self.batches.reserve_exact(job.bytes().min(ARCHIVE_OBJECT_BYTES as u64) as usize);
         for extent in again {
             self.read_again(job.captured, position, extent)?;
             position += u64::from(extent.len);
@@ -185,9 +186,7 @@ impl<'u> Upload<'u> {
     }
 
     fn read_again(&mut self, captured: &CapturedSegment, position: u64, extent: &Extent) -> Result<()> {
-        let at = self.batches.len();
-        self.batches.resize(at + extent.len as usize, 0);
-        let into = self.batches.get_mut(at..).unwrap_or_default();
+        let into = self.batches.grow(extent.len as usize);
         let read = captured.segment().and_then(|segment| segment.file(Open::Read)?.read_at(into, position));
         if read.is_err() || crc32fast::hash(into) != extent.sum {
             self.archive.fetch([extent].into_iter(), |_, bytes| {
@@ -248,33 +247,28 @@ impl<'u> Upload<'u> {
                 None => {
                     self.put_extra()?;
                     let name = ObjectName { kind: ObjectKind::Extra, round: self.number, id: random_id()? };
-                    (name, Vec::with_capacity(ARCHIVE_OBJECT_BYTES))
+                    (name, Buffer::default())
                 }
             };
             let (name, bytes) = self.extra.insert(extra);
             (*name, bytes)
         };
         let position = object.len();
-        let len = position + self.batches.len();
-        if len > object.capacity() {
-            object.reserve_exact((2 * len).min(ARCHIVE_OBJECT_BYTES) - position);
-        }
         object.extend_from_slice(&self.batches);
         Ok(self.take_extent(name, position, crc32fast::hash(&self.batches)))
     }
 
     /// Puts the last extra object, adds the list to the header, and returns the object of the round.
-    pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Vec<u8>> {
-        self.batches = Vec::new();
+    pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Buffer> {
+        self.batches = Buffer::default();
         self.put_extra()?;
         let Upload { archive, mut round, .. } = self;
         let list_len = u32::try_from(list.len()).ok().filter(|len| *len <= ARCHIVE_LIST_BYTES_MAX);
         header.list_len =
             list_len.ok_or_else(|| archive.refused("the store has too many segments for one round"))?;
         (header.list_position, header.list_sum) = (round.len() as u32, crc32fast::hash(list));
-        round.splice(..Header::BYTES, header.encode());
-        round.reserve_exact(list.len());
-        round.extend(list);
+        round.split_at_mut(Header::BYTES).0.copy_from_slice(&header.encode());
+        round.extend_from_slice(list);
         Ok(round)
     }
 }

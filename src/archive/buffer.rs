@@ -1,0 +1,84 @@
+//! A buffer for the bytes of an object, whose memory goes back to the operating system when it is dropped.
+//!
+//! Most rounds are small, and every sixtieth is large. An allocator would keep the memory of the large ones. That of
+//! glibc would also keep more freed memory for all other threads, because it adapts its limits to the largest block.
+
+use std::alloc::{Layout, handle_alloc_error};
+use std::ops::{Deref, DerefMut};
+
+use memmap2::MmapMut;
+
+use crate::limits::ARCHIVE_OBJECT_BYTES;
+
+#[derive(Default)]
+pub(super) struct Buffer {
+    /// Only the pages that were written take memory.
+    map: Option<MmapMut>,
+    len: usize,
+}
+
+impl Buffer {
+    pub(super) fn copy_of(bytes: &[u8]) -> Buffer {
+        let mut map = map(bytes.len());
+        map.copy_from_slice(bytes);
+        Buffer { map: Some(map), len: bytes.len() }
+    }
+
+    /// Adds this many bytes, and returns them for the caller to fill.
+    pub(super) fn grow(&mut self, added: usize) -> &mut [u8] {
+        let (at, len) = (self.len, self.len + added);
+        if len > self.map.as_ref().map_or(0, |map| map.len()) {
+            let mut larger = map(len.max(2 * at).max(ARCHIVE_OBJECT_BYTES));
+            larger.split_at_mut(at).0.copy_from_slice(self);
+            self.map = Some(larger);
+        }
+        self.len = len;
+        self.split_at_mut(at).1
+    }
+
+    pub(super) fn extend_from_slice(&mut self, bytes: &[u8]) {
+        self.grow(bytes.len()).copy_from_slice(bytes);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.len = 0;
+    }
+}
+
+/// Without memory, this ends the process as a `Vec` does.
+fn map(len: usize) -> MmapMut {
+    MmapMut::map_anon(len)
+        .unwrap_or_else(|_| handle_alloc_error(Layout::array::<u8>(len).unwrap_or(Layout::new::<u8>())))
+}
+
+impl Deref for Buffer {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        self.map.as_ref().map_or(&[], |map| map.split_at(self.len).0)
+    }
+}
+
+impl DerefMut for Buffer {
+    fn deref_mut(&mut self) -> &mut [u8] {
+        self.map.as_mut().map_or(&mut [], |map| map.split_at_mut(self.len).0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_buffer_has_the_same_bytes_as_a_vector() {
+        let (mut buffer, mut vector) = (Buffer::default(), Vec::new());
+        for (byte, len) in (1..).zip([0, 3, ARCHIVE_OBJECT_BYTES - 3, 1, 2 * ARCHIVE_OBJECT_BYTES]) {
+            buffer.extend_from_slice(&vec![byte; len]);
+            vector.extend_from_slice(&vec![byte; len]);
+            assert!(*buffer == *vector && *Buffer::copy_of(&buffer) == *vector);
+        }
+        buffer.clear();
+        buffer.grow(2).fill(9);
+        assert_eq!(*buffer, [9, 9]);
+    }
+}
