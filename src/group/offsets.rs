@@ -274,7 +274,7 @@ impl Groups {
 
     /// Returns the replay of a log, after it has read all committed records.
     pub(super) fn replay(&self, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
-        let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::default()));
+        let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::new(log.partition())));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
         let still = self.env.freeze_clock();
         // In a read-only store, markers may be missing behind the last records.

@@ -18,11 +18,11 @@ use std::path::PathBuf;
 
 use super::codec::{GroupValue, Key, OffsetValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Log, ReadOptions, Records, RecoveryEvent};
+use crate::log::{Cursor, Found, Log, ReadOptions, Records, RecoveryEvent};
 use crate::record::ControlType;
 use crate::record::fields::Malformed;
 use crate::sorted::SortedMap;
-use crate::sync::{Arc, Weak};
+use crate::sync::Arc;
 use crate::types::Offset;
 
 /// A committed offset and the offset of its record.
@@ -94,10 +94,8 @@ type Pending = (Offset, Option<Vec<u8>>, Option<Vec<u8>>);
 /// The replay of one partition of the offsets topic.
 #[derive(Debug, Default)]
 pub(super) struct Replay {
-    /// If the log is reopened, the replay starts again.
-    log: Weak<Log>,
     partition: i32,
-    next: Offset,
+    cursor: Cursor,
     pub(super) groups: SortedMap<Arc<str>, GroupOffsets>,
     /// The highest [`OffsetValue::done_to`] that any group committed, by topic and partition.
     highest: HashMap<Arc<str>, SortedMap<i32, Offset>>,
@@ -110,64 +108,42 @@ pub(super) struct Replay {
 }
 
 impl Replay {
+    pub(super) fn new(partition: i32) -> Replay {
+        Replay { partition, ..Replay::default() }
+    }
+
     /// Reads the records that were committed since the last call.
-    pub(super) fn catch_up(&mut self, log: &Arc<Log>) -> Result<()> {
-        if !self.is_of(log) {
-            *self = Replay { log: Arc::downgrade(log), partition: log.partition(), ..Replay::default() };
-        }
+    pub(super) fn catch_up(&mut self, log: &Log) -> Result<()> {
         loop {
-            let start = log.log_start();
-            if self.next < start {
-                self.lacks(log, start);
-            }
-            if self.next >= log.high_watermark() {
-                return Ok(());
-            }
-            match log.read(self.next, ReadOptions::max_bytes(READ_BYTES)) {
-                Ok(records) => {
-                    let first = records.batches().next().map(|batch| batch.base_offset());
-                    if let Some(first) = first.filter(|first| self.next < *first) {
-                        self.lacks(log, first);
-                    }
+            let from = self.cursor.next;
+            match self.cursor.advance(log, ReadOptions::max_bytes(READ_BYTES))? {
+                Some(Found::Records(records)) => {
+                    self.lacks(log, from..records.batches().next().map_or(from, |first| first.base_offset()));
                     self.take(&records);
-                    let Some(next) = records.next_offset() else {
-                        // No record is left up to the high watermark.
-                        self.lacks(log, log.high_watermark());
-                        return Ok(());
-                    };
-                    self.next = next;
                 }
-                Err(error) => {
-                    let Some((_, resume_at)) = error.resume_at() else { return Err(error) };
-                    let next = resume_at.max(self.next + 1);
-                    self.damage.push(match error.kind() {
-                        ErrorKind::Corrupt { file, position, offsets, .. } => {
-                            Damage::new(file.clone(), *position, offsets.clone())
-                        }
-                        _ => Damage::in_directory(log, self.next..next),
-                    });
-                    self.next = next;
-                }
+                Some(Found::Gap(offsets)) => self.lacks(log, offsets),
+                Some(Found::Damage(offsets, error)) => self.damage.push(match error.kind() {
+                    ErrorKind::Corrupt { file, position, .. } => {
+                        Damage::new(file.clone(), *position, offsets)
+                    }
+                    _ => Damage::in_directory(log, offsets),
+                }),
+                Some(Found::Reopened) => *self = Replay::new(self.partition),
+                None => return Ok(()),
             }
         }
     }
 
-    /// Skips to `end`, because the log has no records from `next` to there. Either compaction removed them,
-    /// or they are lost.
-    fn lacks(&mut self, log: &Log, end: Offset) {
-        let offsets = std::mem::replace(&mut self.next, end)..end;
-        if log.is_lost(offsets.start) {
+    /// Notes that the log has no records at these offsets. Either compaction removed them, or they are lost.
+    fn lacks(&mut self, log: &Log, offsets: Range<Offset>) {
+        if !offsets.is_empty() && log.is_lost(offsets.start) {
             self.damage.push(Damage::in_directory(log, offsets));
         }
     }
 
-    pub(super) fn is_of(&self, log: &Arc<Log>) -> bool {
-        std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(log)) && self.log.strong_count() > 0
-    }
-
     /// All records below this offset have been read.
     pub(super) fn next(&self) -> Offset {
-        self.next
+        self.cursor.next
     }
 
     /// Returns `true` if offsets that have not expired may be lost.

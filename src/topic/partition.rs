@@ -8,7 +8,7 @@ use super::{Record, Topic};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{Log, ReadOptions, Records, SharedRecord, StoredBatches};
+use crate::log::{Cursor, Found, Log, ReadOptions, Records, SharedRecord, StoredBatches};
 use crate::record::{BatchBuilder, Compression};
 use crate::sync::{Arc, callback};
 use crate::types::{Acks, Durability, Offset};
@@ -277,14 +277,6 @@ impl Partition {
         ReadOptions { isolation_level: self.isolation_level, ..options }
     }
 
-    /// Reads the records of one step of a [`Scan`].
-    fn read_step(&self, from: Offset) -> Result<Records> {
-        let log = self.log()?;
-        // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
-        let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
-        log.read(from, ReadOptions { records_at_once, ..self.read_options(SCAN_BYTES) })
-    }
-
     /// Returns an iterator over the records from `from` to the current end of the log. It is empty if `from`
     /// is beyond the end.
     ///
@@ -303,7 +295,7 @@ impl Partition {
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
         let (end, failure) = self.read_end().map_or_else(|error| (from, Some(error)), |end| (end, None));
-        Scan { partition: self.clone(), next: from, end, failure }
+        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure }
     }
 
     /// Returns the last `count` records, or all if there are fewer.
@@ -414,10 +406,25 @@ impl Partition {
 #[derive(Debug)]
 pub struct Scan {
     partition: Partition,
-    next: Offset,
+    cursor: Cursor,
     end: Offset,
-    /// Why the partition could not be opened.
+    /// The error with which the scan ends.
     failure: Option<Error>,
+}
+
+impl Scan {
+    fn step(&mut self) -> Result<Option<Found>> {
+        let (log, from) = (self.partition.log()?, self.cursor.next);
+        // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
+        let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
+        let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };
+        let found = self.cursor.advance(&log, options)?;
+        let valid = log.log_start()..log.high_watermark();
+        match found {
+            None | Some(Found::Gap(_)) if !valid.contains(&from) => Err(log.out_of_range(from, valid)),
+            found => Ok(found),
+        }
+    }
 }
 
 impl Iterator for Scan {
@@ -425,23 +432,15 @@ impl Iterator for Scan {
 
     /// After an error about damaged records, the next call continues after the damage.
     fn next(&mut self) -> Option<Result<Records>> {
-        if let Some(failure) = self.failure.take() {
-            return Some(Err(failure));
-        }
-        while self.next < self.end {
-            let records = match self.partition.read_step(self.next) {
-                Ok(records) => records,
-                Err(error) => {
-                    self.next = error.resume_at().map_or(self.end, |(_, offset)| offset);
-                    return Some(Err(error));
-                }
-            };
-            self.next = records.next_offset().unwrap_or(self.end);
-            if !records.is_empty() {
-                return Some(Ok(records));
+        while self.failure.is_none() && self.cursor.next < self.end {
+            match self.step().transpose()? {
+                Ok(Found::Records(records)) if !records.is_empty() => return Some(Ok(records)),
+                Ok(Found::Damage(_, error)) => return Some(Err(error)),
+                Ok(_) => {}
+                Err(error) => (self.failure, self.cursor.next) = (Some(error), self.end),
             }
         }
-        None
+        self.failure.take().map(Err)
     }
 }
 

@@ -6,7 +6,7 @@
 
 use super::codec::{self, StateValue};
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::{Log, LogEnv, ReadOptions};
+use crate::log::{Cursor, Found, Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;
@@ -220,16 +220,10 @@ pub(super) fn read_states(
     from: Offset,
     mut take: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
 ) -> Result<ReadProgress> {
-    let mut read = ReadProgress { next: from, is_damaged: false };
-    while read.next < log.high_watermark() {
-        let records = match log.read(read.next, ReadOptions::max_bytes(READ_BYTES)) {
-            Ok(records) => records,
-            Err(error) => {
-                let Some((_, resume_at)) = error.resume_at() else { return Err(error) };
-                read = ReadProgress { next: resume_at.max(read.next + 1), is_damaged: true };
-                continue;
-            }
-        };
+    let (mut cursor, mut is_damaged) = (Cursor::at(from), false);
+    while let Some(found) = cursor.advance(log, ReadOptions::max_bytes(READ_BYTES))? {
+        is_damaged |= matches!(found, Found::Damage(..));
+        let Found::Records(records) = found else { continue };
         for record in records.batches().flat_map(|batch| batch.records()) {
             let Some(Ok(id)) = record.key().map(codec::decode_key) else { continue };
             let mut state = record.value().map(StateValue::decode);
@@ -239,8 +233,6 @@ pub(super) fn read_states(
             }
             take(record.offset(), id, state);
         }
-        let Some(after) = records.next_offset() else { break };
-        read.next = after;
     }
-    Ok(read)
+    Ok(ReadProgress { next: cursor.next, is_damaged })
 }

@@ -1,0 +1,58 @@
+//! Reads a log from front to back, and says what it finds in place of records. Callers decide what that means.
+
+use std::ops::Range;
+
+use super::{Log, ReadOptions, Records};
+use crate::error::{Error, Result};
+use crate::types::Offset;
+
+/// A place in the log of a partition. By default it is offset 0.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Cursor {
+    pub(crate) next: Offset,
+    /// The log that was read last.
+    instance: Option<u64>,
+}
+
+/// What [`Cursor::advance`] has found.
+pub(crate) enum Found {
+    /// Batches, which may contain only markers. Compaction may have removed offsets before and between them.
+    Records(Records),
+    /// The log has no batch at these offsets: they were deleted or compacted.
+    Gap(Range<Offset>),
+    /// These offsets cannot be read.
+    Damage(Range<Offset>, Error),
+    /// The log was opened again, so it may have lost records that were read. The cursor has not moved.
+    Reopened,
+}
+
+impl Cursor {
+    pub(crate) fn at(next: Offset) -> Cursor {
+        Cursor { next, instance: None }
+    }
+
+    /// Moves past what comes next, and returns it. Returns `None` at the end. After an error the cursor has not moved.
+    pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<Found>> {
+        if self.instance.replace(log.instance()).is_some_and(|before| before != log.instance()) {
+            return Ok(Some(Found::Reopened));
+        }
+        // Taken before the read, so that a gap never covers records that are committed meanwhile.
+        let (from, end) = (self.next, log.read_end(options.isolation_level)?.min(options.up_to));
+        if from >= end {
+            return Ok(None);
+        }
+        let (next, found) = match log.read(from, options) {
+            Ok(records) => match records.next_offset() {
+                Some(next) => (next, Found::Records(records)),
+                None => (end, Found::Gap(from..end)),
+            },
+            Err(error) => match (error.resume_at().map(|(_, at)| at.max(from + 1)), log.log_start()) {
+                (_, start) if from < start => (start, Found::Gap(from..start)),
+                (Some(next), _) => (next, Found::Damage(from..next, error)),
+                (None, _) => return Err(error),
+            },
+        };
+        self.next = next;
+        Ok(Some(found))
+    }
+}
