@@ -129,7 +129,9 @@ impl Events {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`Store::consumer`](crate::Store::consumer).
+    /// Returns the errors of [`Store::consumer`](crate::Store::consumer). If `after` is beyond the last event, reading
+    /// returns [`ErrorKind::OffsetOutOfRange`]: the store was restored or has lost events, so discard the results and
+    /// follow from `None`.
     pub fn follow(&self, query: Query, after: impl Into<Option<Offset>>) -> Result<Subscription> {
         // A position that does not exist is an error. The results do not belong to this event store then.
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);

@@ -14,13 +14,12 @@ use super::index::Index;
 use super::queue::{Entry, IdHash};
 use super::timer::{self, Change, Timer};
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard};
-use crate::topic::internal::OpenedPartition;
+use crate::topic::internal::{Cursor, Found, OpenedPartition};
 use crate::workers::Turn;
 use crate::{
-    Clock, Error, ErrorKind, Offset, Partition, Producer, ProducerConfig, Records, Result, Store, Topic,
+    Clock, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Records, Result,
+    Store, Topic,
 };
-
-const READ_BYTES: usize = 256 * 1024;
 
 /// The longest wait for the marker of a transaction, whose sync wakes nobody here.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -170,23 +169,19 @@ impl SharedTimers {
             if position >= end {
                 return Ok(Some(true));
             }
-            let from = position.max(log.log_start());
-            let read = log.read_committed(from, READ_BYTES);
-            let next = match &read {
-                Ok(records) => records.next_offset().unwrap_or(from),
-                Err(error) => error.resume_at().ok_or_else(|| error.clone())?.1.max(from + 1),
-            };
-            if next <= position {
+            let mut cursor = Cursor::at(position);
+            let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadCommitted)? else {
                 return Ok(Some(false));
-            }
+            };
             let index = &mut self.state.lock().index;
             // Another thread may have read the same records.
             if (index.instance, index.position) == (Some(log.instance()), position) {
-                match &read {
-                    Ok(records) => self.apply(index, records),
-                    Err(error) => index.damage = Some((next, error.clone())),
+                match found {
+                    Found::Records(records) => self.apply(index, &records),
+                    Found::Damage(offsets, error) => index.damage = Some((offsets.end, error)),
+                    Found::Gap(_) | Found::Reopened => {}
                 }
-                index.advance(next);
+                index.advance(cursor.next);
             }
         }
     }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use super::{Partition, Topic};
 use crate::config::{IsolationLevel, TopicConfig};
 use crate::error::Result;
-use crate::log::{Log, ReadOptions, Records};
+use crate::log::{Log, ReadOptions};
 use crate::sync::Arc;
 use crate::time::Clock;
 use crate::types::Offset;
@@ -24,6 +24,7 @@ use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
 #[cfg(feature = "events")]
 pub(crate) use crate::log::SearchTerm;
+pub(crate) use crate::log::{Cursor, Found};
 
 impl Topic {
     /// Returns a number that is the same for all handles of this topic, and for no other topic that has a handle.
@@ -245,9 +246,13 @@ impl OpenedPartition {
         self.0.log_end()
     }
 
-    pub(crate) fn read_committed(&self, from: Offset, max_bytes: usize) -> Result<Records> {
-        let isolation_level = IsolationLevel::ReadCommitted;
-        self.0.read(from, ReadOptions { isolation_level, ..ReadOptions::max_bytes(max_bytes) })
+    /// See [`Cursor::advance`].
+    pub(crate) fn advance(
+        &self,
+        cursor: &mut Cursor,
+        isolation_level: IsolationLevel,
+    ) -> Result<Option<Found>> {
+        cursor.advance(&self.0, ReadOptions { isolation_level, ..ReadOptions::max_bytes(256 * 1024) })
     }
 }
 

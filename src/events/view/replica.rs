@@ -11,9 +11,8 @@ use std::time::Duration;
 use super::position::POSITION;
 use crate::events::Events;
 use crate::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
-use crate::{Offset, Partition, Result};
-
-const READ_BYTES: usize = 256 * 1024;
+use crate::topic::internal::{Cursor, Found};
+use crate::{IsolationLevel, Offset, Partition, Records, Result};
 
 /// After so many bytes of the topic, a database commits.
 const COMMIT_BYTES: usize = 256 * 1024;
@@ -71,14 +70,21 @@ impl Replica {
     /// Reads the topic up to its end, and returns that end.
     pub(super) fn follow(&mut self) -> Result<Offset> {
         let log = self.partition.opened()?;
+        if self.next > log.high_watermark() {
+            self.restart()?;
+        }
         let mut is_new = self.next == 0;
-        loop {
-            let records = self.partition.read(self.next.max(log.log_start()), READ_BYTES)?;
-            let Some(after) = records.next_offset() else { break };
-            let has_gap = usize::try_from(after - self.next) != Ok(records.len());
+        let mut cursor = Cursor::at(self.next);
+        while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
+            let records = match found {
+                Found::Records(records) => records,
+                Found::Damage(_, error) => return Err(error),
+                Found::Gap(_) | Found::Reopened => Records::default(),
+            };
+            let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
             if has_gap && self.exchanges != Some(self.partition.generation()?.exchanges) {
                 self.restart()?;
-                is_new = true;
+                (cursor, is_new) = (Cursor::default(), true);
                 continue;
             }
             for record in &records {
@@ -92,7 +98,7 @@ impl Replica {
                     )?;
                 }
             }
-            self.next = after;
+            self.next = cursor.next;
         }
         if is_new || self.uncommitted_bytes >= COMMIT_BYTES {
             self.commit()?;
