@@ -1,4 +1,4 @@
-//! A buffer that stores and forwards: a device keeps its readings in a store with a size limit, and uploads them in
+//! A buffer that stores and forwards: a device keeps its readings in a topic with a size limit, and uploads them in
 //! batches to a server that is sometimes unreachable.
 //!
 //! ```text
@@ -23,8 +23,8 @@ use logstead::{Acks, Record, RecordRef, Store, TopicConfig};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Readings that are not uploaded are kept up to this size. The store refuses to grow beyond twice as much.
-const BUFFER_BYTES: u64 = 256 * 1024;
+/// The size of the buffer. Readings that are not uploaded are safe up to four fifths of it.
+const BUFFER_BYTES: u64 = 320 * 1024;
 const READING_BYTES: usize = 200;
 const READINGS_AT_ONCE: i64 = 25;
 /// If this variable names a directory, the program is the device.
@@ -33,10 +33,8 @@ const DEVICE: &str = "UPLOADER_DEVICE";
 // ───────── the device
 
 fn open(dir: &Path) -> Result<Store> {
-    let store = Store::options().max_store_bytes(2 * BUFFER_BYTES).open(dir.join("buffer"))?;
-    // Uploaded readings are deleted soon. The others are held for the group, up to the limit.
-    let config = TopicConfig::keep_all().retention_bytes(BUFFER_BYTES / 16).file_delete_delay(Duration::ZERO);
-    store.open_topic("readings", config.hold_for(["upload"]).hold_max_bytes(BUFFER_BYTES))?;
+    let store = Store::open(dir.join("buffer"))?;
+    store.open_topic("readings", TopicConfig::buffer_for("upload", BUFFER_BYTES))?;
     Ok(store)
 }
 
@@ -129,7 +127,7 @@ fn main() -> Result<()> {
 /// `arguments` make this program run [`main`].
 fn experiment(dir: &Path, arguments: &[&str]) -> Result<()> {
     // How many readings the buffer holds at least.
-    let capacity = BUFFER_BYTES as i64 / (READING_BYTES as i64 + 20);
+    let capacity = BUFFER_BYTES as i64 / 5 * 4 / (READING_BYTES as i64 + 20);
     let mut before = Totals::default();
     for (name, readings) in [("a short outage", capacity / 4), ("a long outage", 4 * capacity)] {
         let mut stored = before.received + before.dropped;

@@ -14,7 +14,7 @@ use crate::record::{
     BatchHeader, Compression, ControlType, RawRecord, RecordIter, check_records, decompress,
     increment_sequence, parse_zeroed, verify_crc,
 };
-use crate::{Headers, Partition};
+use crate::{Headers, Partition, TopicConfig};
 
 /// The calls that differ between operating systems, for the files of the user.
 pub mod files {
@@ -26,6 +26,23 @@ pub mod files {
 /// neither values nor headers there.
 pub fn without_values(partition: Partition) -> Partition {
     partition.keys_only()
+}
+
+/// Like [`TopicConfig::from_properties`], but the values are not yet checked against each other: the topic that they
+/// change may have the rest.
+///
+/// # Errors
+/// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) for an unknown name or a wrong type.
+pub fn topic_changes(properties: &[(&str, &str)]) -> crate::Result<TopicConfig> {
+    TopicConfig::from_changes(properties.iter().copied())
+}
+
+/// Checks the settings of a new topic.
+///
+/// # Errors
+/// Returns the [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) that creating the topic would return.
+pub fn check_topic_config(config: &TopicConfig) -> crate::Result<()> {
+    config.validate()
 }
 
 /// Encodes headers for [`decode_headers`], as a record without a key and a value. A [`Header`](crate::Header) cannot

@@ -7,6 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Ends the settings of [`ErrorKind::TopicDiffers`] if the topic cannot get the requested ones.
+pub(crate) const UNCHANGEABLE: &str = " (the topic cannot be changed in this way)";
+
 /// The kind of an error, with its details.
 ///
 /// `std::io::Error` cannot be cloned, so [`ErrorKind::Io`] has its kind and its code instead.
@@ -34,8 +37,8 @@ pub enum ErrorKind {
     },
     /// The topic exists with other settings than those that were passed to `Store::open_topic`.
     #[error(
-        "topic {topic:?} exists with other settings: {settings}; change the topic with Store::alter_topic, or open it \
-         without these settings"
+        "topic {topic:?} exists with other settings: {settings}; {}, or open it without these settings",
+        if settings.ends_with(UNCHANGEABLE) { "create another topic" } else { "change them with Store::update_topic" }
     )]
     TopicDiffers {
         /// The name of the topic.
@@ -53,7 +56,7 @@ pub enum ErrorKind {
     },
     /// The topic has no partition with this number.
     #[error(
-        "topic {topic:?} has no partition {partition}, only 0..{partitions}; add partitions with Store::alter_topic"
+        "topic {topic:?} has no partition {partition}, only 0..{partitions}; add partitions with Store::update_topic"
     )]
     UnknownPartition {
         /// The topic.
@@ -134,7 +137,7 @@ pub enum ErrorKind {
     },
     /// The topic has no index by which these records could be found.
     #[error(
-        "the records of topic {topic:?} cannot be found by {by}, because they are not indexed; set TopicConfig::index_keys or TopicConfig::index_headers with Store::alter_topic"
+        "the records of topic {topic:?} cannot be found by {by}, because they are not indexed; set TopicConfig::index_keys or TopicConfig::index_headers with Store::update_topic"
     )]
     NotIndexed {
         /// The topic.
@@ -159,7 +162,7 @@ pub enum ErrorKind {
     },
     /// Records cannot be deleted, because the topic is only compacted.
     #[error(
-        "the records of topic {topic:?} cannot be deleted, because its cleanup.policy is {policy:?}; add delete to the policy"
+        "the records of topic {topic:?} cannot be deleted, because its cleanup.policy is {policy:?}; set it to compact,delete together with retention.ms=-1"
     )]
     NotDeletable {
         /// The topic.
@@ -755,7 +758,7 @@ pub enum ErrorKind {
     /// Topics whose records an application joins have different numbers of partitions, so that records with
     /// the same key can be in different partitions.
     #[error(
-        "{app:?} joins topics with different numbers of partitions ({}); give them the same number with Store::alter_topic, or call Stream::repartition before the join",
+        "{app:?} joins topics with different numbers of partitions ({}); give them the same number with Store::update_topic, or call Stream::repartition before the join",
         topics.iter().map(|(topic, partitions)| format!("{topic}: {partitions}")).collect::<Vec<_>>().join(", ")
     )]
     PartitionsDiffer {

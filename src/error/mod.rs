@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::sys::code;
 use crate::types::TopicPartition;
 
+pub(crate) use kind::UNCHANGEABLE;
 pub use kind::{ErrorKind, HeldSpace};
 
 /// The result type of this crate's calls.

@@ -15,8 +15,8 @@ use crate::log::env::cleaner::CHECK_PAUSE;
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
 
-/// The size limit of a store is divided into this many segments.
-const STORE_PARTS: u64 = 16;
+/// The size limit of a store, or of a buffer, is divided into this many segments.
+const FINE_PARTS: u64 = 16;
 
 /// However low a limit is, segments are not smaller than this.
 const BYTES_MIN: u64 = 16 * 1024;
@@ -42,12 +42,17 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     }
 }
 
-/// Returns the largest segment that the limits in bytes allow.
-fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>) -> u64 {
-    let retention = &config.retention;
-    let of_topic = [retention.bytes, retention.hold.max_bytes].into_iter().flatten().min();
-    let of_topic = of_topic.filter(|_| config.cleanup.delete).map(|bytes| bytes / PARTS);
-    let of_store = max_store_bytes.filter(|_| !config.append_only).map(|bytes| bytes / STORE_PARTS);
+/// Returns the largest segment that the limits in bytes allow. `closed_bytes` is the size of the other segments.
+fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
+    let (retention, hold) = (&config.retention, &config.retention.hold);
+    // A hold keeps more than `retention.bytes`, which alone would divide that into thousands of files.
+    let of_held =
+        (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / FINE_PARTS);
+    let of_held = if hold.groups.is_empty() { 0 } else { of_held };
+    let of_retention = retention.bytes.map(|bytes| (bytes / PARTS).max(of_held));
+    let of_topic = of_retention.into_iter().chain(hold.max_bytes.map(|bytes| bytes / PARTS)).min();
+    let of_topic = of_topic.filter(|_| config.cleanup.delete);
+    let of_store = max_store_bytes.filter(|_| !config.append_only).map(|bytes| bytes / FINE_PARTS);
     of_topic
         .into_iter()
         .chain(of_store)
@@ -59,7 +64,7 @@ fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>) -> u64 {
 /// Returns the size at which the active segment is closed. `closed_bytes` is the size of the other segments.
 fn roll_bytes(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
     let of_state = if config.cleanup.compact { (closed_bytes / PARTS).max(WORTH_CLOSING) } else { u64::MAX };
-    within_limits(config, max_store_bytes).min(of_state)
+    within_limits(config, max_store_bytes, closed_bytes).min(of_state)
 }
 
 /// Returns the part of `retention.ms` by which the records of one segment may differ in age.
@@ -100,14 +105,16 @@ impl LogCore {
         if !self.has_automatic_sizes(config) {
             return RollLimits { bytes: config.segment_bytes, span_ms };
         }
-        let closed_bytes = if config.cleanup.compact { self.segments.closed_bytes() } else { 0 };
-        RollLimits { bytes: roll_bytes(config, self.env.quota.limit(), closed_bytes), span_ms }
+        RollLimits {
+            bytes: roll_bytes(config, self.env.quota.limit(), self.segments.closed_bytes()),
+            span_ms,
+        }
     }
 
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
         match self.has_automatic_sizes(config) {
-            true => within_limits(config, self.env.quota.limit()),
+            true => within_limits(config, self.env.quota.limit(), self.segments.closed_bytes()),
             false => config.segment_bytes,
         }
     }
@@ -140,6 +147,15 @@ mod tests {
         assert_eq!(roll_bytes(&plain().hold_max_bytes(8 * MIB), None, 0), 2 * MIB);
         assert_eq!(roll_bytes(&plain().retention_bytes(0), None, 0), BYTES_MIN);
         assert_eq!(roll_bytes(&plain().append_only(), Some(MIB), 0), 1 << 30);
+    }
+
+    #[test]
+    fn segments_of_a_buffer_grow_with_its_backlog_up_to_a_twentieth_of_its_size() {
+        let buffer = |bytes| TopicConfig::buffer_for("g", bytes);
+        assert_eq!(roll_bytes(&buffer(10 * MIB), None, 0), MIB / 2);
+        assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 0), MIB);
+        assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 40 * MIB), 10 * MIB);
+        assert_eq!(roll_bytes(&buffer(1_000 * MIB), None, 800 * MIB), 50 * MIB);
     }
 
     #[test]

@@ -16,7 +16,7 @@ use std::ops::{Deref, DerefMut};
 use super::dirs::remove_partition_dir;
 use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result, UNCHANGEABLE};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
 use crate::metrics::span;
@@ -53,7 +53,7 @@ impl Store {
     ///
     /// If the topic exists, only the settings that `config` names are compared with those of the topic. So
     /// [`TopicConfig::default`] opens a topic with any settings, and `TopicConfig::default().partitions(4)` opens
-    /// only a topic with four partitions. This never changes an existing topic; [`Store::alter_topic`] does.
+    /// only a topic with four partitions. This never changes an existing topic; [`Store::update_topic`] does.
     ///
     /// ```
     /// use logstead::{ErrorKind, Store, TopicConfig};
@@ -85,15 +85,21 @@ impl Store {
                 found => found?,
             };
             let wanted = effective_config(&topic.inner.name, config);
-            return match wanted.difference(&topic.config().partitions(topic.partitions())) {
-                Some(settings) => Err(ErrorKind::TopicDiffers { topic: name.to_owned(), settings }.into()),
-                None => Ok(topic),
+            let Some(mut settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
+                return Ok(topic);
             };
+            if self.shared().refuses_update(&topic.inner, &wanted) {
+                settings.push_str(UNCHANGEABLE);
+            }
+            return Err(ErrorKind::TopicDiffers { topic: name.to_owned(), settings }.into());
         }
     }
 
-    /// Changes the settings of a topic, and adds partitions if `config` has more than there are. Start from
-    /// [`Topic::config`], because settings that are not set in `config` return to their defaults.
+    /// Changes the settings that `config` names, and leaves the others as they are. More partitions than there are
+    /// get added. [`TopicConfig::unset`] returns a setting to its default.
+    ///
+    /// A configuration names the settings whose methods were called. [`TopicConfig::default`] names none, and
+    /// [`Topic::config`] all. New limits of retention also apply to the records that exist.
     ///
     /// All handles use the new settings from the next batch on. Only the open segment keeps the index
     /// settings with which it began. The change is durable when this returns. If a crash interrupts the call,
@@ -107,9 +113,9 @@ impl Store {
     /// use logstead::{Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// let topic = store.create_topic("t", TopicConfig::default())?;
-    /// store.alter_topic("t", topic.config().segment_bytes(1 << 20).partitions(3))?;
-    /// assert_eq!(topic.partitions(), 3);
+    /// let topic = store.create_topic("t", TopicConfig::keep_all())?;
+    /// store.update_topic("t", TopicConfig::default().partitions(3))?;
+    /// assert_eq!((topic.partitions(), topic.config().get_retention()), (3, None));
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///
@@ -122,11 +128,24 @@ impl Store {
     /// - [`ErrorKind::Full`]
     /// - [`ErrorKind::Poisoned`] if a partition could not be synced
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
+    pub fn update_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
+        self.change_topic("Store::update_topic", name, &|before| before.updated(&config))
+    }
+
+    /// Replaces all settings of a topic. Use [`Store::update_topic`] instead: here every setting that `config` does
+    /// not name returns to its default, so a topic that kept all records then deletes them after 7 days.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::update_topic`].
     pub fn alter_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         config.validate()?;
+        self.change_topic("Store::alter_topic", name, &|_| Ok(config.clone()))
+    }
+
+    fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
-        self.shared().offset_files.making_room(|| self.shared().alter_topic(name, config.clone()))?;
+        self.shared().offset_files.making_room(|| self.shared().change_topic(call, name, change))?;
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // A log gets its cipher when it is opened.
@@ -149,8 +168,8 @@ impl Store {
         let wanted = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
         let wanted = wanted.max(config.max_message_bytes);
         let is_enough = config.segment_bytes >= wanted as u64;
-        let segment_bytes = if is_enough { config.segment_bytes } else { TopicConfig::SEGMENT_BYTES };
-        self.alter_topic(name, config.max_message_bytes(wanted).segment_bytes(segment_bytes))
+        let changes = TopicConfig::default().max_message_bytes(wanted);
+        self.update_topic(name, if is_enough { changes } else { changes.unset("segment.bytes")? })
     }
 
     /// Deletes a topic and its records.
@@ -225,6 +244,10 @@ fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
         false => config,
     }
 }
+
+/// Returns the new settings of a topic from those that it has. It is called while the catalog is locked, so that
+/// no other change is undone.
+type Change<'c> = &'c dyn Fn(&TopicConfig) -> Result<TopicConfig>;
 
 /// The locked catalog, for a change.
 pub(super) struct CatalogGuard<'s> {
@@ -312,11 +335,27 @@ impl StoreInner {
         Ok(topic)
     }
 
-    fn alter_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
-        let mut catalog = self.change_catalog("Store::alter_topic")?;
-        let topic = self.topics.get(name)?;
-        let mut config = effective_config(&topic.name, config);
-        let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
+    /// Returns true if it is known that [`Store::update_topic`] would refuse these changes.
+    fn refuses_update(&self, topic: &TopicInner, changes: &TopicConfig) -> bool {
+        self.change_catalog("Store::open_topic").is_ok_and(|catalog| {
+            self.changed_config(&catalog, topic, &|before| before.updated(changes)).is_err()
+        })
+    }
+
+    /// Returns the settings of a topic after a change, or why it cannot have them.
+    fn changed_config(
+        &self,
+        catalog: &Catalog,
+        topic: &TopicInner,
+        change: Change<'_>,
+    ) -> Result<TopicConfig> {
+        // A broker may have added partitions since the settings were written.
+        let mut before = TopicConfig::clone(&topic.config());
+        before.partitions = topic.partitions();
+        let config = change(&before)?;
+        config.validate()?;
+        let (name, mut config) = (topic.name.as_str(), effective_config(&topic.name, config));
+        let partitions = before.partitions..config.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
         // A topic that was found without its settings may have been encrypted.
@@ -339,6 +378,14 @@ impl StoreInner {
             let (value, why) = (config.partitions.to_string(), "partitions can be added, but not removed");
             return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
         }
+        Ok(config)
+    }
+
+    fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
+        let mut catalog = self.change_catalog(call)?;
+        let topic = self.topics.get(name)?;
+        let config = self.changed_config(&catalog, &topic, change)?;
+        let (before, partitions) = (topic.config(), topic.partitions()..config.partitions);
         dirs::check_free(&self.env, &topic.name, partitions.clone())?;
         if !partitions.is_empty() {
             save_partition_counts(&topic, &self.live_producers())?;

@@ -41,6 +41,7 @@ mod quiet;
 mod refresh;
 mod resume;
 mod retention;
+mod settings;
 mod space;
 mod standby;
 mod stored_batches;

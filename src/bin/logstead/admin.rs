@@ -1,18 +1,18 @@
 //! The commands `create`, `alter`, `delete`, `compact` and `retention`, which change topics. They lock the
 //! store, so no other program may have it open for writing.
 
-use logstead::{ErrorKind, TopicConfig};
+use logstead::{ErrorKind, TopicConfig, inspect};
 use serde_json::json;
 
 use crate::Common;
 use crate::failure::{Done, Failure};
 use crate::output::{self, count, said, size};
-use crate::settings::{APPEND_ONLY, ENCRYPTED, INDEX_HEADERS, INDEX_KEYS, Settings};
+use crate::settings::{APPEND_ONLY, ENCRYPTED, Settings};
 use crate::topics::partitions;
 use crate::when::{self, Point};
 
 /// Only the topics that use these settings have them.
-const OPTIONAL: [&str; 4] = [ENCRYPTED, APPEND_ONLY, INDEX_KEYS, INDEX_HEADERS];
+const OPTIONAL: [&str; 2] = [ENCRYPTED, APPEND_ONLY];
 
 /// Create a topic, and the store if it does not exist
 #[derive(Debug, clap::Args)]
@@ -34,7 +34,12 @@ pub(crate) struct Create {
 
 impl Create {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let config = with(&TopicConfig::default().partitions(self.partitions), &self.settings)?;
+        let mut config = parse(&self.settings)?;
+        if !config.is_set("num.partitions") {
+            config = config.partitions(self.partitions);
+        }
+        // A refusal must not leave a new store.
+        inspect::check_topic_config(&config)?;
         let store = common.open()?;
         store.create_topic(&self.topic, config)?;
         store.close()?;
@@ -46,36 +51,56 @@ impl Create {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data alter orders retention.ms=86400000       keep records for a day
-  logstead -d data alter orders --partitions 8")]
+  logstead -d data alter orders --partitions 8
+  logstead -d data alter orders --unset segment.bytes
+
+The other settings stay as they are.")]
 pub(crate) struct Alter {
     topic: String,
     /// The new number of partitions, which cannot be lower than before
     #[arg(short, long, value_name = "N")]
     partitions: Option<u32>,
-    #[arg(value_name = "NAME=VALUE", required_unless_present = "partitions")]
+    /// Return these settings to their defaults
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    unset: Vec<String>,
+    #[arg(value_name = "NAME=VALUE", required_unless_present_any = ["partitions", "unset"])]
     settings: Vec<String>,
 }
 
 impl Alter {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_existing()?;
-        let mut config = store.topic(&self.topic)?.config();
-        if let Some(partitions) = self.partitions {
+        let mut config = parse(&self.settings)?;
+        if let Some(partitions) = self.partitions.filter(|_| !config.is_set("num.partitions")) {
             config = config.partitions(partitions);
         }
-        store.alter_topic(&self.topic, with(&config, &self.settings)?)?;
+        for name in &self.unset {
+            if config.is_set(known(name)?) {
+                return Err(Failure::Usage(format!(
+                    "{name} gets a value and is unset; leave out one of the two"
+                )));
+            }
+            config = config.unset(name)?;
+        }
+        store.update_topic(&self.topic, config)?;
         store.close()?;
         said(common.json, format!("changed {}", self.topic), &json!({ "changed": self.topic }))
     }
 }
 
-/// Returns a configuration with some settings replaced. Each has the form `NAME=VALUE`.
-fn with(config: &TopicConfig, settings: &[String]) -> Result<TopicConfig, Failure> {
-    // This setting also changes the default of retention.ms.
-    let is_append_only =
-        settings.iter().any(|setting| setting.replace(' ', "") == format!("{APPEND_ONLY}=true"));
-    let mut properties =
-        if is_append_only { config.clone().append_only() } else { config.clone() }.properties();
+/// Returns the name if it is that of a setting.
+fn known(name: &str) -> Result<&str, Failure> {
+    let mut names: Vec<_> = TopicConfig::default().properties().iter().map(|(known, _)| *known).collect();
+    names.extend(OPTIONAL);
+    match names.contains(&name) {
+        true => Ok(name),
+        false => Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", ")))),
+    }
+}
+
+/// Returns a configuration that names these settings. Each has the form `NAME=VALUE`.
+fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
+    let mut properties = Vec::new();
     for setting in settings {
         let (name, value) = setting.split_once('=').ok_or_else(|| {
             Failure::Usage(format!(
@@ -89,19 +114,10 @@ fn with(config: &TopicConfig, settings: &[String]) -> Result<TopicConfig, Failur
                 "{name} is a number of milliseconds; for {value}, write {name}={ms}"
             )));
         }
-        let mut names: Vec<_> = properties.iter().map(|(known, _)| *known).collect();
-        names.extend(
-            OPTIONAL.iter().filter(|optional| properties.iter().all(|(known, _)| known != *optional)),
-        );
-        let Some(at) = names.iter().position(|known| *known == name) else {
-            return Err(Failure::Usage(format!("there is no setting {name:?}, only {}", names.join(", "))));
-        };
-        match properties.get_mut(at) {
-            Some((_, old)) => *old = value.to_owned(),
-            None => properties.push((names[at], value.to_owned())),
-        }
+        properties.retain(|(earlier, _)| *earlier != name);
+        properties.push((known(name)?, value));
     }
-    Ok(TopicConfig::from_properties(properties.iter().map(|(name, value)| (*name, value.as_str())))?)
+    Ok(inspect::topic_changes(&properties)?)
 }
 
 /// Delete a topic with all its records, or its records before an offset or a time

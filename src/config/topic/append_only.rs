@@ -4,7 +4,7 @@ use super::TopicConfig;
 use crate::config::check;
 use crate::error::Result;
 
-const APPEND_ONLY: &str = "logstead.append.only";
+pub(super) const APPEND_ONLY: &str = "logstead.append.only";
 
 impl TopicConfig {
     /// `logstead.append.only`: the topic keeps all records for ever, and refuses every setting and call that
@@ -16,8 +16,8 @@ impl TopicConfig {
     /// use logstead::{Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// let topic = store.create_topic("ledger", TopicConfig::default().append_only())?;
-    /// assert!(store.alter_topic("ledger", topic.config().retention_ms(1)).is_err());
+    /// store.create_topic("ledger", TopicConfig::default().append_only())?;
+    /// assert!(store.update_topic("ledger", TopicConfig::default().retention_ms(1)).is_err());
     /// assert!(store.delete_records("ledger", 0, -1).is_err());
     /// # Ok::<(), logstead::Error>(())
     /// ```
@@ -37,13 +37,14 @@ impl TopicConfig {
     /// The default limits of retention do not apply to an append-only topic. Limits that the program has set
     /// stay, so that [`TopicConfig::validate`] refuses them.
     pub(super) fn settle_append_only(&mut self) {
-        if self.append_only && !self.is_named("retention.ms") {
+        if self.append_only && !self.named.compared.contains("retention.ms") {
             self.retention.ms = None;
         }
     }
 
     pub(super) fn validate_append_only(&self) -> Result<()> {
-        let why = "the topic is append-only, so nothing may delete its records; leave this setting out";
+        let why = "the topic is append-only, so nothing may delete its records; it needs \
+                   retention.ms=-1, retention.bytes=-1 and cleanup.policy=delete";
         let (ms, bytes) = (self.retention.ms, self.retention.bytes);
         let keeps = |limit: Option<u64>| !self.append_only || !self.cleanup.delete || limit.is_none();
         check(!self.append_only || !self.cleanup.compact, "cleanup.policy", self.cleanup, why)?;
@@ -54,8 +55,8 @@ impl TopicConfig {
     /// Returns an error if the settings of a topic change from `before` to these, and it would no longer be
     /// append-only.
     pub(crate) fn check_stays_append_only(&self, before: &TopicConfig) -> Result<()> {
-        let why = "it cannot be switched off, because records could be deleted then; begin with Topic::config, \
-                   which has the current settings";
+        let why =
+            "it cannot be switched off, because records could be deleted then; leave this setting as it is";
         check(self.append_only || !before.append_only, APPEND_ONLY, false, why)
     }
 
@@ -94,11 +95,12 @@ mod tests {
             let store = Store::open(dir.path()).unwrap();
             let topic = store.open_topic("t", TopicConfig::default().append_only()).unwrap();
             store.producer().unwrap().send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
-            let refused = store.alter_topic("t", TopicConfig::default()).unwrap_err();
+            let refused =
+                store.update_topic("t", TopicConfig::default().unset(APPEND_ONLY).unwrap()).unwrap_err();
             assert!(refused.to_string().contains(APPEND_ONLY), "{refused}");
             let refused = store.delete_records("t", 0, -1).unwrap_err();
             assert!(matches!(refused.kind(), ErrorKind::InvalidTopic { .. }), "{refused}");
-            store.alter_topic("t", topic.config().segment_bytes(1 << 20)).unwrap();
+            store.update_topic("t", TopicConfig::default().segment_bytes(1 << 20)).unwrap();
             store.close().unwrap();
         }
     }

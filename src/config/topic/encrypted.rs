@@ -5,7 +5,7 @@ use crate::config::check;
 use crate::error::{ErrorKind, Result};
 use crate::types::Durability;
 
-const ENCRYPTED: &str = "logstead.encrypted";
+pub(super) const ENCRYPTED: &str = "logstead.encrypted";
 
 impl TopicConfig {
     /// The topic of `PassphraseKey`.

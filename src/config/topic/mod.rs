@@ -5,8 +5,9 @@ mod encrypted;
 mod getters;
 mod index;
 mod retention;
+mod update;
 
-use super::{CleanupPolicy, check, duration_setters, each_once, invalid, parse, parse_bool, unknown};
+use super::{CleanupPolicy, check, duration_setters, invalid, parse, parse_bool, unknown};
 use crate::error::Result;
 use crate::limits::{
     BATCH_BYTES_MAX, BATCH_HEADER_BYTES, PARTITIONS_MAX, SEGMENT_BYTES_MAX, UNSYNCED_BYTES_MAX,
@@ -64,7 +65,7 @@ pub struct TopicConfig {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Named {
     set: SortedSet<&'static str>,
-    /// These too, and all settings of a configuration that comes from a topic.
+    /// These too, those that it has unset, and all settings of a configuration that comes from a topic.
     compared: SortedSet<&'static str>,
 }
 
@@ -158,6 +159,25 @@ impl TopicConfig {
         TopicConfig::default().cleanup_policy(CleanupPolicy::DELETE).retention_ms(None).retention_bytes(None)
     }
 
+    /// Returns settings with which a topic is a buffer: it keeps records until `group` has committed them, however old
+    /// they are, in at most `max_bytes` for each partition.
+    ///
+    /// Unread records are safe up to four fifths of `max_bytes`. Beyond that the oldest are dropped, and the rest of
+    /// the space is for the segments that are being written and deleted. See
+    /// [`guide::retention`](crate::guide::retention). This sets `retention.ms` to -1, `retention.bytes` to 0,
+    /// [`TopicConfig::hold_for`] and [`TopicConfig::hold_max_bytes`].
+    ///
+    /// ```
+    /// use logstead::{Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("readings", TopicConfig::buffer_for("upload", 20_000_000))?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn buffer_for(group: &str, max_bytes: u64) -> Self {
+        TopicConfig::keep_all().retention_bytes(0).hold_for([group]).hold_max_bytes(max_bytes / 5 * 4)
+    }
+
     /// Remembers that the program set this setting.
     fn name(mut self, setting: &'static str) -> Self {
         self.named.set.insert(setting);
@@ -167,7 +187,7 @@ impl TopicConfig {
 
     /// Does the same for a property that [`TopicConfig::set`] has accepted.
     pub(crate) fn name_property(&mut self, name: &str) {
-        if let Some((setting, _)) = self.properties().into_iter().find(|(known, _)| *known == name) {
+        if let Some((setting, _)) = self.every_property().into_iter().find(|(known, _)| *known == name) {
             *self = std::mem::take(self).name(setting);
         }
     }
@@ -178,10 +198,6 @@ impl TopicConfig {
         let own = self.properties();
         defaults.retain(|default| self.named.set.contains(default.0) && own.contains(default));
         defaults
-    }
-
-    fn is_named(&self, setting: &str) -> bool {
-        self.named.compared.contains(setting)
     }
 
     /// Returns the same settings, of which [`TopicConfig::difference`] then compares each.
@@ -543,13 +559,7 @@ impl TopicConfig {
     /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if a name is unknown or a value
     /// is invalid.
     pub fn from_properties<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self> {
-        let mut config = TopicConfig::default();
-        each_once(properties, |name, value| {
-            config.set(name, value)?;
-            config.name_property(name);
-            Ok(())
-        })?;
-        config.settle_append_only();
+        let config = TopicConfig::from_changes(properties)?;
         config.validate()?;
         Ok(config)
     }

@@ -158,12 +158,17 @@ impl Retention {
         Ok(true)
     }
 
-    pub(super) fn validate(&self) -> Result<()> {
+    pub(super) fn validate_groups(&self) -> Result<()> {
         for group in &self.hold.groups {
             // The names are saved as a comma-separated list in one line of the catalog.
             let good = TopicName::new(group).is_ok();
             check(good, HOLD_GROUPS, group, "it must have 1 to 249 letters, digits, '.', '_' and '-'")?;
         }
+        Ok(())
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        self.validate_groups()?;
         let Hold { groups, max_bytes, max_ms } = &self.hold;
         let bounded = groups.is_empty() || max_bytes.is_some() || max_ms.is_some();
         check(

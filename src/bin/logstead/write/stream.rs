@@ -78,7 +78,8 @@ impl Stream<'_> {
             // The limits allow this only in a topic that was just created without a number of partitions.
             if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions())
             {
-                store.alter_topic(topic.name(), topic.config().partitions(partition + 1))?;
+                store
+                    .update_topic(topic.name(), logstead::TopicConfig::default().partitions(partition + 1))?;
             }
             if !has_warned && row.time_ms.is_some_and(|ms| self.settings.has_expired(ms)) {
                 self.command.warn_of_retention();

@@ -1,0 +1,79 @@
+//! Changes the settings that a configuration names, and no others.
+
+use super::TopicConfig;
+use crate::config::{each_once, unknown};
+use crate::error::Result;
+
+impl TopicConfig {
+    /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
+    /// [`Store::update_topic`](crate::Store::update_topic) then does the same in the topic.
+    ///
+    /// The default of `retention.ms` is 7 days. To keep records for ever, use `retention(None)`.
+    ///
+    /// ```
+    /// use logstead::{Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1 << 20))?;
+    /// store.update_topic("t", TopicConfig::default().unset("segment.bytes")?)?;
+    /// assert_eq!(topic.config(), TopicConfig::keep_all());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if there is no such setting.
+    pub fn unset(mut self, name: &str) -> Result<Self> {
+        let defaults = TopicConfig::default().every_property();
+        let (name, value) =
+            defaults.into_iter().find(|(known, _)| *known == name).ok_or_else(|| unknown(name))?;
+        self.set(name, &value)?;
+        self.named.set.remove(name);
+        self.named.compared.insert(name);
+        Ok(self)
+    }
+
+    /// Like [`TopicConfig::from_properties`], but the values need not make sense without those of a topic.
+    pub(crate) fn from_changes<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self> {
+        let mut config = TopicConfig::default();
+        each_once(properties, |name, value| {
+            config.set(name, value)?;
+            config.name_property(name);
+            Ok(())
+        })?;
+        config.settle_append_only();
+        Ok(config)
+    }
+
+    /// Returns these settings, with the values of those that `changes` names.
+    pub(crate) fn updated(&self, changes: &TopicConfig) -> Result<TopicConfig> {
+        // As a property, a name with a comma would become two names.
+        changes.retention.validate_groups()?;
+        changes.index.validate()?;
+        let mut new = self.clone();
+        for (name, value) in changes.every_property() {
+            if changes.named.compared.contains(name) {
+                new.set(name, &value)?;
+                match changes.named.set.contains(name) {
+                    true => new.named.set.insert(name),
+                    false => new.named.set.remove(name),
+                };
+            }
+        }
+        // As in a new topic, the default retention does not apply.
+        if new.append_only && !new.is_set("retention.ms") {
+            new.retention.ms = None;
+        }
+        Ok(new)
+    }
+
+    /// Returns the properties, also those that are left out where they are off.
+    pub(super) fn every_property(&self) -> Vec<(&'static str, String)> {
+        let mut properties = self.properties();
+        for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
+            if properties.iter().all(|(known, _)| *known != name) {
+                properties.push((name, false.to_string()));
+            }
+        }
+        properties
+    }
+}

@@ -1,0 +1,132 @@
+//! Changing a setting changes only that setting, and holds for the records that exist.
+
+use std::time::Duration;
+
+use logstead::{
+    Acks, CleanupPolicy, Compression, Durability, ErrorKind, ManualClock, Record, SimDisk, Store,
+    TimestampType, TopicConfig,
+};
+
+use crate::common::{Random, cases, manual, seed};
+
+const NOW: i64 = 1_700_000_000_000;
+const HOUR: Duration = Duration::from_secs(3_600);
+const DAY: Duration = Duration::from_secs(86_400);
+
+fn open(disk: &SimDisk, clock: &ManualClock) -> Store {
+    manual(clock).disk(disk).open("/s").unwrap()
+}
+
+fn append(store: &Store) {
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    partition.append([Record::to("t").key("k").value("v")], None, Acks::All).unwrap();
+}
+
+fn start(store: &Store) -> i64 {
+    store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap()
+}
+
+#[test]
+fn following_the_advice_of_open_topic_keeps_old_records() {
+    let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+    let store = open(&disk, &clock);
+    store.open_topic("t", TopicConfig::keep_all()).unwrap();
+    append(&store);
+    clock.advance(30 * DAY);
+    let config = TopicConfig::default().partitions(4);
+    let error = store.open_topic("t", config.clone()).unwrap_err();
+    assert!(error.to_string().contains("Store::update_topic"), "{error}");
+    store.update_topic("t", config.clone()).unwrap();
+    assert_eq!(store.open_topic("t", config).unwrap().config(), TopicConfig::keep_all().partitions(4));
+    clock.advance(HOUR);
+    store.run_retention_now().unwrap();
+    assert_eq!(start(&store), 0);
+}
+
+#[test]
+fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() {
+    type Setter = fn(TopicConfig, u64) -> TopicConfig;
+    let setters: [(&str, Setter); 12] = [
+        ("retention.ms", |config, n| config.retention_ms(n.checked_sub(1).map(|n| n * 604_800_000))),
+        ("retention.bytes", |config, n| config.retention_bytes(n.checked_sub(1))),
+        ("segment.bytes", |config, n| config.segment_bytes(1 << (28 + n))),
+        ("segment.ms", |config, n| config.segment_ms(n + 1)),
+        ("max.message.bytes", |config, n| config.max_message_bytes(1_000 << n)),
+        ("min.cleanable.dirty.ratio", |config, n| config.min_cleanable_dirty_ratio(n as f64 / 3.0)),
+        ("logstead.durability", |config, _| config.durability(Durability::PageCache)),
+        ("compression.type", |config, _| config.compression(Compression::None)),
+        ("message.timestamp.type", |config, _| config.timestamp_type(TimestampType::LogAppendTime)),
+        ("cleanup.policy", |config, _| config.cleanup_policy(CleanupPolicy::COMPACT)),
+        ("logstead.hold.groups", |config, n| config.hold_for(["a", "b"].into_iter().take(n as usize))),
+        ("logstead.index.keys", |config, _| config.index_keys(true)),
+    ];
+    let (disk, clock, mut random) = (SimDisk::in_memory(), ManualClock::new(NOW as _), Random(seed()));
+    let mut store = open(&disk, &clock);
+    let mut expected = TopicConfig::keep_all().hold_max_ms(1);
+    store.create_topic("t", expected.clone()).unwrap();
+    for _ in 0..cases(60, 2_000) {
+        let mut changes = TopicConfig::default();
+        for _ in 0..random.below(3) {
+            let ((name, set), n, unset) =
+                (setters[random.below(12) as usize], random.below(3), random.one_in(3));
+            let change =
+                |config: TopicConfig| if unset { config.unset(name).unwrap() } else { set(config, n) };
+            (changes, expected) = (change(changes), change(expected));
+            assert_eq!(expected.is_set(name), !unset, "{name}");
+        }
+        store.update_topic("t", changes.clone()).unwrap();
+        if random.one_in(6) {
+            store.close().unwrap();
+            store = open(&disk, &clock);
+        }
+        let found = store.topic("t").unwrap().config();
+        assert_eq!(found, expected, "{changes:?}");
+        setters.iter().for_each(|(name, _)| assert_eq!(found.is_set(name), expected.is_set(name), "{name}"));
+    }
+}
+
+#[test]
+fn threads_that_update_different_settings_do_not_undo_each_other() {
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            (1..=30).for_each(|n| store.update_topic("t", TopicConfig::default().flush_ms(n)).unwrap())
+        });
+        for n in 1..=30 {
+            store.update_topic("t", TopicConfig::default().segment_ms(n)).unwrap();
+            assert_eq!(topic.config().get_segment_duration(), Duration::from_millis(n));
+        }
+    });
+    assert_eq!(topic.config(), TopicConfig::keep_all().flush_ms(30).segment_ms(30));
+}
+
+#[test]
+fn an_update_that_is_refused_changes_nothing() {
+    let store = Store::in_memory().unwrap();
+    let config = TopicConfig::keep_all().partitions(2).max_compaction_lag_ms(5).hold_max_ms(1);
+    let topic = store.create_topic("t", config.clone()).unwrap();
+    let other = || TopicConfig::default().flush_ms(7);
+    for refused in [
+        other().partitions(1),
+        other().min_compaction_lag_ms(6),
+        other().hold_for(["a,b"]),
+        other().index_headers(["a,b"]),
+        other().hold_for(["a"]).unset("logstead.hold.max.ms").unwrap(),
+        other().append_only().retention(DAY),
+        other().encrypted(),
+    ] {
+        let error = store.update_topic("t", refused).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::InvalidConfig { .. }), "{error}");
+        assert_eq!(topic.config(), config);
+    }
+    assert!(TopicConfig::default().unset("retention").is_err());
+}
+
+#[test]
+fn a_topic_with_the_default_retention_can_become_append_only() {
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    store.update_topic("t", TopicConfig::default().append_only()).unwrap();
+    assert_eq!(topic.config(), TopicConfig::default().append_only());
+}
