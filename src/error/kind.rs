@@ -109,7 +109,12 @@ pub enum ErrorKind {
         now_ms: i64,
     },
     /// There is no record at this offset: it was deleted, or is not committed yet.
-    #[error("offset {requested} of {topic}-{partition} is out of range; seek to an offset in {}..={}", valid.start, valid.end)]
+    #[error(
+        "offset {requested} of {topic}-{partition} is out of range; use an offset in {}..={}{}",
+        valid.start,
+        valid.end,
+        if *requested > valid.end { ". If it was stored earlier, the store was restored from a backup or has lost records since" } else { "" }
+    )]
     OffsetOutOfRange {
         /// The topic.
         topic: String,
@@ -496,13 +501,14 @@ pub enum ErrorKind {
     // ───────── The store and its directory
     /// The store has reached its size limit, and retention may delete nothing.
     #[error(
-        "the store is full: it has {used_bytes} bytes of records, and the limit is {max_store_bytes} (max_store_bytes){}; shorten the retention, call Store::delete_records, or raise the limit",
-        held.iter().map(|held| format!("; {held}")).collect::<String>()
+        "the store is full: it has {used_bytes} bytes, and the limit is {max_store_bytes} (max_store_bytes){}; raise the limit{}",
+        held.iter().map(|held| format!("; {held}")).collect::<String>(),
+        held.iter().find(|held| held.is_deletable).map_or_else(String::new, |held| format!(", or delete old records of {:?} with Store::delete_records", held.topic))
     )]
     StoreFull {
         /// [`StoreOptions::max_store_bytes`](crate::StoreOptions::max_store_bytes).
         max_store_bytes: u64,
-        /// The bytes of records in the store.
+        /// The bytes that count for it.
         used_bytes: u64,
         /// The partitions that need the most space, and why their records are kept.
         held: Arc<[HeldSpace]>,
@@ -955,11 +961,13 @@ pub struct HeldSpace {
     pub bytes: u64,
     /// The reason why its oldest segment is kept.
     pub why: String,
+    /// Whether the topic allows `Store::delete_records`.
+    is_deletable: bool,
 }
 
 impl HeldSpace {
-    pub(crate) fn new(topic: &str, partition: i32, bytes: u64, why: String) -> Self {
-        HeldSpace { topic: topic.to_owned(), partition, bytes, why }
+    pub(crate) fn new(topic: &str, partition: i32, bytes: u64, why: String, is_deletable: bool) -> Self {
+        HeldSpace { topic: topic.to_owned(), partition, bytes, why, is_deletable }
     }
 }
 

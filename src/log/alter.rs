@@ -7,6 +7,8 @@
 //! - Readers in other processes follow `logstead-committed` if it has an end. So it is written before the
 //!   first record that must be synced, and cleared once records need no sync.
 
+mod expired;
+
 use super::Log;
 use crate::config::TopicConfig;
 use crate::error::Result;

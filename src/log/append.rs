@@ -124,6 +124,7 @@ impl Log {
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
     ) -> Result<usize> {
+        self.env.measure_if_due();
         let mut asked = false;
         loop {
             match self.append(batches, expected_end) {
@@ -283,7 +284,9 @@ impl Log {
             bytes += batch.bytes().len() as u64;
             let follows =
                 count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
-            if bytes > room || !follows {
+            // A batch that was accepted under a higher limit can be larger than the window. It is written alone.
+            let is_alone = count == 0 && tail.config.unsynced_window() == Some(room);
+            if bytes > room && !is_alone || !follows {
                 break;
             }
             batch.place(next, self.leader_epoch);
@@ -407,6 +410,17 @@ impl Log {
         Ok(true)
     }
 
+    /// Makes room on a full disk: removes the index files of the segment with this offset. They are written again when
+    /// there is space.
+    pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
+        // Syncs write these files.
+        let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        let _frozen = self.env.freeze_clock();
+        let _names = self.lock_file_names(true)?;
+        self.segments.of(offset).into_iter().for_each(|chosen| chosen.segment.remove_index_files());
+        Ok(())
+    }
+
     /// Seals the active segment and creates the next one. The tail is unlocked, but `rolling` makes other
     /// threads wait.
     fn roll(&self, config: &TopicConfig, old: &Arc<Segment>, base: Offset) -> Result<Arc<Segment>> {
@@ -443,6 +457,7 @@ impl Log {
             self.flush.unsynced.add_sealed(old);
         }
         self.segments.roll(&new);
+        self.env.quota.add_segment();
         self.request_cleaning(config);
         Ok(new)
     }
@@ -528,6 +543,7 @@ fn is_marker(batches: &[Sealed]) -> bool {
 fn fitting(config: &TopicConfig, batches: &[Sealed]) -> Result<usize> {
     for (i, batch) in batches.iter().enumerate() {
         match check_size(config, batch.bytes().len()) {
+            Err(_) if batch.bytes().len() <= batch.accepted_bytes => {}
             Err(error) if i == 0 => return Err(error),
             Err(_) => return Ok(i),
             Ok(()) => {}

@@ -10,12 +10,15 @@ pub(crate) struct Sealed {
     /// again.
     bytes: Vec<u8>,
     header: BatchHeader,
+    /// The size limit of its topic when its records were accepted, or 0. A limit that was lowered since does not refuse
+    /// them.
+    pub(crate) accepted_bytes: usize,
 }
 
 impl Sealed {
     /// Creates a sealed batch from `bytes`, which must start with the batch that `header` describes, checksum included.
     pub(super) fn new(bytes: Vec<u8>, header: BatchHeader) -> Self {
-        Sealed { bytes, header }
+        Sealed { bytes, header, accepted_bytes: 0 }
     }
 
     /// Returns the bytes of the whole batch.

@@ -222,18 +222,25 @@ impl Segment {
     pub(crate) fn settle_index(&self) -> bool {
         self.end_index();
         let is_written = self.sync_index().is_ok();
-        self.lacks_index.store(!is_written, Ordering::Release);
-        if is_written {
-            return true;
+        match is_written {
+            true => self.lacks_index.store(false, Ordering::Release),
+            false => self.remove_index_files(),
         }
-        if let Index::Growing(growing) = &mut *self.index.write() {
-            growing.flushed = (0, 0);
+        is_written
+    }
+
+    /// Removes the index files. [`Segment::complete_index`] and [`Segment::sync_index`] write them again.
+    pub(crate) fn remove_index_files(&self) {
+        self.lacks_index.store(true, Ordering::Release);
+        match &mut *self.index.write() {
+            Index::Growing(growing) => growing.flushed = (0, 0),
+            // A map would keep the space of its file.
+            other => *other = Index::NotLoaded,
         }
         for name in [name::offset_index(self.base), name::time_index(self.base)] {
             let _ = self.storage.remove_file(&self.dir.join(name));
         }
         let _ = self.storage.sync_dir(&self.dir);
-        false
     }
 
     /// Writes the index files of a sealed segment if an earlier attempt has failed. Returns false if they are still

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - An archiver does not keep its store open.
-//! - Closing the store stops its archivers after the last append, and before the partitions are closed.
+//! - Closing the store stops its archivers after the last append and the last compaction, and before the partitions are
+//!   closed.
 
 use std::path::Path;
 use std::time::Duration;

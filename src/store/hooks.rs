@@ -1,6 +1,6 @@
 //! Answers the calls that lower layers make to the store.
 
-use super::StoreInner;
+use super::{StoreInner, space};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::env::hooks::{Need, StoreHooks};
@@ -26,6 +26,10 @@ impl StoreHooks for StoreInner {
         let freed = self.archivers.release_segments(&self.env) || released || deleted;
         // The journal does not count for the limit of the store, so removing it only helps a full disk.
         freed || need == Need::Now && !self.env.quota.is_tight() && self.free_journal()
+    }
+
+    fn measure_space(&self) {
+        space::measure(&self.env, &self.topics);
     }
 
     fn check_opened_logs(&self) {

@@ -28,6 +28,7 @@ mod producers;
 #[cfg(all(test, logstead_shuttle))]
 mod schedules;
 mod small_files;
+mod space;
 mod stats;
 mod topics;
 mod transactions;
@@ -310,6 +311,7 @@ impl Store {
         });
         if let Some(limit) = options.max_store_bytes.filter(|_| !read_only) {
             shared.env.quota.begin(limit, stored_bytes(&shared.topics));
+            space::measure(&shared.env, &shared.topics);
         }
         shared.env.set_hooks(Arc::downgrade(&shared) as Weak<dyn StoreHooks>);
         if !read_only && !shared.report.clean {
@@ -558,10 +560,11 @@ impl StoreInner {
         for producer in self.live_producers() {
             producer.shut();
         }
-        let archived = self.archivers.stop();
         if let Some(end) = clean_until {
             self.scheduler.clean_until(&self.env, end);
         }
+        // The last round has the segments as they stay, so that it can repair them.
+        let archived = self.archivers.stop();
         // A writer that is dropped meanwhile records its error before it stops counting.
         let closed = self.close_partitions(settled).and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();

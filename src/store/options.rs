@@ -201,15 +201,20 @@ impl StoreOptions {
         retention_check_interval => retention_check_interval_ms,
     }
 
-    /// The maximum size of all records in the store, in bytes. Default: no limit.
+    /// The maximum size of the store, in bytes. Default: no limit.
     ///
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the
     /// next retention check, and topics with compaction are compacted, including their active segments. If that is
     /// not enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why
-    /// their data is kept. Records that were accepted earlier and not written yet can fail with it too. A segment
-    /// counts until its files are removed. Indexes and small files are not included; they add about one percent.
-    /// Neither is the copy of a segment that is being compacted. Commits of groups may exceed the limit by 16 KiB,
-    /// so that a hold can release its records.
+    /// their data is kept. Records that were accepted earlier and not written yet can fail with it too. A store that
+    /// is above its limit opens, and can be read.
+    ///
+    /// Records count until their files are removed, and so do indexes and the databases of views and tables. The
+    /// directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for each partition, and 4 MiB for
+    /// each database. Commits of groups may use 16 KiB of that, so that a hold can release its records.
+    ///
+    /// Files that are being replaced do not count: the copy of a segment that is being compacted, the copy of an index
+    /// by keys that is being merged, and its entries of deleted records.
     #[must_use]
     pub fn max_store_bytes(mut self, bytes: u64) -> Self {
         self.max_store_bytes = Some(bytes);

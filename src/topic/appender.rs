@@ -65,6 +65,11 @@ impl<O> Appender<O> {
         }
     }
 
+    /// Notes the size limit under which the records of the batch that was sealed last were accepted.
+    pub(crate) fn accept_last(&mut self, limit: usize) {
+        self.batches.last_mut().into_iter().for_each(|batch| batch.accepted_bytes = limit);
+    }
+
     fn next_to_seal(&self) -> i32 {
         self.batches.last().map_or(self.next, |last| increment_sequence(last.header().last_sequence(), 1))
     }

@@ -32,6 +32,11 @@ impl TopicInner {
         TopicConfig::codec(topics.ok().and_then(Compression::from_id), producers, level)
     }
 
+    /// Returns the size limit for a batch that begins now. Call this before [`TopicInner::codec_and_largest_batch`].
+    pub(crate) fn batch_limit(&self) -> usize {
+        self.hot_config.batch_limit.load(Ordering::Relaxed)
+    }
+
     /// Returns the codec for the next batch, which the topic's settings may determine. Also returns a size up
     /// to which the topic accepts a batch for certain: compression can make a batch slightly larger, by less
     /// than the subtracted amount.

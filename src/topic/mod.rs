@@ -72,6 +72,7 @@ struct HotConfig {
     /// Kafka's number of the codec, or `u32::MAX` if producers choose it.
     compression: AtomicU32,
     largest_batch: AtomicUsize,
+    batch_limit: AtomicUsize,
 }
 
 impl HotConfig {
@@ -80,6 +81,7 @@ impl HotConfig {
         self.needs_keys.store(config.cleanup.compact, Ordering::Relaxed);
         self.compression
             .store(config.compression.map_or(u32::MAX, |codec| codec.id().into()), Ordering::Relaxed);
+        self.batch_limit.store(config.batch_limit(), Ordering::Relaxed);
         self.largest_batch.store(config.largest_batch(), Ordering::Relaxed);
     }
 }

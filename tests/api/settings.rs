@@ -130,3 +130,57 @@ fn a_topic_with_the_default_retention_can_become_append_only() {
     store.update_topic("t", TopicConfig::default().append_only()).unwrap();
     assert_eq!(topic.config(), TopicConfig::default().append_only());
 }
+
+#[test]
+fn a_lowered_retention_deletes_each_record_within_its_bound_and_none_before_its_time() {
+    let mut random = Random(seed());
+    for case in 0..cases(8, 300) {
+        let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+        let mut store = open(&disk, &clock);
+        let before = [TopicConfig::keep_all(), TopicConfig::default().retention(60 * DAY)];
+        store.create_topic("t", before[case % 2].clone()).unwrap();
+        let (lowered_at, hours) = (20 + random.below(20), 8 + random.below(16));
+        let (restarts, is_quiet) = (case % 4 < 2, random.one_in(2));
+        let mut written = Vec::new();
+        for hour in 0..lowered_at + 2 * hours {
+            disk.set_time_ms(NOW + hour as i64 * 3_600_000);
+            if hour == lowered_at {
+                store.update_topic("t", TopicConfig::default().retention(hours as u32 * HOUR)).unwrap();
+            }
+            if restarts && random.one_in(4) {
+                store.close().unwrap();
+                store = open(&disk, &clock);
+            }
+            if (hour < lowered_at || !is_quiet) && !random.one_in(4) {
+                append(&store);
+                written.push(hour);
+            }
+            store.maintain().unwrap();
+            // Another store looks, so that this one does not open the partition for it.
+            let start = start(&manual(&clock).disk(&disk).open_read_only("/s").unwrap()) as usize;
+            let age = |written: &u64| hour - written;
+            assert!(written[..start].iter().all(|it| age(it) >= hours), "case {case}, hour {hour}");
+            let is_late = |it: &u64| hour >= lowered_at && age(it) * 4 > hours * 5;
+            assert!(!written[start..].iter().any(is_late), "case {case}, hour {hour}: {start} {written:?}");
+            clock.advance(HOUR);
+        }
+    }
+}
+
+#[test]
+fn a_lowered_retention_deletes_nothing_that_is_held() {
+    let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+    let store = open(&disk, &clock);
+    store.create_topic("t", TopicConfig::keep_all().hold_for(["g"]).hold_max(5 * DAY + HOUR)).unwrap();
+    for day in 0..6 {
+        disk.set_time_ms(NOW + day * 86_400_000);
+        append(&store);
+        clock.advance(DAY);
+    }
+    store.update_topic("t", TopicConfig::default().retention(2 * DAY)).unwrap();
+    for (position, expected) in [(0, 1), (2, 2), (6, 4)] {
+        store.group("g").commit_offsets([("t", 0, position)]).unwrap();
+        store.run_retention_now().unwrap();
+        assert_eq!(start(&store), expected);
+    }
+}

@@ -39,8 +39,8 @@ impl Bench {
         self.store.stats().total().bytes
     }
 
-    /// Does a step and the maintenance many times. Returns the largest size of the store in the first tenth of the steps,
-    /// and in all of them. The clock stands still.
+    /// Does a step and the maintenance many times. Returns the largest size of the store in the first tenth of the
+    /// steps, and in all of them. The clock stands still.
     fn peaks(&self, steps: u64, mut step: impl FnMut(u64)) -> (u64, u64) {
         let (mut early, mut all) = (0, 0);
         for n in 0..steps {
@@ -296,5 +296,83 @@ fn a_disk_that_one_segment_has_filled_can_be_freed_in_each_way() {
         bench.restart(|options| options);
         assert!(crate::common::used(&bench.disk) < used + MIB, "way {way}");
         assert!(Store::options().disk(&bench.disk).verify("/s").unwrap().is_sound(), "way {way}");
+    }
+}
+
+/// Returns the space that the files need on a file system with blocks of 4 KiB.
+fn blocks(disk: &SimDisk) -> u64 {
+    disk.files()
+        .iter()
+        .map(|file| (disk.read_file(file).unwrap().len() as u64).next_multiple_of(4 * KIB))
+        .sum()
+}
+
+#[test]
+fn a_buffer_stays_within_its_size_in_few_files_and_keeps_only_unread_records() {
+    const SIZE: u64 = 20_000_000;
+    let mut bench = Bench::new(|options| options);
+    let mut topic = bench.topic(TopicConfig::buffer_for("g", SIZE));
+    let (_, peak) = bench.peaks(300, |n| put(&topic, n, 100_000).unwrap());
+    bench.clock.advance(400 * DAY);
+    bench.restart(|options| options);
+    bench.store.maintain().unwrap();
+    assert!(peak <= SIZE / 100 * 95 && bench.bytes() >= SIZE / 5 * 4, "{peak}");
+    assert!(blocks(&bench.disk) <= SIZE && bench.disk.files().len() < 100);
+    bench.store.group("g").commit_offsets([("t", 0, 300)]).unwrap();
+    bench.clock.advance(Duration::from_secs(16));
+    bench.store.maintain().unwrap();
+    topic = bench.store.topic("t").unwrap();
+    assert_eq!(topic.partition(0).unwrap().try_log_start_offset().unwrap(), 300);
+}
+
+#[test]
+fn the_limit_of_a_store_includes_indexes_and_small_segments() {
+    let limit = cases(MIB, 8 * MIB);
+    let indexed = TopicConfig::keep_all().index_keys(true).index_headers(["t"]);
+    for (config, records, fixed) in
+        [(indexed, 200, 300 * KIB), (TopicConfig::keep_all().segment_bytes(2_000), 50, 700 * KIB)]
+    {
+        let mut bench = Bench::new(|options| options.max_store_bytes(limit));
+        let topic = bench.topic(config);
+        let (partition, tags) =
+            (topic.partition(0).unwrap(), ["a", "b", "c"].map(|tag| logstead::header("t", tag)));
+        let batch = || (0..records).map(|_| Record::to(&topic).key("k").value("value").headers(&tags));
+        let full =
+            std::iter::repeat_with(|| partition.append(batch(), None, Acks::All)).find_map(Result::err);
+        assert!(matches!(full.unwrap().kind(), ErrorKind::StoreFull { .. }));
+        let end = partition.try_high_watermark().unwrap();
+        while bench.store.maintain().unwrap().next_due == Some(Duration::ZERO) {}
+        // A store that is above its limit can be read, and can become smaller.
+        bench.restart(|options| options.max_store_bytes(limit / 2));
+        let size = blocks(&bench.disk);
+        assert!((limit / 10 * 9..limit / 10 * 11 + fixed).contains(&size), "{size}");
+        assert_eq!(bench.keys_of("t") as i64, end);
+        let topic = bench.store.topic("t").unwrap();
+        assert!(put(&topic, 0, 10).is_err());
+        bench.store.delete_records("t", 0, -1).unwrap();
+        put(&topic, 0, 10).unwrap();
+    }
+}
+
+#[test]
+fn records_inside_a_segment_can_be_deleted_again_and_again_on_a_full_disk() {
+    for segment_bytes in [MIB, 300 * KIB] {
+        let mut bench = Bench::new(|options| options);
+        let topic =
+            bench.store.create_topic("t", TopicConfig::keep_all().segment_bytes(segment_bytes)).unwrap();
+        (0..100).for_each(|n| put(&topic, n, 5 * KIB).unwrap());
+        bench.restart(|options| options);
+        for before in [3, 7, 20] {
+            // Other programs take what has become free.
+            bench.disk.set_capacity(Some(crate::common::used(&bench.disk)).filter(|_| before != 7));
+            assert_eq!(bench.store.delete_records("t", 0, before).unwrap(), before);
+            bench.restart(|options| options);
+            assert_eq!(bench.keys_of("t") as i64, 100 - before);
+        }
+        bench.disk.set_capacity(None);
+        put(&bench.store.topic("t").unwrap(), 0, 10).unwrap();
+        bench.restart(|options| options);
+        assert_eq!(bench.keys_of("t"), 81);
+        assert!(manual(&bench.clock).disk(&bench.disk).verify("/s").unwrap().is_sound());
     }
 }

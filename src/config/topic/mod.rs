@@ -531,10 +531,14 @@ impl TopicConfig {
         (-i128::from(self.timestamp_before_max_ms)..=i128::from(self.timestamp_after_max_ms)).contains(&ahead)
     }
 
+    /// Returns the largest size that a batch may have when it is stored.
+    pub(crate) fn batch_limit(&self) -> usize {
+        self.max_message_bytes.min(usize::try_from(self.segment_bytes).unwrap_or(usize::MAX))
+    }
+
     /// Returns the size of the largest batch that the topic accepts.
     pub(crate) fn largest_batch(&self) -> usize {
-        let segment_bytes = usize::try_from(self.segment_bytes).unwrap_or(usize::MAX);
-        let largest = self.max_message_bytes.min(segment_bytes);
+        let largest = self.batch_limit();
         // Encryption can make a batch of tiny records seven times as large.
         if self.encrypted { largest / 8 } else { largest }
     }

@@ -18,6 +18,9 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes and compacts what it can, and waits for that. Returns true if this freed space.
     fn free_space(&self, need: Need) -> bool;
 
+    /// Measures the files that count for the limit of the store besides its records.
+    fn measure_space(&self);
+
     /// Compares the offsets of groups with the ends of the logs that were opened since the last call.
     fn check_opened_logs(&self);
 

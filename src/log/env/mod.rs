@@ -267,6 +267,7 @@ impl LogEnv {
     /// may wait.
     #[inline]
     pub(crate) fn check_room(&self) -> Result<()> {
+        self.measure_if_due();
         if !self.quota.is_tight() {
             return Ok(());
         }
@@ -276,9 +277,22 @@ impl LogEnv {
 
     /// Makes room if the store is nearly full, before a caller that may wait writes about this much under a lock.
     pub(crate) fn prepare_room(&self, bytes: u64) {
+        self.measure_if_due();
         let need = if self.quota.has_room(bytes) { Need::Soon } else { Need::Now };
         if self.quota.is_tight() || need == Need::Now {
             self.free_space(need);
+        }
+    }
+
+    /// Keeps the size of the store up to date. For callers that may wait.
+    #[inline]
+    pub(crate) fn measure_if_due(&self) {
+        if self.quota.limit().is_some()
+            && !callback::is_inside()
+            && self.quota.take_measurement()
+            && let Some(store) = self.hooks()
+        {
+            store.measure_space();
         }
     }
 

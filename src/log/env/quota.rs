@@ -1,17 +1,30 @@
-//! Limits the size of a store's records.
+//! Limits the size of a store. Records are counted as they are written. The other files are measured from time to time,
+//! and more often the less room is left.
 
 use crate::error::{Error, ErrorKind, HeldSpace, Result};
-use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering};
+use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, Mutex, OnceLock, Ordering};
 
 /// How much the commits of groups may exceed the limit of a store. Without a commit, a hold would never release its
 /// records.
 const COMMITS_RESERVE: u64 = 16 * 1024;
 
-/// How many bytes of records a store may have, and how many it has.
+/// Files besides the records count as far as they exceed the limit divided by this. So in most stores the records can
+/// use all of it.
+const OTHER_FILES_PARTS: u64 = 20;
+
+/// What a new segment adds besides its records: two indexes, a snapshot, and the rest of its last block.
+const SEGMENT_FILES_BYTES: u64 = 16 * 1024;
+
+/// How many bytes a store may have, and how many it has.
 #[derive(Debug, Default)]
 pub(crate) struct Quota {
     limit: OnceLock<u64>,
+    /// The bytes of records.
     used: AtomicU64,
+    /// What counts of the other files.
+    other_files: AtomicU64,
+    /// How much may still be written before they are measured again.
+    unmeasured: AtomicI64,
     /// Whether little or nothing of it is left.
     tight: AtomicBool,
     /// What uses most of the space, according to the last check.
@@ -33,7 +46,35 @@ impl Quota {
     }
 
     pub(crate) fn used(&self) -> u64 {
-        self.used.load(Ordering::Relaxed)
+        self.used.load(Ordering::Relaxed) + self.other_files.load(Ordering::Relaxed)
+    }
+
+    /// Returns true if the other files should be measured, and then false until more is written.
+    #[inline]
+    pub(crate) fn take_measurement(&self) -> bool {
+        self.unmeasured.load(Ordering::Relaxed) < 0
+            && self.unmeasured.swap(self.step(), Ordering::Relaxed) < 0
+    }
+
+    /// Returns how much may be written between two measurements.
+    fn step(&self) -> i64 {
+        let step =
+            |limit: u64| (limit.saturating_sub(self.used()) / 16).max(limit / 64).max(SEGMENT_FILES_BYTES);
+        self.limit().map_or(0, step).cast_signed()
+    }
+
+    /// Sets what the store needs besides its records.
+    pub(crate) fn set_other_files(&self, bytes: u64) {
+        let Some(limit) = self.limit() else { return };
+        self.other_files.store(bytes.saturating_sub(limit / OTHER_FILES_PARTS), Ordering::Relaxed);
+        self.unmeasured.store(self.step(), Ordering::Relaxed);
+        self.tight.store(self.used() > limit - limit / 16, Ordering::Relaxed);
+    }
+
+    pub(crate) fn add_segment(&self) {
+        if self.limit().is_some() {
+            self.unmeasured.fetch_sub(SEGMENT_FILES_BYTES.cast_signed(), Ordering::Relaxed);
+        }
     }
 
     /// Returns true if less than a sixteenth is left.
@@ -44,8 +85,9 @@ impl Quota {
 
     pub(crate) fn add(&self, bytes: u64) {
         if let Some(limit) = self.limit() {
-            let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
-            if used > limit - limit / 16 {
+            self.used.fetch_add(bytes, Ordering::Relaxed);
+            self.unmeasured.fetch_sub(bytes.cast_signed(), Ordering::Relaxed);
+            if self.used() > limit - limit / 16 {
                 self.tight.store(true, Ordering::Relaxed);
             }
         }
@@ -72,8 +114,12 @@ impl Quota {
         let bytes = self.deleted.swap(0, Ordering::SeqCst);
         if let Some(limit) = self.limit() {
             let less = |used: u64| Some(used.saturating_sub(bytes));
-            let before = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).unwrap_or(0);
-            if before.saturating_sub(bytes) <= limit - limit / 16 {
+            let _ = self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less);
+            // Indexes have gone with the records.
+            if bytes > 0 && self.other_files.load(Ordering::Relaxed) > 0 {
+                self.unmeasured.store(-1, Ordering::Relaxed);
+            }
+            if self.used() <= limit - limit / 16 {
                 self.tight.store(false, Ordering::Relaxed);
             }
         }

@@ -554,6 +554,36 @@ impl<'l> KeyIndex<'l> {
         self.log.key_index.loaded.get_or_init(|| Box::new(LoadedIndex::new(&self.log.env.index_memory)))
     }
 
+    /// Returns about how large the files of the index are when they have all records, and no deleted ones.
+    pub(crate) fn expected_bytes(&self) -> u64 {
+        /// So many records show how many entries the others have.
+        const SAMPLE: Offset = 1_024;
+        /// An entry, and its part of the directory of its file.
+        const ENTRY_BYTES: u64 = 14;
+        let by = &self.log.config().index;
+        if !by.is_on() || !self.log.is_in_use() {
+            return 0;
+        }
+        let (keys, start, end) = (self.keys(), self.log.log_start(), self.log.log_end());
+        let sampled = start.saturating_add(SAMPLE).min(self.log.high_watermark());
+        if keys.indexed_to(by).is_none_or(|to| to < sampled) {
+            // Without a sample, each record is taken to have each indexed field once.
+            let _ = keys.update(self.log, by, sampled);
+        }
+        let state = keys.state.read();
+        let recent = &state.tail.recent;
+        let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
+        let (mut entries, mut per_record) = (0.0, (usize::from(by.keys) + by.headers.len()) as f64);
+        for (offsets, count) in parts.chain([(recent.from()..recent.to(), recent.len() as u64)]) {
+            if !offsets.is_empty() {
+                per_record = count as f64 / (offsets.end - offsets.start) as f64;
+                entries += per_record * (offsets.end - offsets.start.max(start)).max(0) as f64;
+            }
+        }
+        entries += per_record * (end - recent.to().max(start)).max(0) as f64;
+        (entries as u64).saturating_mul(ENTRY_BYTES)
+    }
+
     /// Brings the index up to date, and returns its state.
     fn up_to_date(&self) -> Result<impl Deref<Target = IndexState> + use<'l>> {
         let (keys, config) = (self.keys(), self.log.config());

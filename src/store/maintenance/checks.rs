@@ -137,7 +137,7 @@ impl Checker {
             let closed = log.roll_if_due().map(|left| self.check_after(check, left));
             let held = check.may_delete.then(|| cleaner.held(&topic, check.partition, &topic.config()));
             let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
-            let plan = input.map_or(Ok(None), |input| log.retention().plan(&input));
+            let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
             let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
             if let Err(error) = closed.and(planned) {
                 self.check_after(check, Some(CHECK_PAUSE));
@@ -152,6 +152,9 @@ impl Checker {
             let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
                 continue;
             };
+            if let Some((_, again_ms)) = log.expired_inside(&input) {
+                self.check_at(check, again_ms, time);
+            }
             // An error was returned by the plan.
             let Some(oldest) =
                 log.retention().decide(&input, false).ok().and_then(|all| all.into_iter().next())

@@ -17,10 +17,12 @@ use std::time::Duration;
 use super::compaction::CompactionScheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
+use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::env::hooks::Need;
 use crate::log::retention::Held;
 use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, RemovedSegments};
 use crate::metrics::span;
+use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::time_index;
 use crate::sorted::sort_by_key;
@@ -28,6 +30,7 @@ use crate::storage::{EntryKind, Open};
 use crate::store::Store;
 use crate::store::dirs::holds_log;
 use crate::store::offset_files::OffsetFiles;
+use crate::store::space;
 use crate::store::stats::size;
 use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Rank, callback};
 use crate::time::CheckedTime;
@@ -225,6 +228,11 @@ impl Cleaner {
         if !freed && quota.limit().is_some() {
             freed = self.close_deleted() && free() || compactor.compact_for_room(need) || has_shrunk();
         }
+        // The indexes of deleted records are gone too.
+        if quota.take_measurement() {
+            space::measure(&self.env, &self.topics);
+            freed |= has_shrunk();
+        }
         if quota.is_tight() {
             quota.set_held(self.space_held());
         }
@@ -273,7 +281,7 @@ impl Cleaner {
         for (topic, partition) in partitions {
             let Looked::Open(log) = self.look(topic, *partition, trusted) else { continue };
             let input = log.retention().input(trusted, self.held(topic, *partition, &topic.config()));
-            match log.retention().plan(&input) {
+            match log.plan_retention(&input) {
                 Ok(Some(plan)) => plans.push((log, plan)),
                 Ok(None) => {}
                 // Users of the partition get this error.
@@ -344,9 +352,20 @@ impl Cleaner {
             return Some(time.now_ms);
         }
         let ms = limits.ms?;
-        let aged = Ages::new(&self.env, dir, time)
-            .judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms));
-        Some(aged.ok()?.ms.saturating_add_unsigned(ms).saturating_add(1))
+        let ages = Ages::new(&self.env, dir, time);
+        let youngest = ages.judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms)).ok()?.ms;
+        let first = self.first_time(dir, *base).unwrap_or(youngest);
+        let slack = Log::expiry_slack_ms(config, first..youngest, oldest.modified_ms);
+        let expires = slack.map_or(youngest, |slack| first.saturating_add_unsigned(slack));
+        Some(expires.saturating_add_unsigned(ms).saturating_add(1))
+    }
+
+    /// Returns the largest timestamp of a segment's first batch, or `None` if it cannot be read.
+    fn first_time(&self, dir: &Path, base: Offset) -> Option<i64> {
+        let file = self.env.storage.open(&dir.join(name::log(base)), Open::Read).ok()?;
+        let mut header = [0; BATCH_HEADER_BYTES];
+        let read = file.read_at(&mut header, 0).ok()?;
+        BatchHeader::parse(header.get(..read)?).ok().map(|header| header.max_timestamp)
     }
 
     /// Returns the last timestamp in a segment's time index, or `None` if it cannot be read.
@@ -441,7 +460,10 @@ impl Cleaner {
                 Some(Err(error)) => Some(error.to_string()),
                 None => Some("it is not opened".to_owned()),
             };
-            HeldSpace::new(topic.name.as_str(), partition, bytes, why.unwrap_or_default())
+            let (name, config) = (topic.name.as_str(), topic.config());
+            let is_deletable =
+                config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();
+            HeldSpace::new(name, partition, bytes, why.unwrap_or_default(), is_deletable)
         });
         named.filter(|held| held.bytes > 0).collect()
     }
@@ -506,8 +528,12 @@ impl Store {
             span!("delete_records", topic, partition, before);
             log.retention().close_before_deleting(before)?;
             let plan = log.retention().plan_to(before)?;
-            let (_, done) = self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true);
-            done?;
+            let apply = || self.shared().scheduler.cleaner.apply(&[(Arc::clone(&log), plan)], true).1;
+            match apply() {
+                // A start inside a segment needs one more file, and there may be no segment to remove.
+                Err(full) if full.is_full() => log.remove_index_files(before).and_then(|()| apply())?,
+                done => done?,
+            }
             // A deleted segment may have kept expired ones after it.
             self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);
         }

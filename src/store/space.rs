@@ -1,0 +1,60 @@
+//! Measures what a store with a size limit needs besides its records: indexes, databases and the other files of its
+//! partitions.
+//!
+//! Invariant: index entries count only while their records exist. They are removed much later, so a full store could
+//! otherwise stay full for ever.
+
+use crate::key_index::range_of;
+use crate::log::LogEnv;
+use crate::store::dirs::holds_log;
+use crate::topic::{TopicInner, Topics};
+
+/// File systems allocate blocks of this size.
+const BLOCK_BYTES: u64 = 4096;
+
+/// The small files that every partition has do not count.
+const PARTITION_BYTES: u64 = 32 * 1024;
+
+/// Neither do those of the few dozen segments into which a limit is divided.
+const SEGMENTS_BYTES: u64 = 512 * 1024;
+
+/// The database of a view or a table, and what it needs however few rows it has.
+const DATABASE: (&str, u64) = ("logstead-state", 4 << 20);
+
+/// Measures all partitions, if the store has a limit.
+pub(super) fn measure(env: &LogEnv, topics: &Topics) {
+    if env.quota.limit().is_none() {
+        return;
+    }
+    let (mut small, mut derived) = (0, 0);
+    for topic in topics.sorted() {
+        for partition in 0..topic.partitions().cast_signed() {
+            let found = beside_records(&topic, partition);
+            (small, derived) = (small + found.0, derived + found.1);
+        }
+    }
+    env.quota.set_other_files(small.saturating_sub(SEGMENTS_BYTES) + derived);
+}
+
+/// Returns the space that a partition needs for its small files, and for its index by keys and its database.
+fn beside_records(topic: &TopicInner, partition: i32) -> (u64, u64) {
+    // An index is written long after its records, so its files do not tell what it needs.
+    let index = topic.opened_log(partition).map(|log| log.key_index().expected_bytes());
+    let dir = topic.env.root.join(format!("{}-{partition}", topic.name));
+    // The users of a partition that cannot be listed get the error.
+    let entries = topic.env.storage.list(&dir).unwrap_or_default();
+    let records: u64 = entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum();
+    let (mut files, mut index_files, mut database) = (0, 0, 0);
+    for entry in &entries {
+        let blocks = entry.len.next_multiple_of(BLOCK_BYTES);
+        match entry.name.as_str() {
+            name if holds_log(name) => files += blocks - entry.len,
+            name if range_of(name).is_some() => index_files += blocks,
+            name if name == DATABASE.0 => database = blocks.saturating_sub(DATABASE.1),
+            name if name.contains(".cleaned") || name.ends_with(".swap") || name.ends_with(".tmp") => {}
+            _ => files += blocks,
+        }
+    }
+    // An entry is at most twice as large as the smallest record. More are those of records that were removed.
+    (files.saturating_sub(PARTITION_BYTES), index.unwrap_or(index_files).min(2 * records) + database)
+}
