@@ -299,7 +299,8 @@ impl PartitionQueue {
                     if self.shared.slot.is_some() {
                         batch.builder.transactional();
                     }
-                    work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner).err()
+                    let sealed = work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner);
+                    sealed.map(|()| work.appender.accept_last(batch.limit)).err()
                 }
             };
             if let Some((owner, error)) = refused {

@@ -101,6 +101,8 @@ pub(super) struct OpenBatch {
     pub(super) builder: BatchBuilder,
     pub(super) owner: BatchOwner,
     pub(super) codec: Codec,
+    /// The size limit of the topic when the batch was opened.
+    pub(super) limit: usize,
     /// `batch.size`, limited to what the topic accepts.
     batch_size: usize,
     due: Duration,
@@ -250,6 +252,7 @@ impl PartitionQueue {
         {
             return Err(stopped.clone());
         }
+        let limit = self.topic.batch_limit();
         let (codec, largest) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(largest);
         let with_header = record.bytes + BATCH_HEADER_BYTES;
@@ -290,7 +293,7 @@ impl PartitionQueue {
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
         let owner = BatchOwner { cell, reserved_bytes };
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
-        state.open = Some(OpenBatch { builder, owner, codec, batch_size, due });
+        state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
         if !std::mem::replace(&mut state.listed, true) {
             self.shared.list(self, now, due);

@@ -40,6 +40,8 @@ pub struct Writer {
     clock: Arc<dyn Clock>,
     /// `batch.size`, limited to what the topic accepts.
     batch_size: usize,
+    /// The size limit of the topic when the open batch began.
+    limit: usize,
     /// The codec of the open batch, for which `batch_size` leaves room.
     codec: Codec,
     builder: BatchBuilder,
@@ -82,6 +84,7 @@ impl Partition {
             partition: self.clone(),
             clock: Arc::clone(self.topic().clock()),
             batch_size: config.batch_size.min(largest),
+            limit: 0,
             codec,
             discarded: None,
             is_unflushed: false,
@@ -125,6 +128,7 @@ impl Writer {
                 self.note_flushed();
                 return Err(error);
             }
+            self.limit = self.partition.topic().inner.batch_limit();
             let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
             (self.codec, self.batch_size) = (codec, self.config.batch_size.min(largest));
         }
@@ -198,7 +202,7 @@ impl Writer {
             return Ok(());
         }
         let sealed = self.appender.seal(&mut self.builder, self.codec, self.identity.as_ref(), ());
-        sealed.map_err(|((), error)| error)
+        sealed.map(|()| self.appender.accept_last(self.limit)).map_err(|((), error)| error)
     }
 
     /// Appends the sealed batches. After an error the remaining ones are kept.
