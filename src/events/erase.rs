@@ -4,9 +4,9 @@ use super::event::TAG;
 use super::{Events, RecordedEvent, snapshot};
 use crate::sorted::SortedSet;
 use crate::store::Attachment;
-use crate::sync::{AtomicU64, Ordering};
+use crate::sync::{AtomicU64, Ordering, callback};
 use crate::topic::internal::Generation;
-use crate::{Acks, ErrorKind, Offset, Record, RecordRef, Result, Store};
+use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
 #[derive(Debug, Default)]
@@ -79,8 +79,7 @@ impl Events {
                        Events::erase_tagged";
             return Err(ErrorKind::InvalidConfig { name: "stream", value: String::new(), why }.into());
         }
-        // With a wrong key all events would look lost, and the last step would fail.
-        self.inner.partition.prepare_keys([])?;
+        self.begin_erasure()?;
         let mut positions: Vec<Offset> = Vec::new();
         for stream in &streams {
             self.find_for_erasure(stream, &mut positions)?;
@@ -109,7 +108,7 @@ impl Events {
     /// Returns the errors of [`Events::read`] and [`Events::erase`]. The tags of an event are encrypted with it, so an
     /// event whose key is lost is an error here, and one whose key was deleted is not found.
     pub fn erase_tagged<'t>(&self, tags: impl IntoIterator<Item = &'t str>) -> Result<()> {
-        self.inner.partition.prepare_keys([])?;
+        self.begin_erasure()?;
         let (mut positions, mut streams) = (Vec::new(), SortedSet::new());
         for tag in tags {
             for record in self.inner.partition.of_header(TAG, tag, ..)? {
@@ -122,7 +121,14 @@ impl Events {
         self.erase_at(positions, &Vec::from_iter(streams.iter().map(String::as_str)))
     }
 
-    /// Erases events, and the snapshots of their streams.
+    fn begin_erasure(&self) -> Result<()> {
+        callback::check_outside("Events::erase")?;
+        // With a wrong key all events would look lost, and the last step would fail.
+        self.inner.partition.prepare_keys([])?;
+        commit_written(&self.inner.partition)
+    }
+
+    /// Erases events, the snapshots of their streams, and the databases of views that are not in use.
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
@@ -134,7 +140,8 @@ impl Events {
         // An empty record moves the end of the log. So every handle forgets what it remembers of the streams.
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
         // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
-        erased.and(moved).and_then(|_| snapshot::erase(self, streams))
+        erased.and(moved).and_then(|_| snapshot::erase(self, streams))?;
+        self.remove_unused_databases()
     }
 
     /// Adds the positions of a stream's events, including those that cannot be decrypted.
@@ -164,14 +171,25 @@ impl Events {
     }
 }
 
+/// A search finds only committed records, but the others are in the files too.
+fn commit_written(partition: &Partition) -> Result<()> {
+    if partition.topic().is_read_only() {
+        return Ok(());
+    }
+    partition.wait_committed(partition.try_log_end_offset()?, None).map(drop)
+}
+
 impl Store {
-    /// Erases the committed records of a topic for which `is_erased` returns `true`, and returns their number. This is
+    /// Erases the records of a topic for which `is_erased` returns `true`, and returns their number. This is
     /// for the copies of personal data in outboxes and dead-letter topics: see [`guide::events`](crate::guide::events).
     /// It needs the feature `events`.
     ///
     /// It reads the whole topic, including aborted records, and writes the segments again that have such records. The
     /// other records keep their offsets. If a crash interrupts it, the next call erases the rest. In a compacted topic,
     /// erase all records of a key or none, because an earlier value would count again.
+    ///
+    /// Records that retention or [`Store::delete_records`] has deleted can still be in a file. All of these are erased
+    /// too. They are not passed to `is_erased`, and not counted.
     ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};
@@ -191,6 +209,7 @@ impl Store {
         topic: &str,
         mut is_erased: impl FnMut(RecordRef<'_>) -> bool,
     ) -> Result<u64> {
+        callback::check_outside("Store::erase_records")?;
         let topic = self.topic(topic)?;
         topic.check_user_topic()?;
         topic.config().check_has_no_keys(topic.name())?;
@@ -201,6 +220,7 @@ impl Store {
         let mut count = 0;
         for partition in (0..).take(topic.partitions() as usize) {
             let (partition, mut offsets) = (topic.partition(partition)?, Vec::new());
+            commit_written(&partition)?;
             for records in partition.scan(partition.try_log_start_offset()?) {
                 offsets.extend(
                     records?.iter().filter(|record| is_erased(*record)).map(|record| record.offset()),

@@ -32,6 +32,24 @@ fn id(partition: &Partition) -> (usize, i32) {
     (partition.topic().identity(), partition.number())
 }
 
+/// Removes the file of a partition durably, unless it is in use.
+#[cfg(feature = "events")]
+pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
+    let dir = partition.directory()?;
+    dir.check_writable()?;
+    // While this is locked, nobody begins to use the file.
+    let claimed = CLAIMED.lock();
+    if claimed.contains(&id(partition)) {
+        return Ok(());
+    }
+    let removed = dir.storage.remove_file(&dir.path.join(FILE_NAME));
+    drop(claimed);
+    match removed {
+        Err(error) if !error.is_not_found() => Err(error),
+        _ => dir.storage.sync_dir(&dir.path),
+    }
+}
+
 impl Claim {
     pub(super) fn take(partition: &Partition, patience: Duration) -> Result<Claim> {
         let (topic, dir) = (partition.topic(), partition.directory()?);

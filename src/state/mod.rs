@@ -21,6 +21,8 @@ use std::time::Duration;
 
 use crate::{Offset, Partition, Result};
 
+#[cfg(all(feature = "database", feature = "events"))]
+pub(crate) use file::remove_unused;
 pub(crate) use memory::MemoryStore;
 #[cfg(feature = "events")]
 pub(crate) use overlay::Overlay;

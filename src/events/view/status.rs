@@ -13,8 +13,8 @@ pub struct ViewStatus {
     pub version: u32,
     /// The position up to which it has applied all events, or `None` if it has stored nothing.
     pub position: Option<Offset>,
-    /// The number of positions after that. A view stores its position with each change, and otherwise after 10,000
-    /// events, so these can be events that change nothing.
+    /// The number of positions after that. It is 0 after [`View::update`](super::View::update). Reads store the
+    /// position only with a change or after 10,000 events, so these can be events that change nothing.
     pub lag: u64,
 }
 
@@ -28,6 +28,18 @@ impl Events {
             Vec::from_iter(views.filter_map(|topic| Some(topic.name().strip_prefix(&prefix)?.to_owned())));
         sort(&mut names);
         names
+    }
+
+    /// Removes the databases that no handle has open. They can have rows that were deleted long ago. A handle that has
+    /// its database open builds it again itself after an erasure.
+    pub(in crate::events) fn remove_unused_databases(&self) -> Result<()> {
+        #[cfg(feature = "database")]
+        for name in self.view_names() {
+            crate::state::remove_unused(
+                &self.inner.store.topic(&self.view_topic_name(&name))?.partition(0)?,
+            )?;
+        }
+        Ok(())
     }
 
     /// Returns how far a view is. It need not be open, and no event is applied.

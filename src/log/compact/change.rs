@@ -3,48 +3,40 @@
 //!
 //! The segments with these records are written again, and replace the old ones in the same way as after a compaction.
 //! So a crash leaves either the old or the new segments. All other records keep their offsets and their content.
+//!
+//! Invariant: a caller can only choose among the records that it can read. So each erasure also removes all that are
+//! stored and cannot be read any more: those before the start of the log, and those in old files and in the journal.
 
-#[cfg(feature = "encryption")]
 use std::ops::Range;
 
-use super::filter::{Change, Filter, FilterRules};
+use super::filter::{Change, Erased, Filter, FilterRules};
 use super::map::OffsetMap;
 use super::pass::{CompactionPass, Stopped};
-#[cfg(feature = "encryption")]
 use super::source::BatchReader;
-use super::swap::remove_leftovers;
 use super::transactions::TransactionTracker;
 use super::{CompactOptions, Compactor};
 #[cfg(feature = "encryption")]
 use crate::cipher::LogCipher;
 use crate::error::Result;
+use crate::record::RecordIter;
 use crate::sync::callback;
 use crate::types::Offset;
 
 impl Compactor<'_> {
-    /// Erases the records at these offsets, which must be sorted. Begins a new segment if some of them are in the
-    /// active one. Neighbouring segments that fit into one are merged.
+    /// Erases the records at these offsets, which must be sorted, and those before the start of the log. Begins a new
+    /// segment if some of them are in the active one. Neighbouring segments that fit into one are merged.
     ///
     /// After an error or a crash, some of the records are erased and others not. A repeated call erases the rest.
     /// `call` is the name of the user's call.
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
-        offsets.last().map_or(Ok(()), |last| self.change(Change::Erase(offsets), *last))?;
-        self.remove_old_files()
-    }
-
-    /// Removes the files that an exchange could not remove, and those that wait for `file.delete.delay.ms`. They can
-    /// have records that were changed, by this call or by an earlier one that has failed.
-    fn remove_old_files(&self) -> Result<()> {
-        if self.log.env.is_read_only() {
-            return Ok(());
+        let before = self.log.log_start();
+        let has_deleted =
+            !self.log.env.is_read_only() && self.log.segments.first_base().is_some_and(|base| base < before);
+        if let Some(last) = offsets.last().copied().max(has_deleted.then_some(before - 1)) {
+            self.change(Change::Erase(Erased { before, offsets }), last)?;
         }
-        let _frozen = self.log.env.freeze_clock();
-        let _running = self.log.compaction.running.lock();
-        let _names = self.log.file_names.lock();
-        // After a failed exchange, the next open needs them.
-        self.log.check_writable()?;
-        remove_leftovers(self.log.env.storage.as_ref(), &self.log.dir)
+        self.remove_old_files()
     }
 
     /// Encrypts all records again that were encrypted with older keys. Records whose keys were deleted stay as they
@@ -102,7 +94,10 @@ impl Compactor<'_> {
             let base = pass.closed.pieces.get(group.start).map_or(0, |piece| piece.base);
             let bases = base..pass.closed.next_base(group.end - 1);
             let concerns = match change {
-                Change::Erase(offsets) => offsets.iter().any(|offset| bases.contains(offset)),
+                Change::Erase(Erased { before, offsets }) => {
+                    offsets.iter().any(|offset| bases.contains(offset))
+                        || pass.has_records_before(group.clone(), before)?
+                }
                 #[cfg(feature = "encryption")]
                 Change::Encrypt(cipher) => pass.has_old_keys(group.clone(), cipher)?,
             };
@@ -122,9 +117,26 @@ impl Compactor<'_> {
     }
 }
 
-#[cfg(feature = "encryption")]
 impl CompactionPass<'_> {
+    /// Returns `true` if these segments have a record before an offset.
+    fn has_records_before(&self, group: Range<usize>, before: Offset) -> Result<bool> {
+        for index in group {
+            let Some(segment) = self.closed.segments.get(index).filter(|one| one.base() < before) else {
+                break;
+            };
+            let mut source = BatchReader::open(segment, self.closed.next_base(index), segment.base())?;
+            while let Some(batch) = source.next()? {
+                let first = RecordIter::new(&batch.section).next().filter(|_| !batch.header.is_control());
+                if let Some(first) = first {
+                    return Ok(batch.header.base_offset + Offset::from(first.offset_delta) < before);
+                }
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns `true` if a record in these segments would get another key today.
+    #[cfg(feature = "encryption")]
     fn has_old_keys(&mut self, group: Range<usize>, cipher: &LogCipher) -> Result<bool, Stopped> {
         for index in group {
             let Some(segment) = self.closed.segments.get(index).cloned() else { break };

@@ -28,11 +28,20 @@ use crate::types::Offset;
 #[cfg(any(feature = "events", feature = "encryption"))]
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change<'c> {
-    /// The records at these offsets are removed. They are sorted.
-    Erase(&'c [Offset]),
+    Erase(Erased<'c>),
     /// All records are encrypted with the keys that new ones get.
     #[cfg(feature = "encryption")]
     Encrypt(&'c LogCipher),
+}
+
+/// The records that an erasure removes.
+#[cfg(any(feature = "events", feature = "encryption"))]
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Erased<'e> {
+    /// All records before this offset.
+    pub(super) before: Offset,
+    /// The records at these offsets, which are sorted.
+    pub(super) offsets: &'e [Offset],
 }
 
 /// The rules by which a pass filters all of its batches.
@@ -123,7 +132,7 @@ impl<'r> Filter<'r> {
         let Unpacked { header, section, .. } = batch;
         #[cfg(any(feature = "events", feature = "encryption"))]
         match self.rules.change {
-            Some(Change::Erase(offsets)) => return Ok(self.erase(batch, offsets)?),
+            Some(Change::Erase(erased)) => return Ok(self.erase(batch, erased)?),
             #[cfg(feature = "encryption")]
             Some(Change::Encrypt(cipher)) => {
                 let renewed = cipher.renew(header, section).map_err(Refused::NotEncrypted)?;
@@ -177,14 +186,14 @@ impl<'r> Filter<'r> {
         Ok(Outcome::Rewritten(self.rewrite(batch, horizon)?))
     }
 
-    /// Removes the records at these offsets, and nothing else.
+    /// Removes these records, and nothing else.
     #[cfg(any(feature = "events", feature = "encryption"))]
-    fn erase(&mut self, batch: Unpacked<'_>, erased: &[Offset]) -> Result<Outcome, Invalid> {
+    fn erase(&mut self, batch: Unpacked<'_>, erased: Erased<'_>) -> Result<Outcome, Invalid> {
         let header = batch.header;
         self.stays.clear();
         self.stays.extend(RecordIter::new(batch.section).map(|record| {
             let offset = header.base_offset + Offset::from(record.offset_delta);
-            header.is_control() || erased.binary_search(&offset).is_err()
+            header.is_control() || offset >= erased.before && erased.offsets.binary_search(&offset).is_err()
         }));
         if self.stays.iter().all(|stays| *stays) {
             return Ok(Outcome::Copied);

@@ -362,6 +362,23 @@ impl<'l> Compactor<'l> {
         Ok(Some(report))
     }
 
+    /// Removes the copies of records that are no longer in the log: files that could not be removed, files that wait
+    /// for `file.delete.delay.ms`, and the journal's entries for deleted segments.
+    pub(crate) fn remove_old_files(&self) -> Result<()> {
+        let log = self.log;
+        if log.env.is_read_only() {
+            return Ok(());
+        }
+        let _frozen = log.env.freeze_clock();
+        let _running = log.compaction.running.lock();
+        let first_base = log.segments.first_base().ok_or(ErrorKind::Closed)?;
+        log.env.journal.release_segments(log, first_base)?;
+        let _names = log.file_names.lock();
+        // After a failed exchange, the next open needs them.
+        log.check_writable()?;
+        swap::remove_leftovers(log.env.storage.as_ref(), &log.dir, first_base)
+    }
+
     /// Syncs closed segments and their indexes. In a `Disk` topic everything is synced, so that nothing in
     /// them is uncommitted.
     fn sync_closed(&self) -> Result<()> {

@@ -241,12 +241,14 @@ pub(super) fn exchange(
     Ok(files.with_suffix(DELETED, swap.base..swap.end))
 }
 
-/// Removes, durably, the `.deleted` files of old segments and the `.cleaned` files of abandoned compactions. No
-/// exchange may be in progress.
-#[cfg(any(feature = "events", feature = "encryption"))]
-pub(super) fn remove_leftovers(storage: &dyn Storage, dir: &Path) -> Result<()> {
+/// Removes, durably, the `.deleted` files of old segments, the `.cleaned` files of abandoned compactions, and the
+/// records of the segments before `first_base`. No exchange may be in progress.
+pub(super) fn remove_leftovers(storage: &dyn Storage, dir: &Path, first_base: Offset) -> Result<()> {
     let mut files = SwapFiles::listed(storage, dir)?;
-    files.remove([CLEANED, DELETED].map(|suffix| files.with_suffix(suffix, 0..Offset::MAX)).concat())
+    let mut names = files.with_suffix("", 0..first_base);
+    names.retain(|name| matches!(SegmentFile::parse(name), Some(SegmentFile::Log(_))));
+    names.extend([CLEANED, DELETED].map(|suffix| files.with_suffix(suffix, 0..Offset::MAX)).concat());
+    files.remove(names)
 }
 
 /// Replaces the segments with bases in `bases` by one whose files exist in `dir` as `.cleaned` and are

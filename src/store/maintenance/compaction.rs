@@ -122,16 +122,18 @@ impl Store {
                             if matches!(error.kind(), ErrorKind::Full { .. })
                                 && log.size_bytes() < before => {}
                         Err(error) => return Err(error),
-                        Ok(None) => return Ok(()),
+                        Ok(None) => break,
                         Ok(Some(report)) => {
                             let more = report.map_was_full;
                             reports.push(report);
                             if !more {
-                                return Ok(());
+                                break;
                             }
                         }
                     }
                 }
+                // The files that retention has deleted may have to wait for `file.delete.delay.ms`.
+                if config.cleanup.delete { Ok(()) } else { log.compactor().remove_old_files() }
             });
             outcome = outcome.and(compacted);
         }
