@@ -74,10 +74,20 @@ impl LogCipher {
                     keys.push(key);
                     continue;
                 }
-                keys.push(self.key_for(self.subject(&record))?);
+                keys.push(self.key_of(&record)?);
             }
         }
         Ok(Chosen(keys))
+    }
+
+    /// Asks the keyring for the key of a plain record.
+    fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
+        let (topic, named) = (self.topic.as_str(), self.named_subject(record));
+        let (keyring, subject) = (self.keyring.get(topic)?, named.or(record.key));
+        match record.value.is_none() && record.headers.len() == usize::from(named.is_some()) {
+            true => ask(|| keyring.key_for_tombstone(topic, subject)),
+            false => ask(|| keyring.key_for(topic, subject)),
+        }
     }
 
     /// Returns true if records can name their subject in the header [`SUBJECT`].
@@ -85,9 +95,16 @@ impl LogCipher {
         self.topic.as_str().ends_with("-changelog")
     }
 
-    /// Returns the record key with which the keyring is asked for a plain record.
-    fn subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
-        self.has_subjects().then(|| record.headers.get(SUBJECT)).flatten().or(record.key)
+    /// Returns what a plain or a stored record names in place of its key, for the keyring.
+    fn named_subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
+        self.has_subjects().then(|| record.headers.get(SUBJECT)).flatten()
+    }
+
+    /// Returns the subject to store outside of the envelope. Anything but a part of the record's key could be secret.
+    fn visible_subject<'r>(&self, record: &RawRecord<'r>) -> Option<&'r [u8]> {
+        let key = record.key?;
+        self.named_subject(record)
+            .filter(|name| name.is_empty() || key.windows(name.len()).any(|part| part == *name))
     }
 
     /// Returns the batches with encrypted records, the first of which gets the offset `from`.
@@ -97,14 +114,13 @@ impl LogCipher {
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
             let records = plain(batch.header(), batch.bytes())?;
-            let codec = batch.header().compression();
             let count = usize::try_from(batch.header().count).unwrap_or(0);
             // Besides the envelope, each record gets a number of headers and longer length fields.
             let size = records.len() + count * (OVERHEAD + 8);
             let buffer = self.keyring.buffers.0.lock().pop().filter(|buffer| buffer.capacity() >= size);
             let mut builder = buffer.map_or_else(|| BatchBuilder::new(size), BatchBuilder::from_buffer);
             builder.set_fields(BatchFields::of(batch.header()));
-            seal(&mut builder, batch.header(), next, &records, codec, &mut keys, &mut envelopes)?;
+            seal(self, &mut builder, batch.header(), next, &records, &mut keys, &mut envelopes)?;
             sealed.push(builder.seal(Compression::None, None, &mut Vec::new())?);
             next += Offset::from(batch.header().last_offset_delta) + 1;
         }
@@ -191,7 +207,7 @@ impl LogCipher {
                 if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, KeyLookup::Erased) {
                     is_new = false;
                     let visible = Visible { offset, timestamp, key: record.key };
-                    let place = (record.offset_delta, record.value.is_some());
+                    let place = (record.offset_delta, record.value.is_some(), self.visible_subject(&record));
                     push(&mut builder, place, content.len(), visible, |into| {
                         envelopes.seal(&key, visible, codec, into, |into| {
                             into[..content.len()].copy_from_slice(&content);
@@ -218,7 +234,7 @@ impl LogCipher {
         codec: Compression,
         content: &[u8],
     ) -> Result<Key> {
-        if !self.has_subjects() {
+        if !self.has_subjects() && stored.value.is_some() {
             return self.key_for(stored.key);
         }
         let content = match codec {
@@ -238,7 +254,7 @@ impl LogCipher {
         let (buffer, range) = builder.into_records();
         let record = RecordIter::new(buffer.get(range).unwrap_or_default()).next();
         let offset = header.base_offset + Offset::from(stored.offset_delta);
-        self.key_for(self.subject(&record.ok_or_else(|| self.changed(offset))?))
+        self.key_of(&record.ok_or_else(|| self.changed(offset))?)
     }
 
     /// Returns a batch with one record that has this content, which need not be a valid one.
@@ -252,7 +268,7 @@ impl LogCipher {
     ) -> Result<Sealed> {
         let mut builder = BatchBuilder::new(content.len() + OVERHEAD);
         let visible = Visible { offset: 0, timestamp: 0, key: None };
-        push(&mut builder, (0, has_value), content.len(), visible, |into| {
+        push(&mut builder, (0, has_value, None), content.len(), visible, |into| {
             self.envelopes().seal(key, visible, codec, into, |into| {
                 into[..content.len()].copy_from_slice(content);
             })
@@ -361,7 +377,8 @@ impl Opener<'_> {
         if self.last.as_ref().is_none_or(|(last, _)| *last != id) {
             self.last = Some((id, ask(|| self.keyring.find(id))?));
         }
-        let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), record.key));
+        let subject = || self.cipher.named_subject(record).or(record.key);
+        let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), subject()));
         match &self.last {
             Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
             // The subject of a row of a changelog can be in the part that cannot be read any more.
@@ -398,21 +415,21 @@ impl Opener<'_> {
 
 /// Adds the encrypted records of a batch to `builder`. They are going to be placed at `base_offset`.
 fn seal<'k>(
+    cipher: &LogCipher,
     builder: &mut BatchBuilder,
     header: &BatchHeader,
     base_offset: Offset,
     records: &[u8],
-    codec: Compression,
     keys: &mut impl Iterator<Item = &'k Key>,
     envelopes: &mut Envelopes<'_>,
 ) -> Result<()> {
-    let (mut content, mut packed) = (Vec::new(), Vec::new());
+    let (codec, mut content, mut packed) = (header.compression(), Vec::new(), Vec::new());
     for record in RecordIter::new(records) {
         let key = keys.next().ok_or(Invalid::Field { name: "record count", why: "it has changed" })?;
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible =
             Visible { offset: base_offset + Offset::from(record.offset_delta), timestamp, key: record.key };
-        let place = (record.offset_delta, record.value.is_some());
+        let place = (record.offset_delta, record.value.is_some(), cipher.visible_subject(&record));
         let size = record.size_behind_key();
         if codec != Compression::None {
             content.resize(size + 8, 0);
@@ -438,12 +455,13 @@ fn seal<'k>(
 /// size. `has_value` says whether the record had a value.
 fn push(
     builder: &mut BatchBuilder,
-    (offset_delta, has_value): (i32, bool),
+    (offset_delta, has_value, subject): (i32, bool, Option<&[u8]>),
     content_size: usize,
     visible: Visible<'_>,
     fill: impl FnOnce(&mut [u8]) -> Result<()>,
 ) -> Result<()> {
-    let what = if has_value { Fill::Value } else { Fill::Header(SEALED) };
+    let subject = subject.map(|subject| (SUBJECT, subject));
+    let what = if has_value { Fill::Value(subject) } else { Fill::Header(SEALED, subject) };
     builder.push_filled((offset_delta, visible.timestamp, visible.key), what, content_size + OVERHEAD, fill)
 }
 

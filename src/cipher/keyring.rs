@@ -59,6 +59,12 @@ pub trait Keyring: Send + Sync + 'static {
     /// Returns the key for a new record.
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError>;
 
+    /// Returns the key for a new record that has neither a value nor headers. By default that is [`Keyring::key_for`].
+    /// Such a record has nothing secret, so a keyring need not make a key for a subject that has none.
+    fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        self.key_for(topic, record_key)
+    }
+
     /// Returns the key with this id.
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError>;
 
@@ -118,6 +124,10 @@ impl Keyring for Vec<Key> {
 impl<K: Keyring + ?Sized> Keyring for std::sync::Arc<K> {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
         (**self).key_for(topic, record_key)
+    }
+
+    fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        (**self).key_for_tombstone(topic, record_key)
     }
 
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {

@@ -5,11 +5,14 @@
 //! - Its value is an envelope ([`envelope`]) that contains the value and the headers. The stored record has no headers.
 //! - A record without a value is stored without one, so that compaction and Kafka recognize a tombstone. Then the
 //!   envelope is the value of the header `logstead-sealed`.
+//! - A row of a changelog also has its header [`SUBJECT`] outside of the envelope. That is a part of the record's key,
+//!   and tells whose row it is when its encryption key is lost.
 //!
 //! Invariants:
 //! - No batch of an encrypted topic is written in plain text: without a keyring, an append is an error.
 //! - An envelope opens only at the offset, with the timestamp, the key, the partition and the topic that it was made
 //!   for. So it has to be made again if the log gives the record another offset.
+//! - A tombstone without headers has nothing secret, so it makes no key for its subject.
 //! - A secret key is used only to derive others. Each append derives a new one, so that no pair of key and nonce is
 //!   used twice, even if a crash has removed records and their offsets are given to others.
 

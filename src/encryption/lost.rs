@@ -39,6 +39,10 @@ impl<K: Keyring> Keyring for LostKeys<K> {
         self.keyring.key_for(topic, record_key)
     }
 
+    fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        self.keyring.key_for_tombstone(topic, record_key)
+    }
+
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         Ok(match self.keyring.find(id)? {
             KeyLookup::Unknown if self.lost.contains(&id) => KeyLookup::Erased,

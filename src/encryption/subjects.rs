@@ -30,6 +30,9 @@ const SEGMENT_BYTES: u64 = 256 * 1024;
 /// How many bytes of subjects and keys are moved out of a large segment with one batch.
 const MOVED_BYTES: usize = 64 * 1024;
 
+/// The subject whose key is used for the tombstones of subjects without a key.
+const TOMBSTONES: &[u8] = b"\xfftombstones";
+
 /// Recognizes a subject without containing its name.
 type Fingerprint = [u8; 16];
 
@@ -90,8 +93,8 @@ struct KeyCache {
     /// The key of each subject, and the offset of its record.
     subjects: HashMap<Vec<u8>, (Key, Offset)>,
     ids: HashMap<KeyId, KeyStatus>,
-    /// The subjects that were forgotten while they had no key here. Their records with unknown keys count as erased.
-    without_key: HashSet<Fingerprint>,
+    /// The subjects that were forgotten. Their records with unknown keys count as erased.
+    forgotten: HashSet<Fingerprint>,
     /// The records with keys that were deleted or moved, and are still in the topic.
     left: Vec<Offset>,
     /// How many keys were deleted.
@@ -122,11 +125,12 @@ impl KeyCache {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
                     self.ids.insert(KeyId::from_bytes(id), KeyStatus::Deleted(subject));
+                    self.forgotten.extend(subject);
                     self.deletions += 1;
                 }
             }
             (b'u', _) => {
-                self.without_key.extend(record.value().and_then(|value| Fingerprint::try_from(value).ok()))
+                self.forgotten.extend(record.value().and_then(|value| Fingerprint::try_from(value).ok()))
             }
             _ => {}
         }
@@ -194,8 +198,8 @@ impl SubjectKeys {
     }
 
     /// Deletes the key of a subject. After that, the subject's records are unreadable in the store, in its backups and
-    /// in its copies. Returns `false` if the subject has no key. If records of the subject are written later, it gets a
-    /// new key. These can be records that a producer has not stored yet, so call
+    /// in its copies. Returns `false` if the subject has no key. If records of the subject other than tombstones are
+    /// written later, it gets a new key. These can be records that a producer has not stored yet, so call
     /// [`Producer::flush`](crate::Producer::flush) first.
     ///
     /// Clones notice the deletion at once. `SubjectKeys` that were opened by another call or process use the deleted
@@ -204,8 +208,8 @@ impl SubjectKeys {
     /// The file that contained the key, which has up to 256 KiB, is written again without it. The device may keep the
     /// old content of the file for some time, but only encrypted with the main key.
     ///
-    /// If the subject has no key, it may have had one that is lost, because the keys were restored from an older
-    /// backup. So from then on its records with unknown keys count as erased too, and no longer stop readers.
+    /// The subject may have had other keys that are lost, because the keys were restored from an older backup. So from
+    /// now on its records with unknown keys count as erased too, and no longer stop readers.
     ///
     /// # Errors
     /// Returns the errors of an append. If another error comes after the deletion was stored, the next call of this or
@@ -213,21 +217,36 @@ impl SubjectKeys {
     pub fn forget(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
         let (inner, subject) = (&*self.inner, subject.as_ref());
         let _changing = inner.changing.lock();
-        inner.catch_up()?;
-        let id = inner.known.read().subjects.get(subject).map(|(key, _)| key.id());
         let (topic, print) = (inner.partition.topic(), fingerprint(subject));
-        if let Some(id) = id {
-            let (deleted, forgotten) = (named(b's', subject), named(b'f', &id.to_bytes()));
-            let value = [FORGOTTEN, &print].concat();
-            let records = [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
-            inner.partition.append(records, None, Acks::All)?;
-        } else if !inner.is_read_only() && !inner.known.read().without_key.contains(&print) {
-            let name = named(b'u', &random::<8>()?);
-            inner.partition.append([Record::to(topic).key(&name).value(&print)], None, Acks::All)?;
-        }
+        let mut had_key = false;
         inner.catch_up()?;
-        inner.erase_left()?;
-        Ok(id.is_some())
+        loop {
+            let (end, id, is_forgotten) = {
+                let known = inner.known.read();
+                (
+                    known.next,
+                    known.subjects.get(subject).map(|(key, _)| key.id()),
+                    known.forgotten.contains(&print),
+                )
+            };
+            let is_appended = if let Some(id) = id {
+                let (deleted, forgotten) = (named(b's', subject), named(b'f', &id.to_bytes()));
+                let value = [FORGOTTEN, &print].concat();
+                had_key = true;
+                inner.append_at(
+                    end,
+                    [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)],
+                )?
+            } else if !is_forgotten && !inner.is_read_only() {
+                inner.append_at(end, [Record::to(topic).key(&named(b'u', &random::<8>()?)).value(&print)])?
+            } else {
+                true
+            };
+            inner.catch_up()?;
+            if is_appended {
+                return inner.erase_left().map(|()| had_key);
+            }
+        }
     }
 
     /// Returns whether the subject has a key.
@@ -317,10 +336,11 @@ impl SubjectKeysInner {
     }
 
     /// Appends records, unless others have appended something at `end`, which may concern the same subjects.
-    fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<()> {
+    /// Returns `false` then.
+    fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<bool> {
         match self.partition.append(records, Some(end), Acks::All) {
-            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(()),
-            appended => appended.map(drop),
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(false),
+            appended => appended.map(|_| true),
         }
     }
 
@@ -332,6 +352,10 @@ impl SubjectKeysInner {
 
     fn key_of(&self, subject: &[u8]) -> Option<Key> {
         self.known.read().subjects.get(subject).map(|(key, _)| key.clone())
+    }
+
+    fn key_or_new(&self, subject: &[u8]) -> Result<Key, KeyringError> {
+        self.key_of(subject).map_or_else(|| on_own_thread(|| self.make_key(subject)), Ok)
     }
 
     /// Returns the key of a subject, and makes it if there is none.
@@ -364,13 +388,15 @@ fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T, 
 
 impl Keyring for SubjectKeys {
     fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
-        let inner = &*self.inner;
-        let subject = (inner.subject_of)(topic, record_key);
-        inner.refresh_if_stale()?;
-        match inner.key_of(&subject) {
-            Some(key) => Ok(key),
-            None => on_own_thread(|| inner.make_key(&subject)),
-        }
+        let subject = (self.inner.subject_of)(topic, record_key);
+        self.inner.refresh_if_stale()?;
+        self.inner.key_or_new(&subject)
+    }
+
+    fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        let subject = (self.inner.subject_of)(topic, record_key);
+        self.inner.refresh_if_stale()?;
+        self.inner.key_of(&subject).map_or_else(|| self.inner.key_or_new(TOMBSTONES), Ok)
     }
 
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
@@ -397,7 +423,7 @@ impl Keyring for SubjectKeys {
         Ok(match known.ids.get(&id) {
             Some(KeyStatus::Kept(_)) => false,
             Some(KeyStatus::Deleted(subject)) => subject.is_none_or(|subject| subject == print),
-            None => known.without_key.contains(&print),
+            None => known.forgotten.contains(&print),
         })
     }
 

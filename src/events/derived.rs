@@ -64,7 +64,7 @@ impl Events {
         if is_outdated()? {
             return Ok(None);
         }
-        let keys = to.prepare_keys(records.clone().filter_map(|record| record.key))?;
+        let keys = to.prepare_keys(records.clone().filter_map(|record| record.value.and(record.key)))?;
         if is_outdated()? {
             return Ok(None);
         }

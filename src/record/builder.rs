@@ -111,11 +111,11 @@ pub(crate) struct BatchBuilder {
 /// What [`BatchBuilder::push_filled`] fills in.
 #[cfg(feature = "encryption")]
 #[derive(Clone, Copy)]
-pub(crate) enum Fill {
-    /// They are the value. The record has no headers.
-    Value,
-    /// They are the value of a header with this name. The record has no value.
-    Header(&'static str),
+pub(crate) enum Fill<'h> {
+    /// They are the value. The record has no headers but this one.
+    Value(Option<(&'static str, &'h [u8])>),
+    /// They are the value of a header with this name. The record has no value, and no other headers but this one.
+    Header(&'static str, Option<(&'static str, &'h [u8])>),
     /// They are the value and the headers, as [`RawRecord::write_behind_key`] writes them.
     ValueAndHeaders,
 }
@@ -255,31 +255,36 @@ impl BatchBuilder {
     pub(crate) fn push_filled<E: From<Invalid>>(
         &mut self,
         (offset_delta, timestamp, key): (i32, i64, Option<&[u8]>),
-        what: Fill,
+        what: Fill<'_>,
         len: usize,
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let around = match what {
-            Fill::Value => len_size(len) + 1,
-            Fill::Header(name) => 2 + nullable_size(Some(name.as_bytes())) + len_size(len),
-            Fill::ValueAndHeaders => 0,
+        let (around, header) = match what {
+            Fill::Value(header) => (len_size(len) + 1, header),
+            Fill::Header(name, header) => (2 + nullable_size(Some(name.as_bytes())) + len_size(len), header),
+            Fill::ValueAndHeaders => (0, None),
         };
+        let header = header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
+        let around = around + header.map_or(0, |[name, value]| nullable_size(name) + nullable_size(value));
         let payload = nullable_size(key).saturating_add(around).saturating_add(len);
         let mut writer = self.begin(offset_delta, timestamp, payload)?;
         write_nullable(&mut writer, key);
         match what {
-            Fill::Value => writer.varint(len as i32),
-            Fill::Header(name) => {
+            Fill::Value(_) => writer.varint(len as i32),
+            Fill::Header(name, _) => {
                 writer.varint(-1);
-                writer.varint(1);
+                writer.varint(1 + i32::from(header.is_some()));
                 write_nullable(&mut writer, Some(name.as_bytes()));
                 writer.varint(len as i32);
             }
             Fill::ValueAndHeaders => {}
         }
         fill(writer.room(len))?;
-        if matches!(what, Fill::Value) {
-            writer.varint(0);
+        if matches!(what, Fill::Value(_)) {
+            writer.varint(header.is_some().into());
+        }
+        if let Some(header) = header {
+            header.into_iter().for_each(|part| write_nullable(&mut writer, part));
         }
         let len = writer.len();
         self.count_in(len, offset_delta, timestamp);

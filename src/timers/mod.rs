@@ -176,12 +176,16 @@ impl Timers {
         let hash = shared.hash(id.as_bytes());
         let _hold = Hold::begin(shared, vec![hash], false);
         shared.catch_up_fully()?;
-        let (was_waiting, is_damaged) = {
+        let (entry, is_damaged) = {
             let index = &shared.state().index;
-            (index.get(hash).is_some(), index.damage.is_some())
+            (index.get(hash), index.damage.is_some())
         };
+        // The index does not know when the key of a timer is deleted.
+        let is_forgotten =
+            |offset| shared.topic.settings().get_encrypted() && matches!(shared.read(offset), Ok(None));
+        let was_waiting = entry.is_some_and(|entry| !is_forgotten(entry.offset));
         // The timer may also be among the records that could not be read.
-        if was_waiting || is_damaged {
+        if entry.is_some() || is_damaged {
             self.append(&Change::cancel(id))?;
         }
         Ok(was_waiting)
