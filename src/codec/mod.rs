@@ -16,11 +16,14 @@
 pub(crate) mod json;
 mod ordered;
 mod plain;
+mod reason;
 
 #[cfg(feature = "serde")]
 pub use json::Json;
 pub use ordered::{Key, Ordered, Prefix};
 pub use plain::Plain;
+use reason::Unreadable;
+pub(crate) use reason::{Fixed, reason};
 
 /// The reason why a value cannot be encoded or decoded. Any error converts into it with `?`, and text with `.into()`.
 pub type CodecError = Box<dyn std::error::Error + Send + Sync>;
@@ -88,7 +91,7 @@ pub(crate) fn write<T, C: Codec<T> + ?Sized>(
     codec.encode(value, out)?;
     if !codec.checks_values() {
         let bytes = out.get(start..).unwrap_or_default();
-        codec.decode(bytes).map_err(|why| format!("its bytes could not be read again ({why})"))?;
+        codec.decode(bytes).map_err(|why| Unreadable("bytes", why))?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The codec with the bytes of Kafka's own serializers.
 
-use super::{Codec, CodecError};
+use super::{Codec, CodecError, Fixed};
 
 /// Encodes strings, byte vectors, numbers and `bool` like Kafka's own serializers: text as UTF-8, and numbers with the
 /// highest byte first.
@@ -56,7 +56,7 @@ impl Codec<bool> for Plain {
         match bytes {
             [0] => Ok(false),
             [1] => Ok(true),
-            _ => Err("a bool is one byte, 0 or 1".into()),
+            _ => Err(Fixed::error("a bool is one byte, 0 or 1")),
         }
     }
 
@@ -78,7 +78,8 @@ macro_rules! numbers {
             fn decode(&self, bytes: &[u8]) -> Result<$number, CodecError> {
                 let bytes = bytes.try_into().map_err(|_| {
                     let expected = size_of::<$number>();
-                    format!("{} bytes are no {}, which has {expected}", bytes.len(), stringify!($number))
+                    let name = stringify!($number);
+                    Fixed::error(format!("{} bytes are no {name}, which has {expected}", bytes.len()))
                 })?;
                 Ok(<$number>::from_be_bytes(bytes))
             }

@@ -9,6 +9,7 @@ use std::collections::HashSet;
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::Deref;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::cache::TwoGenerationCache;
 use super::erase::Epoch;
@@ -16,7 +17,7 @@ use super::kinds::{Changes, Selector};
 use super::query::WithKind;
 use super::snapshot::{self, Snapshot, Snapshots};
 use super::{Event, Events, Query, RecordedEvent};
-use crate::codec::Codec;
+use crate::codec::{self, Codec};
 use crate::sync::{Arc, Mutex};
 use crate::{ErrorKind, Offset, Result};
 
@@ -88,7 +89,8 @@ pub trait Aggregate: Clone + Default {
     /// new kind find such events, and [`Aggregate::decode`] gets them with their stored kind.
     const RENAMED: &'static [(&'static str, &'static str)] = &[];
 
-    /// Changes the state as the event says. It cannot refuse an event, because the event has already happened.
+    /// Changes the state as the event says. It cannot refuse an event, because the event has already happened. A
+    /// command applies its events before it stores them, so it stores nothing if this panics.
     fn apply(&mut self, event: &Self::Event);
 
     /// Returns the event in the form in which it is stored.
@@ -122,7 +124,12 @@ pub trait Aggregate: Clone + Default {
 
     #[doc(hidden)]
     fn changes() -> Changes {
-        Changes { renamed: Self::RENAMED, converter: || None }
+        Changes {
+            name: type_name::<Self::Event>(),
+            renamed: Self::RENAMED,
+            kinds: Vec::new,
+            converter: || None,
+        }
     }
 
     /// Returns the state as a snapshot, or `None` if there are no snapshots. See [`Aggregates::snapshots`].
@@ -165,7 +172,7 @@ trait SnapshotCodec<A>: Send + Sync {
 
 impl<A, C: Codec<A>> SnapshotCodec<A> for C {
     fn save(&self, state: &A) -> Option<Vec<u8>> {
-        crate::codec::written(self, state).ok()
+        codec::written(self, state).ok()
     }
 
     fn load(&self, snapshot: &[u8]) -> Option<A> {
@@ -289,7 +296,27 @@ impl<A: Aggregate> CachedAggregate<A> {
         event: &RecordedEvent,
         parts: &mut Vec<A::Event>,
     ) -> Result<()> {
-        decode_into::<A>(event, parts)?;
+        decode_into::<A>(event, parts).map(|()| self.apply_parts(scope, event, parts))
+    }
+
+    /// Applies an event that is not stored yet. Returns an error if the aggregate cannot decode it.
+    pub(super) fn apply_preview(
+        &mut self,
+        events: &Events,
+        scope: &Scope,
+        preview: &RecordedEvent,
+    ) -> Result<()> {
+        let mut parts = Vec::new();
+        A::decode_into(preview, &mut parts).map_err(|why| {
+            let why = codec::reason(&*why, events.is_encrypted());
+            let why = format!("Aggregate::decode could not read it again ({why})");
+            ErrorKind::UnencodableEvent { event_type: type_name::<A::Event>(), why }
+        })?;
+        self.apply_parts(scope, preview, &mut parts);
+        Ok(())
+    }
+
+    fn apply_parts(&mut self, scope: &Scope, event: &RecordedEvent, parts: &mut Vec<A::Event>) {
         if parts.len() > 1 && scope.query.has_kinds() {
             // The state must be the same as if the parts had been stored one by one.
             let is_meant = |part: &A::Event| scope.query.matches(&WithKind(event, &A::encode(part).kind));
@@ -302,15 +329,12 @@ impl<A: Aggregate> CachedAggregate<A> {
         // Events of several streams are counted.
         self.state.version = if scope.is_stream { event.version() } else { self.state.version + 1 };
         self.next = event.position() + 1;
-        Ok(())
     }
 
-    /// Applies events that were just appended and are decoded already. They end before `next`.
-    pub(super) fn apply_new(&mut self, events: &[A::Event], next: Offset) {
-        for event in events {
-            Arc::make_mut(&mut self.state.state).apply(event);
-        }
-        (self.state.version, self.next) = (self.state.version + events.len() as u64, next);
+    /// Applies an event that is not stored yet and is decoded already. The caller sets `next` when it is stored.
+    pub(super) fn apply_decoded(&mut self, event: &A::Event) {
+        Arc::make_mut(&mut self.state.state).apply(event);
+        self.state.version += 1;
     }
 
     fn note_converted(&mut self, event: &RecordedEvent) {
@@ -376,13 +400,17 @@ impl<A: Aggregate> Aggregates<A> {
     /// Snapshots are disposable. One that is missing or cannot be loaded is replaced by the events, and a snapshot that
     /// cannot be stored is no error. They are in the topic `<event store>.snapshots`, which keeps the last one of
     /// each stream and `name`. An encrypted event store has a topic `<event store>.snapshots.<name>` for each `name`.
-    /// Choose another `name` for another type, or when the form of the snapshots changes. The queries of
-    /// [commands](Aggregates::command_over) get snapshots too, unless the event store is encrypted.
+    /// The queries of [commands](Aggregates::command_over) get snapshots too, unless the event store is encrypted.
+    ///
+    /// A snapshot is loaded only by the type that has stored it, as [`std::any::type_name`] names it. Two types that
+    /// load the same stream need two names, or they replace each other's snapshots. Choose another `name` also when the
+    /// form of the snapshots changes.
     ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
     pub fn snapshots(mut self, name: &str, every: u64) -> Result<Self> {
-        (self.snapshots, self.every, self.codec) = (Some(self.events.snapshots(name)?), every.max(1), None);
+        let snapshots = self.events.snapshots(name)?.of_type(type_name::<A>());
+        (self.snapshots, self.every, self.codec) = (Some(snapshots), every.max(1), None);
         Ok(self)
     }
 
@@ -514,18 +542,6 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(Some(known))
     }
 
-    /// Returns a new event as it is going to be read, or an error if the aggregate cannot decode it.
-    pub(super) fn readable(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
-        let preview = self.events.preview(stream, version, event)?;
-        match A::decode_into(&preview, &mut Vec::new()) {
-            Ok(()) => Ok(preview),
-            Err(why) => {
-                let why = format!("Aggregate::decode could not read it again ({why})");
-                Err(ErrorKind::UnencodableEvent { event_type: type_name::<A::Event>(), why }.into())
-            }
-        }
-    }
-
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
         let snapshots = self.snapshots.as_ref().filter(|_| scope.stream_name() != Some(""))?;
         Some((snapshots, scope.stream_name().map(str::to_owned).or_else(|| snapshots.key_of(&scope.query))?))
@@ -545,7 +561,8 @@ impl<A: Aggregate> Aggregates<A> {
             false => snapshots.load_earlier(&key, |version, next| limit.allows(version, next)),
         };
         let Snapshot { version, next, state } = found.filter(|found| found.next > after)?;
-        let state = self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state))?;
+        let state =
+            disposable(|| self.codec.as_ref().map_or_else(|| A::load(&state), |codec| codec.load(&state)))?;
         let state = Loaded { state: Arc::new(state), version };
         Some(CachedAggregate { state, next, saved: version, epoch, converted: None })
     }
@@ -597,8 +614,13 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     fn encode(&self, state: &A) -> Option<Vec<u8>> {
-        self.codec.as_ref().map_or_else(|| state.save(), |codec| codec.save(state))
+        disposable(|| self.codec.as_ref().map_or_else(|| state.save(), |codec| codec.save(state)))
     }
+}
+
+/// Saves or loads a snapshot. A panic counts as a failure, because otherwise it would end each load of the stream.
+fn disposable<T>(work: impl FnOnce() -> Option<T>) -> Option<T> {
+    catch_unwind(AssertUnwindSafe(work)).ok().flatten()
 }
 
 impl<A> Clone for Aggregates<A> {

@@ -132,7 +132,7 @@ impl Append {
     }
 
     /// Checks the append. Afterwards each part expects the version that its stream has before the whole append.
-    pub(super) fn prepare(&mut self) -> Result<()> {
+    pub(super) fn prepare(&mut self, is_encrypted: bool) -> Result<()> {
         let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
         if self.parts.is_empty() && self.conditions.is_empty() {
             return refuse("an append to an event store needs an event, a version or a condition");
@@ -162,7 +162,7 @@ impl Append {
                 expected => expected,
             };
         }
-        self.events().try_for_each(Event::check)
+        self.events().try_for_each(|event| event.check(is_encrypted))
     }
 
     pub(super) fn events(&self) -> impl Iterator<Item = &Event> {

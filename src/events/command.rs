@@ -2,6 +2,8 @@
 //!
 //! Invariants:
 //! - The events of a command are appended only if no event that the state depends on was appended since it was read.
+//! - Before the append, each event is decoded and applied to every state that the command knows and that includes it.
+//!   So a command stores only what can be loaded again.
 //! - The id of a request is looked up after the state was read. So a state that includes the first attempt is never
 //!   used to decide the second one. If the first attempt comes later, the append fails, and the id is looked up again.
 //! - A command first waits until the events are committed that were written for its state or its id before it began. So
@@ -117,19 +119,20 @@ enum Step<A: Aggregate> {
 struct Decided<A: Aggregate> {
     known: CachedAggregate<A>,
     events: Vec<A::Event>,
-    /// Those that the state includes, as they are going to be read.
-    meant: Meant<A::Event>,
+    after: After<A>,
     /// The other streams that the decision has loaded.
     others: SortedSet<String>,
     /// What the decision has appended by calls of its own.
     appended: Vec<Range<Offset>>,
 }
 
-enum Meant<E> {
-    Decoded(Vec<E>),
-    /// The aggregate may use their positions and times, so they are read after the commit. These are used if that
-    /// fails.
-    Previews(Vec<RecordedEvent>),
+/// The state with the events of a decision.
+enum After<A> {
+    /// Only the position of its end is not known yet.
+    Exact(CachedAggregate<A>),
+    /// The aggregate may use the positions and times of the events, so they are read after the commit. This is used if
+    /// that fails.
+    Preview(CachedAggregate<A>),
 }
 
 /// The result of a [`Command`]. It dereferences to the state after the command.
@@ -191,6 +194,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
     ///
     /// A command that `decide` executes on the same stream or query returns [`ErrorKind::WouldWaitForItself`]. So does
     /// this one if `decide` keeps appending events that change its state.
+    ///
+    /// # Panics
+    /// A panic of `decide`, or of [`Aggregate::apply`] for a new event, is passed on. No event is stored then.
     pub fn execute<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
@@ -282,7 +288,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 }
                 Step::Outdated(loaded) => loaded,
                 Step::Append(append, decided) => match store.commit_with(append, wait).await {
-                    Ok(positions) => return Ok(self.outcome(decided, positions)?),
+                    Ok(positions) => return Ok(self.outcome(decided, positions)),
                     Err(error)
                         if error.is_conflict() && removals != store.removals()
                             || self.is_outdated(&error, decided.known.next)? =>
@@ -361,9 +367,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
         match decided {
             Ok(events) if !events.is_empty() || touched.has_events() => {
                 let others = touched.loaded_names();
-                let (encoded, meant) = self.encode(&known, &events, &touched)?;
+                let (encoded, after) = self.encode(&known, &events, &touched)?;
                 let append = touched.add_to(self.append(&known, encoded));
-                Ok(Step::Append(append, Decided { known, events, meant, others, appended }))
+                Ok(Step::Append(append, Decided { known, events, after, others, appended }))
             }
             decided => {
                 self.remember(known.clone());
@@ -495,43 +501,45 @@ impl<'a, A: Aggregate> Command<'a, A> {
         event.tags.extend(self.tags.iter().chain(request_tag).cloned());
     }
 
-    /// Encodes the events of a decision. Returns an error if the state could not be loaded with them.
+    /// Encodes the events of a decision, and applies them. Returns an error if the state could not be loaded with them.
     fn encode(
         &self,
         known: &CachedAggregate<A>,
         events: &[A::Event],
         touched: &Touched,
-    ) -> Result<(Vec<Event>, Meant<A::Event>)> {
-        let (stream, tag) = (self.scope.stream_name(), self.own_tag());
-        let selector =
-            stream.is_none().then(|| Selector::new(&self.aggregates.events, (*self.scope.query).clone()));
-        let is_meant =
-            |event: &Event| selector.as_ref().is_none_or(|query| query.matches(event, || &event.data));
-        // A query can mean the events in other streams too.
-        let mut decoded = (stream.is_some() || !touched.has_events()).then(Vec::new);
-        let mut encoded = Vec::with_capacity(events.len());
+    ) -> Result<(Vec<Event>, After<A>)> {
+        let (store, stream, tag) = (&self.aggregates.events, self.scope.stream_name(), self.own_tag());
+        let selector = stream.is_none().then(|| Selector::new(store, (*self.scope.query).clone()));
+        let (mut after, mut encoded, mut is_exact) = (known.clone(), Vec::with_capacity(events.len()), true);
         for event in events {
-            let (mut event, read) = A::encode_and_decode(event);
+            let (mut event, decoded) = A::encode_and_decode(event);
             self.complete(&mut event, tag.as_ref());
             event.subject = self.subject.clone().or(event.subject);
-            if is_meant(&event) {
-                decoded = decoded.zip(read).map(|(mut all, read)| {
-                    all.push(read);
-                    all
-                });
+            match decoded {
+                _ if selector.as_ref().is_some_and(|query| !query.matches(&event, || &event.data)) => {}
+                Some(decoded) => after.apply_decoded(&decoded),
+                None => {
+                    let version = stream.map_or(0, |_| after.state.version() + 1);
+                    after.apply_preview(
+                        store,
+                        &self.scope,
+                        &store.preview(stream.unwrap_or(""), version, &event)?,
+                    )?;
+                    is_exact = false;
+                }
             }
             encoded.push(event);
         }
-        if let Some(decoded) = decoded {
-            return Ok((encoded, Meant::Decoded(decoded)));
+        // A query can mean the events for other streams too.
+        if let Some(selector) = &selector {
+            for preview in touched.previews(store) {
+                if let Some(preview) = preview?.chosen(selector) {
+                    after.apply_preview(store, &self.scope, &preview)?;
+                    is_exact = false;
+                }
+            }
         }
-        let preview = |(event, version)| match stream {
-            Some(stream) => self.aggregates.readable(stream, version, event),
-            None => self.aggregates.readable("", 0, event),
-        };
-        let meant = encoded.iter().filter(|event| is_meant(event));
-        let previews = meant.zip(known.state.version() + 1..).map(preview).collect::<Result<_>>()?;
-        Ok((encoded, Meant::Previews(previews)))
+        Ok((encoded, if is_exact { After::Exact(after) } else { After::Preview(after) }))
     }
 
     fn append(&self, known: &CachedAggregate<A>, events: Vec<Event>) -> Append {
@@ -572,31 +580,26 @@ impl<'a, A: Aggregate> Command<'a, A> {
     }
 
     /// Depends on no read, so that a command whose events are committed does not fail any more.
-    fn outcome(&self, decided: Decided<A>, positions: Range<Offset>) -> Result<Outcome<A>> {
-        let Decided { mut known, events, meant, .. } = decided;
-        let outcome = |state| Outcome { state, events, positions: positions.clone(), is_repeated: false };
-        match meant {
-            // The events for the stream come first.
-            Meant::Decoded(decoded) => match self.scope.stream_name() {
-                Some(_) if decoded.is_empty() => {}
-                Some(_) => known.apply_new(&decoded, positions.start + decoded.len() as Offset),
-                None => known.apply_new(&decoded, positions.end),
-            },
-            Meant::Previews(previews) => {
-                match self.aggregates.follow(&self.scope, known.clone(), Limit::end(positions.end)) {
-                    Ok(Some(read)) => known = read,
-                    _ => {
-                        previews
-                            .iter()
-                            .try_for_each(|event| known.apply(&self.scope, event, &mut Vec::new()))?;
-                        return Ok(outcome(known.state));
-                    }
-                }
+    fn outcome(&self, decided: Decided<A>, positions: Range<Offset>) -> Outcome<A> {
+        let Decided { known, events, after, .. } = decided;
+        let (state, stored) = match after {
+            After::Exact(mut after) => {
+                after.next = match self.scope.stream_name() {
+                    Some(_) if events.is_empty() => known.next,
+                    // The events for the stream come first.
+                    Some(_) => positions.start + events.len() as Offset,
+                    None => positions.end,
+                };
+                (after.state.clone(), Some(after))
             }
-        }
-        let state = known.state.clone();
-        self.remember(known);
-        Ok(outcome(state))
+            After::Preview(after) => {
+                let read =
+                    self.aggregates.follow(&self.scope, known, Limit::end(positions.end)).ok().flatten();
+                (read.as_ref().map_or(after.state, |read| read.state.clone()), read)
+            }
+        };
+        stored.into_iter().for_each(|stored| self.remember(stored));
+        Outcome { state, events, positions, is_repeated: false }
     }
 }
 

@@ -156,10 +156,13 @@ impl Events {
 
     pub(super) async fn commit_with(&self, mut append: Append, wait: Wait) -> Result<Range<Offset>> {
         callback::check_outside("Events::commit")?;
-        append.prepare()?;
+        append.prepare(self.is_encrypted())?;
         let partition = &self.inner.partition;
         partition.topic().check_process()?;
         let types = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query)).max();
+        for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
+            self.inner.types.now().check_kinds(&condition.query)?;
+        }
         let (mut keys, mut found) = (self.prepare_keys(&append)?, Lookups::default());
         loop {
             if partition.are_outdated(&keys)? {
@@ -230,7 +233,7 @@ impl Events {
 
     /// Returns an event as it would be read if it were appended now.
     pub(super) fn preview(&self, stream: &str, version: u64, event: &Event) -> Result<RecordedEvent> {
-        event.check()?;
+        event.check(self.is_encrypted())?;
         let version = version.to_string();
         let time = event.timestamp_ms.unwrap_or_else(|| self.inner.topic.clock().now_ms());
         let headers = event.record_headers(&version);

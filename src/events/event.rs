@@ -6,6 +6,7 @@
 //! subject, that is its key and the value of the header `logstead-subject`.
 
 use super::kinds::{KindFilter, Selector};
+use crate::codec::{self, CodecError};
 use crate::sync::Arc;
 use crate::{Error, ErrorKind, Header, Offset, RecordRef, Result, SharedRecord, header};
 
@@ -34,8 +35,17 @@ pub struct Event {
     pub(super) headers: Vec<(String, Vec<u8>)>,
     pub(super) timestamp_ms: Option<i64>,
     pub(super) subject: Option<String>,
-    /// The type of a value that could not be encoded, and the reason. The append returns this as its error.
-    pub(super) unencodable: Option<(&'static str, String)>,
+    /// The append returns this as its error.
+    pub(super) unencodable: Option<Box<Unencodable>>,
+}
+
+/// Why a value could not be encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Unencodable {
+    pub(super) event_type: &'static str,
+    pub(super) why: String,
+    /// The reason for an encrypted event store.
+    pub(super) why_without_values: String,
 }
 
 impl Event {
@@ -98,8 +108,9 @@ impl Event {
         own.into_iter().chain(subject).chain(tags).chain(more).collect()
     }
 
-    pub(super) fn check(&self) -> Result<()> {
-        if let Some((event_type, why)) = self.unencodable.clone() {
+    pub(super) fn check(&self, is_encrypted: bool) -> Result<()> {
+        if let Some(Unencodable { event_type, why, why_without_values }) = self.unencodable.as_deref() {
+            let why = if is_encrypted { why_without_values } else { why }.clone();
             return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
         }
         let reserved = self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
@@ -201,9 +212,10 @@ impl RecordedEvent {
     }
 
     /// Returns the error for an event that the program cannot decode.
-    pub(super) fn undecodable(&self, why: &dyn std::fmt::Display) -> Error {
+    pub(super) fn undecodable(&self, why: &CodecError) -> Error {
         let (store, kind) = (self.record().topic().to_owned(), self.kind().to_owned());
-        ErrorKind::UnknownEvent { store, position: self.position(), kind, why: why.to_string() }.into()
+        let why = codec::reason(&**why, self.record().is_encrypted());
+        ErrorKind::UnknownEvent { store, position: self.position(), kind, why }.into()
     }
 }
 

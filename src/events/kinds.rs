@@ -6,6 +6,8 @@
 //! Invariants:
 //! - The list of known types only grows, so its length identifies it.
 //! - A reader that has left out an event which it would take with the types that are known now gets an error.
+//! - A stored kind that two known types read as different kinds does not tell whose event it is. A query that would
+//!   have to tell that gets an error.
 
 use std::fmt;
 use std::ops::Range;
@@ -27,20 +29,33 @@ pub(super) type Convert = fn(&str, &[u8]) -> Vec<String>;
 /// What a type of events has changed since its first version.
 #[derive(Clone, Copy, Debug)]
 pub struct Changes {
+    pub(super) name: &'static str,
     pub(super) renamed: Renamed,
+    /// Returns the kinds that the type has today, as far as it tells. This runs code of the user.
+    pub(super) kinds: fn() -> Vec<&'static str>,
     /// Returns `None` if the type has no code that can change a kind. This runs code of the user.
     pub(super) converter: fn() -> Option<Convert>,
 }
 
 impl Changes {
     fn is(&self, other: &Changes) -> bool {
-        std::ptr::fn_addr_eq(self.converter, other.converter) && self.renamed == other.renamed
+        std::ptr::fn_addr_eq(self.converter, other.converter)
+            && (self.name, self.renamed) == (other.name, other.renamed)
+    }
+
+    /// Returns the kind that a stored one has today, by the list of renamed kinds.
+    pub(super) fn latest<'k>(renamed: Renamed, stored: &'k str) -> &'k str {
+        let step = |kind: &'k str, _| renamed.iter().find(|pair| pair.0 == kind).map_or(kind, |pair| pair.1);
+        renamed.iter().fold(stored, step)
     }
 }
 
 #[derive(Debug)]
 struct KnownType {
     changes: Changes,
+    kinds: Vec<&'static str>,
+    /// The stored kinds that this type and one that was known before it read differently, each with that other type.
+    disputed: Vec<(&'static str, &'static str)>,
     convert: OnceLock<Option<Convert>>,
     /// The stored kinds that `convert` was seen to change, each with the result.
     seen: Mutex<SortedSet<(String, String)>>,
@@ -49,6 +64,21 @@ struct KnownType {
 impl KnownType {
     fn convert(&self) -> Option<Convert> {
         *self.convert.get_or_init(self.changes.converter)
+    }
+
+    fn reads(&self, stored: &str) -> bool {
+        self.kinds.contains(&stored) || self.changes.renamed.iter().any(|(earlier, _)| *earlier == stored)
+    }
+
+    /// Returns the kinds that this type has renamed, and that the other one has for other events. A type that also
+    /// reads the new kind is taken for another view of the same events.
+    fn disputes(&self, other: &KnownType) -> impl Iterator<Item = &'static str> {
+        let renamed = self.changes.renamed;
+        renamed.iter().map(|(earlier, _)| *earlier).filter(move |kind| {
+            let (own, others) =
+                (Changes::latest(renamed, kind), Changes::latest(other.changes.renamed, kind));
+            other.reads(kind) && !other.reads(own) && !(others != *kind && self.reads(others))
+        })
     }
 }
 
@@ -60,10 +90,15 @@ impl Attachment for KnownTypes {}
 
 impl KnownTypes {
     pub(super) fn add(&self, changes: Changes) {
+        let (kinds, convert, seen) = ((changes.kinds)(), OnceLock::new(), Mutex::default());
+        let mut new = KnownType { changes, kinds, disputed: Vec::new(), convert, seen };
         let Types(types) = &mut *self.0.lock();
         if !types.iter().any(|known| known.changes.is(&changes)) {
-            let new = Arc::new(KnownType { changes, convert: OnceLock::new(), seen: Mutex::default() });
-            *types = Arc::new(types.iter().cloned().chain([new]).collect());
+            for known in types.iter() {
+                let kinds = Vec::from_iter(new.disputes(known).chain(known.disputes(&new)));
+                new.disputed.extend(kinds.into_iter().map(|kind| (kind, known.changes.name)));
+            }
+            *types = Arc::new(types.iter().cloned().chain([Arc::new(new)]).collect());
         }
     }
 
@@ -120,6 +155,25 @@ impl Types {
             names.extend(known.seen.lock().iter().filter(|seen| seen.1 == kind).map(|seen| seen.0.clone()));
         }
         names
+    }
+
+    /// Returns an error if a widened query has a kind that two types read differently, and names no streams for it.
+    pub(super) fn check_kinds(&self, query: &Query) -> Result<()> {
+        for known in self.0.iter() {
+            let is_asked = |kind: &str| {
+                query
+                    .items
+                    .iter()
+                    .any(|item| !item.names_streams() && item.kinds.iter().any(|own| own == kind))
+            };
+            if let Some((kind, other)) = known.disputed.iter().find(|(kind, _)| is_asked(kind)) {
+                let value = format!("kind {kind:?} of {other} and of {}", known.changes.name);
+                let why = "one of these types has renamed the kind, so it does not tell whose event it is; name the \
+                           streams in the query, or convert the old events in EventType::upgrade instead of RENAMED";
+                return Err(ErrorKind::InvalidConfig { name: "query", value, why }.into());
+            }
+        }
+        Ok(())
     }
 
     /// Adds the earlier names of its kinds to a query.
@@ -208,6 +262,7 @@ impl Selector {
             all = start..all.end.max(positions.end);
         }
         if let Selector::ByKind(filter) = self {
+            filter.types.check_kinds(&filter.query)?;
             filter.read.lock().positions = all;
         }
         Ok(())
@@ -252,6 +307,7 @@ impl KindFilter {
     fn check(&self, events: &Events) -> Result<()> {
         let (types, Read { positions, checked }) = (events.inner.types.now(), self.read.lock().clone());
         let changes = |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
+        types.check_kinds(&self.query)?;
         if types.0.iter().skip(checked).any(changes) {
             for event in events.read(&self.query, positions)? {
                 let event = event?;

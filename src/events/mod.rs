@@ -65,6 +65,7 @@ use kinds::KnownTypes;
 pub use others::OtherStreams;
 pub use query::Query;
 pub use read::EventIter;
+use snapshot::SnapshotTypes;
 pub use snapshot::{Snapshot, Snapshots};
 use streams::StreamNames;
 pub use streams::Streams;
@@ -97,6 +98,7 @@ struct EventsInner {
     /// Whether the events are encrypted, and what follows from them must be, too. This never changes.
     is_encrypted: bool,
     types: Arc<KnownTypes>,
+    snapshot_types: Arc<SnapshotTypes>,
     erasures: Arc<Erasures>,
     heads: Mutex<Heads>,
     turns: Turns,
@@ -148,6 +150,7 @@ impl Events {
             partition,
             kinds_are_indexed,
             types: store.attached(key, || Ok(KnownTypes::default()))?,
+            snapshot_types: store.attached(key, || Ok(SnapshotTypes::default()))?,
             erasures: store.attached(key, || Ok(Erasures::default()))?,
             heads: Mutex::ranked(Rank::EventHeads, Heads::new()),
             turns: Turns::default(),

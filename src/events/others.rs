@@ -2,15 +2,15 @@
 
 use std::fmt;
 
-use super::aggregate::{Limit, Scope};
-use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded};
+use super::aggregate::{CachedAggregate, Limit, Scope};
+use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::{ErrorKind, Result};
 
 /// Loads and appends to further streams, as a part of one command. The decision of
 /// [`Command::execute_across`](super::Command::execute_across) gets it.
 ///
-/// The events for all streams are appended together, and only if no stream that was loaded has changed.
+/// The events for all streams are appended together, and only if none of these streams has changed.
 pub struct OtherStreams<'c> {
     events: &'c Events,
     /// The stream of the command.
@@ -27,7 +27,7 @@ pub(super) struct Touched(Vec<Other>);
 #[derive(Debug)]
 struct Other {
     name: String,
-    /// The version that was loaded, if the decision has looked at the stream.
+    /// The version that was loaded. `None` if that has failed.
     version: Option<u64>,
     events: Vec<Event>,
 }
@@ -47,40 +47,38 @@ impl<'c> OtherStreams<'c> {
     /// Returns the errors of [`Aggregates::load`], and [`ErrorKind::InvalidRecord`] if this is the stream of the
     /// command, or if `aggregates` belongs to another event store.
     pub fn load<A: Aggregate>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<Loaded<A>> {
-        let other = self.entry(aggregates, stream)?;
-        let scope = Scope::stream(stream);
-        let mut known = aggregates.known(&scope, other.version.map_or(Limit::NONE, Limit::version))?;
-        aggregates.remember(&scope, known.clone(), false);
-        let stored = *other.version.get_or_insert(known.state.version());
-        for (event, version) in other.events.iter().zip(stored + 1..) {
-            known.apply(&scope, &aggregates.events.preview(stream, version, event)?, &mut Vec::new())?;
-        }
-        Ok(known.state)
+        Ok(self.entry(aggregates, stream)?.load(aggregates, &Scope::stream(stream))?.state)
     }
 
-    /// Adds events for a stream. They get the headers and tags of the command.
+    /// Adds events for a stream. They get the headers and tags of the command. The stream is loaded and the events are
+    /// applied to its state, so that it can still be loaded when they are stored.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and [`ErrorKind::InvalidRecord`]
-    /// like [`OtherStreams::load`]. Then none of these events is added.
+    /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and the errors of
+    /// [`OtherStreams::load`]. Then none of these events is added.
     pub fn append<A: Aggregate>(
         &mut self,
         aggregates: &Aggregates<A>,
         stream: &str,
         events: impl IntoIterator<Item = A::Event>,
     ) -> Result<()> {
-        let complete = self.complete;
+        let (store, complete, scope) = (self.events, self.complete, Scope::stream(stream));
         let other = self.entry(aggregates, stream)?;
-        let first = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
-        let encode = |(event, version)| {
+        let mut known = other.load(aggregates, &scope)?;
+        let check = |event| {
             let (mut event, decoded) = A::encode_and_decode(&event);
             complete(&mut event);
-            if decoded.is_none() {
-                aggregates.readable(stream, version, &event)?;
+            match decoded {
+                Some(decoded) => known.apply_decoded(&decoded),
+                None => known.apply_preview(
+                    store,
+                    &scope,
+                    &store.preview(stream, known.state.version() + 1, &event)?,
+                )?,
             }
             Ok(event)
         };
-        other.events.extend(events.into_iter().zip(first..).map(encode).collect::<Result<Vec<_>>>()?);
+        other.events.extend(events.into_iter().map(check).collect::<Result<Vec<_>>>()?);
         Ok(())
     }
 
@@ -101,7 +99,34 @@ impl<'c> OtherStreams<'c> {
     }
 }
 
+impl Other {
+    /// Returns the state with the events that the decision has added.
+    fn load<A: Aggregate>(
+        &mut self,
+        aggregates: &Aggregates<A>,
+        scope: &Scope,
+    ) -> Result<CachedAggregate<A>> {
+        let mut known = aggregates.known(scope, self.version.map_or(Limit::NONE, Limit::version))?;
+        aggregates.remember(scope, known.clone(), false);
+        self.version.get_or_insert(known.state.version());
+        for preview in self.previews(&aggregates.events) {
+            known.apply(scope, &preview?, &mut Vec::new())?;
+        }
+        Ok(known)
+    }
+
+    fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
+        let numbered = self.events.iter().zip(self.version.unwrap_or(0) + 1..);
+        numbered.map(|(event, version)| store.preview(&self.name, version, event))
+    }
+}
+
 impl Touched {
+    /// Returns the added events as they are going to be read.
+    pub(super) fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
+        self.0.iter().flat_map(|other| other.previews(store))
+    }
+
     pub(super) fn has_events(&self) -> bool {
         self.0.iter().any(|other| !other.events.is_empty())
     }

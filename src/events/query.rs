@@ -176,6 +176,10 @@ fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
 }
 
 impl Item {
+    pub(super) fn names_streams(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| !stream.is_empty()) || !self.prefix.is_empty()
+    }
+
     fn has_kind(&self, kind: &str) -> bool {
         self.kinds.is_empty() || self.kinds.iter().any(|own| own == kind)
     }

@@ -12,7 +12,7 @@ use serde::de::value::{MapDeserializer, U32Deserializer};
 use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde_json::{Map, Value};
 
-use crate::codec::CodecError;
+use crate::codec::{CodecError, Fixed};
 use crate::sorted::SortedMap;
 
 /// A name that no variant and no field has.
@@ -110,25 +110,38 @@ impl Form {
 
     /// Gives the type an unknown variant, as a key and then as a tag. Its complaints name the known ones.
     fn probe_untagged<T: DeserializeOwned>() -> Form {
-        let offer = |key: &'static str| {
-            let entry = MapDeserializer::<_, Found>::new(iter::once((key, NO_NAME)));
-            let (value, complaints) = Complaint::during(|| T::deserialize(entry).ok());
-            let lists = complaints.iter().filter_map(|complaint| match complaint {
-                Complaint::UnknownVariant(variants) => Some(*variants),
-                _ => None,
-            });
-            (value, Vec::from_iter(lists.flatten().copied()), complaints.first().copied())
-        };
-        let (anything, variants, first) = offer(NO_NAME);
+        let (anything, variants, first) = Form::offer::<T>(NO_NAME);
         let (layout, variants) = match first {
             Some(Complaint::MissingField(tag)) if variants.is_empty() => {
-                (Layout::Tag { tag, content: None }, offer(tag).1)
+                (Layout::Tag { tag, content: None }, Form::offer::<T>(tag).1)
             }
             _ => (Layout::Key, variants),
         };
         let layout = if variants.is_empty() { Layout::TypeName } else { layout };
         let catch_all = anything.as_ref().map(variant_of);
         Form { layout, variants, is_untagged: true, catch_all, has_aliases: false }
+    }
+
+    /// Gives the type an unknown name under a key. Returns its value, the variants that it has named, and its first
+    /// complaint.
+    fn offer<T: DeserializeOwned>(key: &'static str) -> (Option<T>, Vec<&'static str>, Option<Complaint>) {
+        let entry = MapDeserializer::<_, Found>::new(iter::once((key, NO_NAME)));
+        let (value, complaints) = Complaint::during(|| T::deserialize(entry).ok());
+        let lists = complaints.iter().filter_map(|complaint| match complaint {
+            Complaint::UnknownVariant(variants) => Some(*variants),
+            _ => None,
+        });
+        (value, Vec::from_iter(lists.flatten().copied()), complaints.first().copied())
+    }
+
+    /// Returns the kinds that a type reads without a conversion, as far as it tells.
+    pub(super) fn kinds<T: DeserializeOwned>() -> Vec<&'static str> {
+        let form = Form::of::<T>();
+        match form.layout {
+            Layout::TypeName => vec![name_of::<T>()],
+            Layout::Tag { tag, content: None } if form.variants.is_empty() => Form::offer::<T>(tag).1,
+            _ => form.variants.clone(),
+        }
     }
 
     /// Returns whether this is an enum with untagged variants and others. Earlier versions of this crate gave all its
@@ -181,7 +194,7 @@ impl Form {
         let read = |json: &Value| -> Result<T, CodecError> {
             let value = T::deserialize(json)?;
             match is_known && self.catch_all.is_some_and(|catch_all| catch_all == variant_of(&value)) {
-                true => Err("its data does not fit the variant of this name".into()),
+                true => Err(Fixed::error("its data does not fit the variant of this name")),
                 false => Ok(value),
             }
         };
@@ -190,7 +203,7 @@ impl Form {
         let (is_empty, no_fields) = (data.is_null(), || Value::Object(Map::new()));
         match self.layout {
             Layout::TypeName if !self.is_untagged && kind != name_of::<T>() => {
-                Err(format!("the type reads only the kind {:?}", name_of::<T>()).into())
+                Err(Fixed::error(format!("the type reads only the kind {:?}", name_of::<T>())))
             }
             Layout::TypeName => read(&data).or_else(|error| or(error, is_empty.then(no_fields))),
             Layout::Key if self.is_untagged && !is_known => self.untagged_value(kind, data),

@@ -9,11 +9,16 @@
 //! any stream, so each erasure removes it, and an encrypted event store has none.
 //!
 //! A snapshot has its version, and the position and a checksum of the last event that it can include, so that it can be
-//! compared with the event store. Snapshots of earlier versions of this crate have no checksum.
+//! compared with the event store. That of an aggregate also has the name of its type. Older snapshots can lack the
+//! checksum and the type.
+
+use std::str::FromStr;
 
 use super::derived::LOST_KEYS;
 use super::{Events, Query};
-use crate::sync::Arc;
+use crate::sorted::SortedSet;
+use crate::store::Attachment;
+use crate::sync::{Arc, Mutex};
 use crate::{
     Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic,
     TopicConfig, header,
@@ -22,6 +27,7 @@ use crate::{
 const VERSION: &str = "version";
 const NEXT: &str = "next";
 const SUM: &str = "sum";
+const TYPE: &str = "aggregate";
 
 /// The last snapshot of each stream, or of any other key, for programs that build their state without
 /// [`Aggregates`](super::Aggregates). Created by [`Events::snapshots`].
@@ -48,7 +54,16 @@ pub struct Snapshots {
     partition: Partition,
     /// The end of each key, behind the name of the stream.
     suffix: Arc<str>,
+    name: Arc<str>,
+    /// The type of the aggregate, if the snapshots are those of one.
+    aggregate: Option<&'static str>,
 }
+
+/// The names of snapshots, each with a type of aggregates that uses it. For all handles of one event store.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotTypes(Mutex<SortedSet<(Arc<str>, &'static str)>>);
+
+impl Attachment for SnapshotTypes {}
 
 /// A stored state, returned by [`Snapshots::load`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +97,23 @@ impl Snapshots {
         };
         let topic = events.open_derived(&topic, config.index_keys(true))?;
         let partition = topic.partition(0)?;
-        Ok(Snapshots { events: events.clone(), topic, partition, suffix: suffix.into() })
+        let (events, suffix, name) = (events.clone(), suffix.into(), name.into());
+        Ok(Snapshots { events, topic, partition, suffix, name, aggregate: None })
+    }
+
+    pub(super) fn of_type(self, aggregate: &'static str) -> Snapshots {
+        self.events.inner.snapshot_types.0.lock().insert((Arc::clone(&self.name), aggregate));
+        Snapshots { aggregate: Some(aggregate), ..self }
+    }
+
+    /// Returns `false` if another type has stored a snapshot, or may have because the snapshot names none.
+    fn is_own(&self, snapshot: &RecordRef<'_>) -> bool {
+        let Some(own) = self.aggregate else { return true };
+        let is_rival = |(name, aggregate): &(Arc<str>, &str)| *name == self.name && *aggregate != own;
+        match snapshot.headers().get(TYPE) {
+            Some(stored) => stored == own.as_bytes(),
+            None => !self.events.inner.snapshot_types.0.lock().iter().any(is_rival),
+        }
     }
 
     fn key(&self, stream: &str) -> String {
@@ -107,11 +138,12 @@ impl Snapshots {
     }
 
     fn decode(&self, record: &RecordRef<'_>, fits: &dyn Fn(u64, Offset) -> bool) -> Option<Snapshot> {
-        let number =
-            |name: &str| std::str::from_utf8(record.headers().get(name)?).ok()?.parse::<Offset>().ok();
-        let version = std::str::from_utf8(record.headers().get(VERSION)?).ok()?.parse().ok()?;
-        let next = number(NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
-        if record.headers().get(SUM).is_some() && number(SUM)? != i64::from(self.sum_before(next).ok()??) {
+        if !self.is_own(record) {
+            return None;
+        }
+        let version = number(record, VERSION)?;
+        let next = number(record, NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
+        if !has_last_event(&self.events, record, next).ok()? {
             return None;
         }
         let state = record.value()?.to_vec();
@@ -141,22 +173,37 @@ impl Snapshots {
     /// Stores a snapshot. Returns `false` if its last event was erased or forgotten meanwhile.
     pub(super) fn write(&self, key: &str, saved: &Snapshot, expected_end: Option<Offset>) -> Result<bool> {
         let (key, version, next) = (self.key(key), saved.version.to_string(), saved.next.to_string());
-        let Some(sum) = self.sum_before(saved.next)? else { return Ok(false) };
+        let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let (sum, lost) = (sum.to_string(), self.events.lost_keys()?);
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
+        headers.extend(self.aggregate.map(|name| header(TYPE, name)));
         headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
-        let is_current = || Ok(self.sum_before(saved.next)?.is_some());
+        let is_current = || Ok(sum_before(&self.events, saved.next)?.is_some());
         let (records, to) = ([record].into_iter(), &self.partition);
         Ok(self.events.append_derived(to, records, expected_end, Acks::Leader, &is_current)?.is_some())
     }
-
-    fn sum_before(&self, next: Offset) -> Result<Option<u32>> {
-        if next == 0 { Ok(Some(0)) } else { self.events.sum_before(next) }
-    }
 }
 
-/// Erases all snapshots of these streams, and those of queries.
+fn number<T: FromStr>(snapshot: &RecordRef<'_>, name: &str) -> Option<T> {
+    std::str::from_utf8(snapshot.headers().get(name)?).ok()?.parse().ok()
+}
+
+fn sum_before(events: &Events, next: Offset) -> Result<Option<u32>> {
+    if next == 0 { Ok(Some(0)) } else { events.sum_before(next) }
+}
+
+/// Returns whether the event store still has the event before `next` as it was when the snapshot was saved.
+fn has_last_event(events: &Events, snapshot: &RecordRef<'_>, next: Offset) -> Result<bool> {
+    if next > events.inner.partition.try_high_watermark()? {
+        return Ok(false);
+    }
+    Ok(snapshot.headers().get(SUM).is_none()
+        || sum_before(events, next)?.is_some_and(|sum| number(snapshot, SUM) == Some(sum)))
+}
+
+/// Erases all snapshots of these streams, and those of queries. Also erases those whose last event is gone: a power cut
+/// can have taken events that they include, and nothing tells any more whose these were.
 pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
     let all = format!("{}.snapshots", events.name());
     let is_erased = |key: &[u8]| {
@@ -172,9 +219,20 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
         let partition = topic.partition(0)?;
         let mut offsets: Vec<Offset> = Vec::new();
         for records in partition.keys_only().scan(partition.try_log_start_offset()?) {
-            for record in records?.iter().filter(|record| record.key().is_some_and(is_erased)) {
-                // A topic of the program can have such a name too.
-                offsets.extend(is_snapshot(&partition, record.offset())?.then_some(record.offset()));
+            for record in &records? {
+                let (offset, is_named) = (record.offset(), record.key().is_some_and(is_erased));
+                let goes = match must_go(events, &partition, offset, is_named) {
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            ErrorKind::KeyNotFound { .. } | ErrorKind::Forged { .. }
+                        ) =>
+                    {
+                        is_named
+                    }
+                    goes => goes?,
+                };
+                offsets.extend(goes.then_some(offset));
             }
         }
         partition.erase("Events::erase", &offsets)?;
@@ -182,13 +240,17 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Returns `true` if the record at this offset is a snapshot, or cannot be decrypted.
-fn is_snapshot(partition: &Partition, offset: Offset) -> Result<bool> {
-    let fits = |record: RecordRef<'_>| record.is_erased() || record.headers().get(NEXT).is_some();
-    match partition.get(offset) {
-        Err(error) if matches!(error.kind(), ErrorKind::KeyNotFound { .. } | ErrorKind::Forged { .. }) => {
-            Ok(true)
-        }
-        found => Ok(found?.is_some_and(|found| fits(found.record()))),
+/// Returns `true` if the record at this offset is a snapshot that an erasure names, or whose last event is gone.
+fn must_go(events: &Events, snapshots: &Partition, offset: Offset, is_named: bool) -> Result<bool> {
+    let Some(found) = snapshots.get(offset)? else { return Ok(false) };
+    // A topic of the program can have such a name too.
+    let Some(next) = number(&found.record(), NEXT) else { return Ok(is_named && found.record().is_erased()) };
+    match is_named || next < 0 {
+        true => Ok(is_named),
+        false => match has_last_event(events, &found.record(), next) {
+            // Damage to the events of others must not stop an erasure.
+            Err(error) if error.is_corrupt() => Ok(true),
+            has => Ok(!has?),
+        },
     }
 }

@@ -8,11 +8,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
+use super::event::Unencodable;
 use super::kinds::{Changes, Convert};
 use super::serde_form::{Form, name_of};
 use super::{Aggregate, Event, Events, RecordedEvent};
 use crate::Result;
-use crate::codec::{Codec, CodecError, Json, json};
+use crate::codec::{self, Codec, CodecError, Fixed, Json, json};
 
 /// A type whose values are events. It needs the feature `serde`.
 ///
@@ -88,7 +89,8 @@ pub trait TypedAggregate: Clone + Default {
     /// The events that change the state.
     type Event: EventType;
 
-    /// Changes the state as the event says. It cannot refuse an event, because the event has already happened.
+    /// Changes the state as the event says. It cannot refuse an event, because the event has already happened. A
+    /// command applies its events before it stores them, so it stores nothing if this panics.
     fn apply(&mut self, event: &Self::Event);
 }
 
@@ -183,7 +185,9 @@ impl RecordedEvent {
 /// Returns the event, and the value that it is going to be read as, unless that is not one value.
 fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
     encode(value).unwrap_or_else(|why| {
-        (Event { unencodable: Some((type_name::<T>(), why.to_string())), ..Event::new("", "") }, None)
+        let (why, why_without_values) = (why.to_string(), codec::reason(&*why, true));
+        let unencodable = Unencodable { event_type: type_name::<T>(), why, why_without_values };
+        (Event { unencodable: Some(Box::new(unencodable)), ..Event::new("", "") }, None)
     })
 }
 
@@ -216,11 +220,10 @@ fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
     match T::split(event.kind(), event.data())?.map(<[T; 1]>::try_from) {
         None => decode(event),
         Some(Ok([one])) => Ok(one),
-        Some(Err(parts)) => Err(format!(
+        Some(Err(parts)) => Err(Fixed::error(format!(
             "it is split into {} events, which only RecordedEvent::decode_all returns",
             parts.len()
-        )
-        .into()),
+        ))),
     }
 }
 
@@ -246,10 +249,8 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
     if let Some(tag) = tag_in(data).filter(|tag| kind == stored || Some(tag) != tag_before.as_ref()) {
         kind = tag;
     }
-    for _ in T::RENAMED {
-        if let Some((_, later)) = T::RENAMED.iter().find(|(earlier, _)| *earlier == kind) {
-            kind = (*later).to_owned();
-        }
+    if !T::RENAMED.is_empty() {
+        kind = Changes::latest(T::RENAMED, &kind).to_owned();
     }
     // An untagged variant has the name of the type as its kind, and no tag.
     if let Some(tag) = form.tag().filter(|_| !form.is_untagged || kind != name_of::<T>())
@@ -262,7 +263,12 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
 }
 
 fn changes<T: EventType>() -> Changes {
-    Changes { renamed: T::RENAMED, converter: converter::<T> }
+    Changes {
+        name: type_name::<T>(),
+        renamed: T::RENAMED,
+        kinds: Form::kinds::<T>,
+        converter: converter::<T>,
+    }
 }
 
 /// Returns `None` if each event of the type is read as its stored kind, or as [`EventType::RENAMED`] says.

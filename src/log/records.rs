@@ -478,6 +478,11 @@ impl<'a> RecordRef<'a> {
         erased.is_some_and(|erased| erased.binary_search(&self.raw.offset_delta).is_ok())
     }
 
+    /// Returns `true` if the value and the headers are stored encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.part.keys.is_some()
+    }
+
     /// Returns the timestamp in milliseconds since 1970, or -1 if the record has none.
     #[inline]
     pub fn timestamp_ms(&self) -> i64 {

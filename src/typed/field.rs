@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::codec::{self, Codec, CodecError};
+use crate::codec::{self, Codec, CodecError, Fixed};
 
 pub(crate) trait Field<T>: Send + Sync {
     /// Appends the bytes. Returns `false` if the record gets no such field.
@@ -23,7 +23,8 @@ impl<T, C: Codec<T>> Field<T> for Required<C> {
     }
 
     fn read(&self, bytes: Option<&[u8]>) -> Result<T, CodecError> {
-        self.0.decode(bytes.ok_or("it is missing, and the typed topic does not make it optional")?)
+        let missing = || Fixed::error("it is missing, and the typed topic does not make it optional");
+        self.0.decode(bytes.ok_or_else(missing)?)
     }
 
     fn is_optional(&self) -> bool {

@@ -32,7 +32,7 @@ use std::cell::Cell;
 use std::fmt;
 use std::sync::Arc;
 
-use crate::codec::{Codec, CodecError};
+use crate::codec::{self, Codec, CodecError};
 use crate::{Delivery, Error, ErrorKind, Producer, Record, RecordRef, Records, Result};
 use field::{Absent, Field, Optional, Required};
 
@@ -150,7 +150,8 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     /// Returns [`ErrorKind::Undecodable`], with the topic, the partition and the offset of the record, if a codec fails
     /// or if the key or the value is missing.
     pub fn decode<'a>(&self, record: RecordRef<'a>) -> Result<TypedRecord<'a, K, V>> {
-        let failed = |part: &str, why: CodecError| {
+        let failed = |part: &str, why: CodecError, is_encrypted: bool| {
+            let why = codec::reason(&*why, is_encrypted);
             let (topic, partition, offset) = (record.topic().to_owned(), record.partition(), record.offset());
             Error::from(ErrorKind::Undecodable {
                 topic,
@@ -159,8 +160,9 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
                 why: format!("its {part}: {why}"),
             })
         };
-        let key = self.keys.read(record.key()).map_err(|why| failed("key", why))?;
-        let value = self.values.read(record.value()).map_err(|why| failed("value", why))?;
+        let key = self.keys.read(record.key()).map_err(|why| failed("key", why, false))?;
+        let value =
+            self.values.read(record.value()).map_err(|why| failed("value", why, record.is_encrypted()))?;
         Ok(TypedRecord { key, value, record })
     }
 

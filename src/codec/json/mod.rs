@@ -12,7 +12,7 @@ mod parts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Codec, CodecError};
+use super::{Codec, CodecError, Fixed, Unreadable};
 use crate::limits::JSON_LEVELS_MAX;
 use declared::Declared;
 
@@ -79,7 +79,7 @@ fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64)
 
 /// Returns the reason for refusing a value whose JSON cannot be decoded.
 pub(crate) fn unreadable(why: CodecError) -> CodecError {
-    format!("its JSON could not be read again ({why})").into()
+    Box::new(Unreadable("JSON", why))
 }
 
 /// Returns an error unless `read`, which was decoded from the JSON of `value`, serializes to the same parts.
@@ -87,14 +87,14 @@ pub(crate) fn compare<T: Serialize>(value: &T, read: &T) -> Result<(), CodecErro
     if parts::digest(value)? == parts::digest(read)? {
         return Ok(());
     }
-    Err("its JSON would be read as another value, as happens to NaN, infinity and Some(None)".into())
+    Err(Fixed::error("its JSON would be read as another value, as happens to NaN, infinity and Some(None)"))
 }
 
 /// Returns an error if two values are different variants. Untagged ones can serialize to the same parts.
 pub(crate) fn compare_variants<T>(value: &T, read: &T) -> Result<(), CodecError> {
     match std::mem::discriminant(value) == std::mem::discriminant(read) {
         true => Ok(()),
-        false => Err("its JSON would be read as another variant".into()),
+        false => Err(Fixed::error("its JSON would be read as another variant")),
     }
 }
 
@@ -102,7 +102,9 @@ pub(crate) fn compare_variants<T>(value: &T, read: &T) -> Result<(), CodecError>
 pub(crate) fn check_levels(json: &[u8]) -> Result<(), CodecError> {
     match json.len() <= JSON_LEVELS_MAX || levels(json) <= JSON_LEVELS_MAX {
         true => Ok(()),
-        false => Err(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects").into()),
+        false => {
+            Err(Fixed::error(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects")))
+        }
     }
 }
 

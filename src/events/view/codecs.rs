@@ -1,5 +1,7 @@
 //! How the keys and values of a view become bytes and back.
 
+use std::fmt::Display;
+
 use crate::codec::{self, Codec, CodecError, Prefix};
 use crate::sync::Arc;
 use crate::{Error, ErrorKind, Result};
@@ -31,6 +33,7 @@ impl AsKey<String> for &str {
 pub(super) struct Codecs<K, V> {
     /// The name of the view's topic.
     pub(super) topic: String,
+    pub(super) is_encrypted: bool,
     pub(super) keys: Arc<dyn Codec<K>>,
     pub(super) values: Arc<dyn Codec<V>>,
     /// Whether the codec of the keys is [`Ordered`](crate::codec::Ordered).
@@ -60,7 +63,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
 
     pub(super) fn encode_prefix(&self, prefix: &impl Prefix<K>) -> Result<Vec<u8>> {
         if !self.has_prefixes {
-            return Err(self.unencodable(&"only keys of the codec Ordered have prefixes".into()));
+            return Err(self.unencodable(&"only keys of the codec Ordered have prefixes"));
         }
         let mut bytes = Vec::new();
         prefix.write_prefix(&mut bytes);
@@ -68,7 +71,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
     }
 
     pub(super) fn encode_value(&self, value: &V) -> Result<Vec<u8>> {
-        codec::written(&*self.values, value).map_err(|why| self.unencodable(&why))
+        codec::written(&*self.values, value).map_err(|why| self.unencodable(&self.reason(&why)))
     }
 
     pub(super) fn decode_key(&self, key: &[u8]) -> Result<K> {
@@ -76,14 +79,18 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
     }
 
     pub(super) fn decode_value(&self, key: &[u8], value: &[u8]) -> Result<V> {
-        self.values.decode(value).map_err(|why| self.undecodable(key, &why))
+        self.values.decode(value).map_err(|why| self.undecodable(key, &self.reason(&why)))
     }
 
-    fn unencodable(&self, why: &CodecError) -> Error {
+    fn reason(&self, why: &CodecError) -> String {
+        codec::reason(&**why, self.is_encrypted)
+    }
+
+    fn unencodable(&self, why: &dyn Display) -> Error {
         ErrorKind::Unencodable { topic: self.topic.clone(), why: why.to_string() }.into()
     }
 
-    fn undecodable(&self, key: &[u8], why: &CodecError) -> Error {
+    fn undecodable(&self, key: &[u8], why: &dyn Display) -> Error {
         let (view, key) = (self.topic.clone(), key.escape_ascii().to_string());
         ErrorKind::UndecodableRow { view, key, why: why.to_string() }.into()
     }

@@ -33,7 +33,7 @@ use std::time::Duration;
 use super::derived::LOST_KEYS;
 use super::kinds::Selector;
 use super::{Events, Query, RecordedEvent};
-use crate::codec::{Ordered, Plain};
+use crate::codec::{self, Ordered, Plain};
 use crate::state::{KeyRange, Overlay, StateStorage};
 use crate::store::Attachment;
 use crate::sync::{Arc, Condvar, Mutex, callback};
@@ -59,7 +59,7 @@ const CHANGED_BYTES: usize = 256 * 1024;
 /// How often changed values are written while many events are applied.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After so many events that change nothing, the position is written nevertheless.
+/// After so many events that change nothing, a read writes the position nevertheless.
 const POSITIONS: Offset = 10_000;
 
 type Failure = Box<dyn StdError + Send + Sync>;
@@ -127,6 +127,19 @@ struct Projector {
     no_space: Option<Error>,
     /// [`Events::key_deletions`] before the events and the rows were read.
     deletions: Option<u64>,
+    /// After how many events that change nothing the current call writes the position.
+    positions: Offset,
+}
+
+/// What a call stores. Each includes the ones before it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Storing {
+    /// The changes of the events that it applies.
+    NewChanges,
+    /// The changes for which there was no space before.
+    Changes,
+    /// The position, even if no row has changed.
+    Position,
 }
 
 /// The positions after which the next batch continues.
@@ -206,7 +219,9 @@ impl Events {
         }
         let (partition, _version) = (topic.partition(0)?, open_version(&topic)?);
         let (rows, selector) = (Rows::new(&partition), Selector::new(self, query));
-        let projector = Projector { apply, selector, cursor: None, rows, no_space: None, deletions: None };
+        let (cursor, no_space, deletions) = (None, None, None);
+        let projector =
+            Projector { apply, selector, cursor, rows, no_space, deletions, positions: POSITIONS };
         let projector = Some(Box::new(projector));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
@@ -275,7 +290,8 @@ impl View {
     /// Selects all rows, to read them in the order of their keys.
     pub fn rows(&self) -> RowRange<String, Vec<u8>> {
         let (topic, keys, values) = (self.inner.topic.name().to_owned(), Arc::new(Ordered), Arc::new(Plain));
-        RowRange::all(self, &Arc::new(Codecs { topic, keys, values, has_prefixes: true }))
+        let is_encrypted = self.inner.events.is_encrypted();
+        RowRange::all(self, &Arc::new(Codecs { topic, is_encrypted, keys, values, has_prefixes: true }))
     }
 
     /// Selects the rows whose keys begin with this text.
@@ -316,13 +332,14 @@ impl View {
             })?;
             match page {
                 Some(page) => return Ok(page),
-                None => drop(self.catch_up(true)?),
+                None => drop(self.catch_up(Storing::Changes)?),
             }
         }
     }
 
-    /// Applies all events that were committed before this call. The other calls do this, too. If there are many events,
-    /// for example because the view is new, call it before the view is needed, in a thread of its own.
+    /// Applies all events that were committed before this call, and stores the position after them. The other calls
+    /// apply them, too. If there are many events, for example because the view is new, call it before the view is
+    /// needed, in a thread of its own.
     ///
     /// # Errors
     /// Returns [`ErrorKind::ViewFailed`] if the function of the view fails. The view stays before this event then, and
@@ -330,7 +347,7 @@ impl View {
     /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory
     /// until this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
-        let no_space = self.catch_up(true)?;
+        let no_space = self.catch_up(Storing::Position)?;
         if self.inner.settings.is_ordered {
             self.inner.with_replica(Replica::follow)?;
         }
@@ -340,20 +357,28 @@ impl View {
     /// Applies all committed events. Returns the changes that are not in the topic.
     fn prepare_read(&self) -> Result<Option<Arc<Unstored>>> {
         // In an encrypted view, the keys of rows that are in memory can have been deleted since.
-        self.catch_up(self.inner.events.is_encrypted())?;
+        self.catch_up(if self.inner.events.is_encrypted() { Storing::Changes } else { Storing::NewChanges })?;
         Ok(self.inner.state.lock().unstored.clone())
     }
 
-    /// Applies all committed events. With `retries`, changes that could not be stored are tried again even if there
-    /// is no new event. Returns the reason if there was no space for changes.
-    fn catch_up(&self, retries: bool) -> Result<Option<Error>> {
+    /// Applies all committed events. Returns the reason if there was no space for changes.
+    fn catch_up(&self, storing: Storing) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
         let mut projector = {
             let mut state = view.state.lock();
             loop {
-                if state.seen >= end && !(retries && state.unstored.is_some()) {
+                let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
+                let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
+                let is_stored = match storing {
+                    Storing::NewChanges => true,
+                    Storing::Changes => state.unstored.is_none(),
+                    Storing::Position => {
+                        state.unstored.is_none() && has_position || view.topic.is_read_only()
+                    }
+                };
+                if state.seen >= end && is_stored {
                     return Ok(None);
                 }
                 match state.projector.take() {
@@ -363,9 +388,12 @@ impl View {
             }
         };
         let end = end.max(view.state.lock().seen);
+        projector.positions = if storing == Storing::Position { 1 } else { POSITIONS };
         // The clock and the errors of the user can panic. Other threads wait for the projector, so it must go back.
         let followed = catch_unwind(AssertUnwindSafe(|| {
-            projector.follow(view, end).map(|()| projector.no_space.take())
+            projector.follow(view, end)?;
+            // A position alone is no change.
+            Ok(projector.no_space.take().filter(|_| !projector.rows.changed.is_empty()))
         }));
         if followed.is_err() {
             projector.reset();
@@ -507,7 +535,8 @@ impl Projector {
         applied.map_err(|why| match why.downcast::<Error>() {
             Ok(error) => *error,
             Err(why) => {
-                let (view, why) = (view.topic.name().to_owned(), why.to_string());
+                let why = codec::reason(&*why, view.events.is_encrypted());
+                let view = view.topic.name().to_owned();
                 ErrorKind::ViewFailed { view, position: event.position(), why }.into()
             }
         })
@@ -516,11 +545,13 @@ impl Projector {
     /// Stores what has changed, and that everything before `seen` has taken effect. Returns `false` like
     /// [`Projector::apply_events`]. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<bool> {
-        let is_due = |cursor: &&mut Cursor| cursor.seen < seen || !self.rows.changed.is_empty();
+        let writes =
+            |cursor: &Cursor| !self.rows.changed.is_empty() || seen - cursor.stored >= self.positions;
+        let is_due = |cursor: &&mut Cursor| cursor.seen < seen || writes(cursor);
         let Some(cursor) = self.cursor.as_mut().filter(is_due).filter(|_| self.no_space.is_none()) else {
             return Ok(true);
         };
-        if !self.rows.changed.is_empty() || seen - cursor.stored >= POSITIONS {
+        if writes(cursor) {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
             let texts = [

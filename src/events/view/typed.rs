@@ -34,7 +34,7 @@ impl<K: 'static, V: 'static> ViewConfig<K, V> {
     /// by the bytes of their keys, and [`TypedView::prefix`] cannot be used. Equal keys must have equal bytes.
     pub fn with_keys(keys: impl Codec<K>, values: impl Codec<V>) -> Self {
         let (keys, values) = (Arc::new(keys), Arc::new(values));
-        let codecs = Codecs { topic: String::new(), keys, values, has_prefixes: false };
+        let codecs = Codecs { topic: String::new(), is_encrypted: false, keys, values, has_prefixes: false };
         ViewConfig { codecs, settings: Settings { is_ordered: true, ..Settings::default() } }
     }
 
@@ -103,7 +103,8 @@ impl Events {
             + Send
             + 'static,
     {
-        let codecs = Arc::new(Codecs { topic: self.view_topic_name(name), ..config.codecs });
+        let (topic, is_encrypted) = (self.view_topic_name(name), self.is_encrypted());
+        let codecs = Arc::new(Codecs { topic, is_encrypted, ..config.codecs });
         let of_rows = Arc::clone(&codecs);
         let apply = move |event: &RecordedEvent, rows: &mut Rows| {
             apply(event, &mut TypedRows { rows, codecs: &of_rows })

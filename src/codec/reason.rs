@@ -1,0 +1,57 @@
+//! The text of an error that a codec or a function of the user has returned for a value.
+//!
+//! Errors end up in logs, which are not encrypted and do not forget. So no error quotes a value of an encrypted topic.
+
+use std::error::Error;
+
+use super::CodecError;
+
+const WITHHELD: &str = "the reason is not shown, because it can quote encrypted data";
+
+/// Returns the text of an error about a value. If the value is stored encrypted, this has only the parts that cannot
+/// come from the value.
+#[cold]
+pub(crate) fn reason(why: &(dyn Error + 'static), is_encrypted: bool) -> String {
+    if !is_encrypted || why.is::<crate::Error>() || why.is::<Fixed>() || why.is::<std::str::Utf8Error>() {
+        return why.to_string();
+    }
+    if let Some(Unreadable(form, why)) = why.downcast_ref() {
+        return Unreadable(form, reason(&**why, true).into()).to_string();
+    }
+    #[cfg(feature = "serde")]
+    if let Some(text) = why.downcast_ref().and_then(without_values) {
+        return text;
+    }
+    WITHHELD.to_owned()
+}
+
+/// An error whose text has no part of a value.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Fixed(String);
+
+impl Fixed {
+    pub(crate) fn error(text: impl Into<String>) -> CodecError {
+        Box::new(Fixed(text.into()))
+    }
+}
+
+/// The reason for refusing a value whose encoded form cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[error("its {0} could not be read again ({1})")]
+pub(super) struct Unreadable(pub(super) &'static str, pub(super) CodecError);
+
+/// Returns the text of an error of serde without the value that it has found, or `None` if the type has worded it.
+#[cfg(feature = "serde")]
+fn without_values(error: &serde_json::Error) -> Option<String> {
+    const PROBLEMS: [&str; 5] =
+        ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
+    let text = error.to_string();
+    if !error.is_data() || text.starts_with("missing field `") || text.starts_with("duplicate field `") {
+        return Some(text);
+    }
+    let problem = PROBLEMS.into_iter().find(|problem| text.starts_with(problem))?;
+    // The value comes before what was expected. A type without variants or fields expects nothing.
+    let expected = text.rsplit_once(", expected ").filter(|(_, rest)| !rest.contains("`, there are no "));
+    Some(expected.map_or_else(|| problem.to_owned(), |(_, rest)| format!("{problem}, expected {rest}")))
+}
