@@ -1,10 +1,12 @@
 //! Encrypted topics and their keys.
 
 mod aborted;
+mod erasure_model;
 mod forgetting;
 mod keys;
 mod passphrase;
 mod python;
 mod secrets;
+mod shop;
 mod topics;
 mod uses;

@@ -7,6 +7,7 @@ mod deciding;
 mod erasing;
 mod following;
 mod load;
+mod loadable;
 mod model;
 mod ordered;
 mod panics;

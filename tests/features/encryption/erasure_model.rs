@@ -1,0 +1,339 @@
+//! What is erased or forgotten is gone. A [shop](super::shop) plants marked data by every route, does random work, and
+//! crashes. Then a customer is erased or forgotten as the guides say, and every file, reader and error is searched.
+
+use std::collections::BTreeSet;
+
+use logstead::archive::{Archive, Restore};
+use logstead::encryption::Keyring;
+use logstead::events::{Append, Event, Query};
+use logstead::{Error, Record, Result, SimDisk, Store, stream};
+
+use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
+use crate::common::{Random, cases, seed, telling};
+
+struct Model {
+    shop: Shop,
+    random: Random,
+    vault_dir: String,
+    /// How often each customer was erased or forgotten. A customer can come back.
+    lives: [u32; CUSTOMERS],
+    planted: u32,
+}
+
+impl Model {
+    fn new(seed: u64, is_encrypted: bool) -> Model {
+        let mut random = Random(seed);
+        let (setup, vault_dir) = (Setup::new(&mut random, is_encrypted), "/vault".to_owned());
+        let shop = Shop::open(SimDisk::new(seed), &setup, &vault_dir, &mut random).unwrap();
+        Model { shop, random, vault_dir, lives: [0; CUSTOMERS], planted: 0 }
+    }
+
+    /// Returns the beginning of all data of a customer since the last erasure.
+    fn mark(&self, customer: usize) -> String {
+        format!("{MARK}-{customer}-{}-", self.lives[customer])
+    }
+
+    fn customer(&mut self) -> usize {
+        self.random.below(CUSTOMERS as u64) as usize
+    }
+
+    fn plant(&mut self, customer: usize) {
+        self.planted += 1;
+        let text = format!("{}{:0100}", self.mark(customer), self.planted);
+        self.shop.plant(customer, &text, &mut self.random).unwrap();
+    }
+
+    fn start_again(&mut self, disk: SimDisk) {
+        self.shop = Shop::open(disk, &self.shop.setup, &self.vault_dir, &mut self.random).unwrap();
+    }
+
+    fn crash_during(&mut self, work: impl FnOnce(&Shop, &mut Random) -> Result<()>) {
+        let shop = &self.shop;
+        let disk = crash_during(&shop.disk, &mut self.random, |random| work(shop, random).unwrap());
+        self.start_again(disk);
+    }
+
+    fn run(&mut self, steps: usize) {
+        for _ in 0..steps {
+            let customer = self.customer();
+            match self.random.below(24) {
+                0 => self.crash_during(Shop::work),
+                1 => {
+                    let text = self.mark(customer);
+                    self.crash_during(|shop, random| shop.plant(customer, &text, random));
+                }
+                2..10 => self.shop.work(&mut self.random).unwrap(),
+                _ => self.plant(customer),
+            }
+        }
+    }
+
+    /// Returns the events and letters of all other customers.
+    fn of_others(&self, customer: usize) -> Vec<String> {
+        self.shop.commit_outbox().unwrap();
+        let mut all = readable(&self.shop.store, |topic| ["shop", "outbox"].contains(&topic)).unwrap();
+        all.retain(|record| record.contains(MARK) && !record.contains(&format!("{MARK}-{customer}-")));
+        all
+    }
+
+    /// Returns the checkpoint, and a store that is restored from the archive, if they exist.
+    fn backups(&self) -> Vec<Store> {
+        let options = self.shop.options().disk(&self.shop.disk.kill());
+        let restore = Restore::latest().options(options.clone());
+        let is_restored = Archive::new(self.shop.archive()).restore("/restored", restore).is_ok();
+        let restored = is_restored.then(|| options.clone().open("/restored").unwrap());
+        options.open("/checkpoint").ok().into_iter().chain(restored).collect()
+    }
+}
+
+/// The calls of the steps in the guide to events, in their order.
+const STEPS: [&str; 11] = [
+    "View::update",
+    "Timers::cancel",
+    "Events::erase",
+    "Events::erase_tagged",
+    "Producer::flush",
+    "Store::erase_records",
+    "stream::reset",
+    "Store::compact_now",
+    "TypedView::update",
+    "Archiver::drop_history",
+    "Store::checkpoint",
+];
+
+fn erase(shop: &Shop, customer: usize) -> Result<()> {
+    let Shop { store, events, timers, view, .. } = shop;
+    let key = customer.to_string();
+    events.commit(Append::new().without_stream([Event::encode(&Change::Forgotten).tag(&key)]))?;
+    view.update()?;
+    for number in 0..2 {
+        timers.cancel(&format!("{customer}/{number}"))?;
+    }
+    events.erase([format!("{customer}/address").as_str(), &format!("{customer}/notes")])?;
+    events.erase_tagged([key.as_str()])?;
+    for topic in ["reminders.timers", "outbox", "profiles", "results", "dead"] {
+        store
+            .erase_records(topic, |record| record.key().is_some_and(|own| own.starts_with(key.as_bytes())))?;
+    }
+    stream::reset(store, "letters")?;
+    store.compact_now("shop.view.addresses")?;
+    view.update()?;
+    shop.archiver()?.drop_history()?;
+    store.checkpoint("/checkpoint").map(drop)
+}
+
+#[test]
+fn the_model_takes_the_steps_of_the_guide() {
+    let guide = include_str!("../../../docs/events.md").split("| step | place | call |").nth(1).unwrap();
+    let table = guide.split("\n\n").next().unwrap().split("\n\r\n").next().unwrap();
+    let calls = table.split('`').skip(1).step_by(2).filter(|code| code.contains("::"));
+    assert_eq!(Vec::from_iter(calls.filter(|call| *call != "Progress::wait_for")), STEPS);
+}
+
+#[test]
+fn after_the_steps_of_an_erasure_no_file_has_anything_of_the_customer() {
+    let (first, mut places) = (seed() * 1_000, BTreeSet::new());
+    for seed in first..first + cases(2, 150) {
+        let mut model = Model::new(seed, false);
+        let which = format!("seed {seed}: {:?}", model.shop.setup);
+        telling(
+            || which,
+            || {
+                for _ in 0..cases(1, 2) {
+                    model.run(cases(40, 60));
+                    let customer = model.customer();
+                    let mark = model.mark(customer);
+                    places.extend(files_with(&model.shop.disk, &mark));
+                    if model.random.one_in(2) {
+                        model.crash_during(|shop, _| erase(shop, customer));
+                    }
+                    let others = model.random.one_in(2).then(|| model.of_others(customer));
+                    erase(&model.shop, customer).unwrap();
+                    for disk in [model.shop.disk.kill(), model.shop.disk.crash(seed)] {
+                        let mut left = files_with(&disk, &mark);
+                        left.retain(|file| !file.contains("/quarantine-"));
+                        assert_eq!(left, [""; 0], "these files have {mark}");
+                    }
+                    assert!(others.is_none_or(|others| others == model.of_others(customer)));
+                    let errors = model.shop.misread().unwrap();
+                    assert!(errors.iter().all(|error| !error.to_string().contains(&mark)), "{errors:?}");
+                    let (backups, stored) = (model.backups(), model.of_others(customer));
+                    assert_eq!(backups.len(), 2);
+                    for backup in backups {
+                        let restored =
+                            readable(&backup, |topic| ["shop", "outbox"].contains(&topic)).unwrap();
+                        assert!(stored.iter().all(|record| restored.contains(record)));
+                    }
+                    model.lives[customer] += 1;
+                }
+            },
+        );
+    }
+    let all = [
+        "/shop-0",
+        "/outbox-",
+        ".snapshots",
+        ".view.",
+        "-state",
+        ".timers",
+        "/dead",
+        "-changelog",
+        "journal",
+    ];
+    for place in cases(&all[..2], &all).iter().chain(cases(&[][..], &["/archive", "/checkpoint"])) {
+        assert!(places.iter().any(|file| file.contains(place)), "nothing was planted in {place}");
+    }
+}
+
+impl Model {
+    fn key_id(&self, customer: usize) -> Option<String> {
+        let (keys, name) = (&self.shop.vault.as_ref().unwrap().0, customer.to_string());
+        keys.contains(&name)
+            .unwrap()
+            .then(|| keys.key_for("", Some(name.as_bytes())).unwrap().id().to_string())
+    }
+
+    fn back_up_vault(&self) {
+        self.shop.vault.as_ref().unwrap().1.checkpoint(format!("{}-backup", self.vault_dir)).unwrap();
+    }
+
+    /// Works, and then replaces the vault by its backup. Returns the customers whose keys may be lost.
+    fn lose_keys(&mut self) -> Vec<usize> {
+        // The keys of the positions of views and applications are in the backup.
+        let customer = self.customer();
+        self.shop
+            .events
+            .append(
+                "start",
+                logstead::events::Expected::Any,
+                [Event::encode(&Change::Forgotten).tag("start")],
+            )
+            .unwrap();
+        self.shop.view.update().unwrap();
+        self.send(customer);
+        self.catch_up(&self.shop.start_app().unwrap());
+        self.forget(&[customer]);
+        let known = Vec::from_iter((0..CUSTOMERS).map(|customer| self.key_id(customer)));
+        self.send(customer);
+        self.catch_up(&self.shop.start_app().unwrap());
+        self.run(10);
+        self.vault_dir += "-backup";
+        let lost = Vec::from_iter((0..CUSTOMERS).filter(|customer| known[*customer].is_none()));
+        // The program opens its views and timers only when it can read them.
+        let (disk, setup) = (self.shop.disk.kill(), self.shop.setup.clone());
+        let (keys, _vault) = Shop::open_vault(&disk, &setup, &self.vault_dir).unwrap();
+        for customer in &lost {
+            if self.random.one_in(2) {
+                // The customer comes back and gets a new key.
+                keys.key_for("", Some(customer.to_string().as_bytes())).unwrap();
+            }
+            keys.forget(customer.to_string()).unwrap();
+        }
+        drop((keys, _vault));
+        self.start_again(disk);
+        lost
+    }
+
+    fn send(&mut self, customer: usize) {
+        let (key, value) = (customer.to_string(), format!("{:?}", self.mark(customer)));
+        self.shop.store.producer().unwrap().send_all([Record::to("outbox").key(&key).value(&value)]).unwrap();
+    }
+
+    fn catch_up(&self, app: &stream::RunningApp) {
+        self.shop.commit_outbox().unwrap();
+        assert!(app.wait_caught_up(PATIENCE).unwrap());
+    }
+
+    /// Forgets customers with one call each, and checks that nothing of them can be read and that all readers go on.
+    fn forget(&mut self, customers: &[usize]) {
+        let app = (APPS_FOLLOW && self.random.one_in(2)).then(|| self.shop.start_app().unwrap());
+        app.iter().for_each(|app| self.catch_up(app));
+        self.shop.commit_outbox().unwrap();
+        let keys = self.shop.vault.as_ref().unwrap().0.clone();
+        let marks = Vec::from_iter(customers.iter().map(|customer| self.mark(*customer)));
+        let is_gone = |text: &str| !marks.iter().any(|mark| text.contains(mark));
+        for customer in customers {
+            let others = self.of_others(*customer);
+            keys.forget(customer.to_string()).unwrap();
+            assert_eq!(self.of_others(*customer), others);
+            self.lives[*customer] += 1;
+        }
+        self.back_up_vault();
+
+        // The program goes on. It deletes what it has of these customers, and stores nothing new for them.
+        let Shop { store, events, timers, view, .. } = &self.shop;
+        for customer in customers {
+            let (key, timer) = (customer.to_string(), format!("{customer}/1"));
+            assert!(!timers.cancel(&timer).unwrap());
+            let transaction = store.producer().unwrap().begin().unwrap();
+            timers.within(&transaction).cancel(&format!("{customer}/0")).unwrap();
+            transaction.send(Record::to("profiles").key(&key)).unwrap();
+            transaction.commit().unwrap();
+            events
+                .commit(
+                    Append::new()
+                        .without_stream([Event::encode(&Change::Forgotten).tag(&key).subject("start")]),
+                )
+                .unwrap();
+            assert_eq!(view.get(&key).unwrap(), None);
+            assert!(self.shop.customers.load(&format!("{customer}/address")).unwrap().0.is_empty());
+        }
+        if let Some(other) = (0..CUSTOMERS).find(|other| !customers.contains(other)) {
+            self.send(other);
+        }
+        let app = app.unwrap_or_else(|| self.shop.start_app().unwrap());
+        self.catch_up(&app);
+        let mut read = Vec::from_iter(
+            app.table::<String, String>("last").unwrap().rows().unwrap().iter().map(|row| format!("{row:?}")),
+        );
+        app.stop().unwrap();
+        let Shop { store, events, timers, view, .. } = &self.shop;
+        read.extend(view.rows().take(100).unwrap().into_iter().map(|row| row.1));
+        read.extend(
+            events
+                .read(&Query::all(), ..)
+                .unwrap()
+                .map(|event| event.unwrap().data().escape_ascii().to_string()),
+        );
+        read.extend(
+            timers.list().unwrap().map(|timer| timer.unwrap().value().unwrap().escape_ascii().to_string()),
+        );
+        self.shop.give_up_letters().unwrap();
+        if self.random.one_in(3) {
+            store.reencrypt_all().unwrap();
+        }
+        for store in self.backups().iter().chain([store]) {
+            read.extend(readable(store, |_| true).unwrap());
+        }
+        read.retain(|text| !is_gone(text) && (APPS_FOLLOW || !text.contains("longest")));
+        assert_eq!(read, [""; 0]);
+        assert!(customers.iter().all(|customer| self.key_id(*customer).is_none()), "a key was made again");
+    }
+}
+
+const APPS_FOLLOW: bool = false;
+
+#[test]
+fn nothing_of_a_forgotten_customer_can_be_decrypted_and_all_readers_go_on() {
+    let (first, mut errors) = (seed() * 1_000, Vec::<Error>::new());
+    for seed in first..first + cases(1, 100) {
+        let mut model = Model::new(seed, true);
+        let which = format!("seed {seed}: {:?}", model.shop.setup);
+        telling(
+            || which,
+            || {
+                model.run(cases(20, 50));
+                errors.extend(model.shop.misread().unwrap());
+                let customers = match seed % 2 {
+                    0 => model.lose_keys(),
+                    _ => vec![model.customer()],
+                };
+                model.forget(&customers);
+                assert_eq!(files_with(&model.shop.disk, MARK), [""; 0]);
+                let quoting = errors.iter().find(|error| format!("{error} {error:#?}").contains(MARK));
+                assert!(quoting.is_none(), "{quoting:?}");
+            },
+        );
+    }
+    assert!(!errors.is_empty());
+}

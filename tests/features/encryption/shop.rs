@@ -1,0 +1,390 @@
+//! A program that copies the data of its customers to every place that a store has, for the models of erasure.
+//!
+//! Each piece of data is a JSON string that begins with the mark of its customer. The keys of all records, rows and
+//! timers begin with the number of the customer.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use logstead::archive::{ArchiveConfig, Archiver, Directory};
+use logstead::codec::{Json, Plain};
+use logstead::encryption::{Key, SubjectKeys};
+use logstead::events::{
+    Aggregates, Append, Event, EventType, Events, Expected, Query, TypedAggregate, TypedView, ViewConfig,
+};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::state::StateStorage;
+use logstead::stream::{Builder, RunningApp, Tumbling};
+use logstead::timers::Timers;
+use logstead::typed::TypedTopic;
+use logstead::{
+    Acks, CleanupPolicy, Compression, Durability, Error, ManualClock, Record, Result, SimDisk, Store,
+    StoreOptions, TopicConfig, header,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::common::{Random, manual};
+
+pub(super) const CUSTOMERS: usize = 3;
+pub(super) const MARK: &str = "SECRET";
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
+
+/// The row of the view that has the data of all customers. Only a shop without encryption has it.
+const ALL: &str = "all";
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Addresses(pub(super) Vec<String>);
+
+/// Its `Deserialize` quotes what it gets.
+#[derive(Debug, Serialize, Deserialize)]
+enum Misread {
+    Moved(u32),
+}
+
+impl EventType for Misread {}
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Change {
+    Moved(String),
+    Forgotten,
+}
+
+impl EventType for Change {}
+
+impl TypedAggregate for Addresses {
+    type Event = Change;
+
+    fn apply(&mut self, change: &Change) {
+        if let Change::Moved(address) = change {
+            self.0.push(address.clone());
+        }
+    }
+}
+
+/// What stays the same when the program starts again.
+#[derive(Clone, Debug)]
+pub(super) struct Setup {
+    pub(super) is_encrypted: bool,
+    has_journal: bool,
+    durability: Durability,
+    segment_bytes: u64,
+    /// How long deleted files stay, and how long timers are not compacted.
+    delay_ms: u64,
+    clock: ManualClock,
+}
+
+impl Setup {
+    pub(super) fn new(random: &mut Random, is_encrypted: bool) -> Setup {
+        Setup {
+            is_encrypted,
+            has_journal: random.one_in(2),
+            durability: if random.one_in(3) { Durability::PageCache } else { Durability::Disk },
+            segment_bytes: if random.one_in(2) { 1_024 } else { 1 << 20 },
+            delay_ms: if random.one_in(2) { 86_400_000 } else { 0 },
+            clock: ManualClock::new(1_800_000_000_000),
+        }
+    }
+}
+
+pub(super) struct Shop {
+    pub(super) view: TypedView<String, String>,
+    pub(super) timers: Timers,
+    pub(super) customers: Aggregates<Addresses>,
+    pub(super) events: Events,
+    pub(super) store: Store,
+    pub(super) vault: Option<(SubjectKeys, Store)>,
+    pub(super) disk: SimDisk,
+    pub(super) setup: Setup,
+}
+
+impl Shop {
+    pub(super) fn open_vault(disk: &SimDisk, setup: &Setup, dir: &str) -> Result<(SubjectKeys, Store)> {
+        let store = manual(&setup.clock).disk(disk).keyring(Key::from_bytes([7; 32])).open(dir)?;
+        let keys = SubjectKeys::open_by(&store, |_, key| {
+            let mut parts = key.unwrap_or_default().split(|byte| matches!(byte, b'/' | 0));
+            parts.next().unwrap_or_default().to_owned()
+        })?;
+        Ok((keys, store))
+    }
+
+    pub(super) fn open(disk: SimDisk, setup: &Setup, vault_dir: &str, random: &mut Random) -> Result<Shop> {
+        let vault = setup.is_encrypted.then(|| Shop::open_vault(&disk, setup, vault_dir)).transpose()?;
+        let options = manual(&setup.clock).disk(&disk);
+        let mut options = vault.iter().fold(options, |options, (keys, _)| options.keyring(keys.clone()));
+        if setup.has_journal {
+            options = options.eager_journal(24 * 1024, true);
+        }
+        let store = options.open("/data")?;
+        let secret = |config: TopicConfig| if setup.is_encrypted { config.encrypted() } else { config };
+        let sized = |config: TopicConfig| {
+            secret(config).segment_bytes(setup.segment_bytes).compression(Compression::None)
+        };
+        let plain = sized(TopicConfig::keep_all()).file_delete_delay_ms(setup.delay_ms);
+        store.open_topic("outbox", plain.clone().partitions(2))?;
+        for topic in ["dead", "results"] {
+            store.open_topic(topic, plain.clone())?;
+        }
+        store.open_topic("profiles", sized(TopicConfig::default()).cleanup_policy(CleanupPolicy::COMPACT))?;
+        let events =
+            Events::open_with(&store, "shop", sized(TopicConfig::default()).durability(setup.durability))?;
+        let customers = events.aggregates().snapshots_with("customers", 1, Json)?;
+        let timers = store
+            .timers_with("reminders", sized(TopicConfig::default()).min_compaction_lag_ms(setup.delay_ms))?;
+        let storage = if random.one_in(3) { StateStorage::memory() } else { StateStorage::database(1 << 20) };
+        let has_all = !setup.is_encrypted;
+        let view = events.view_with(
+            "addresses",
+            Query::all(),
+            ViewConfig::new(Json).storage(storage),
+            move |event, rows| {
+                let customer = event.tags().next().unwrap_or_default();
+                let all: String = rows.get(ALL)?.unwrap_or_default();
+                let own = format!("{MARK}-{customer}-");
+                let mut all = Vec::from_iter(all.split_whitespace().map(str::to_owned));
+                match event.decode()? {
+                    Change::Moved(address) => {
+                        rows.put(customer, &address)?;
+                        all.push(address);
+                    }
+                    Change::Forgotten => {
+                        rows.delete(customer)?;
+                        all.retain(|address| !address.starts_with(&own));
+                    }
+                }
+                if has_all {
+                    rows.put(ALL, &all.join(" "))?;
+                }
+                Ok(())
+            },
+        )?;
+        Ok(Shop { view, timers, customers, events, store, vault, disk, setup: setup.clone() })
+    }
+
+    pub(super) fn options(&self) -> StoreOptions {
+        let options = manual(&self.setup.clock).disk(&self.disk);
+        self.vault.iter().fold(options, |options, (keys, _)| options.keyring(keys.clone()))
+    }
+
+    pub(super) fn archive(&self) -> Directory {
+        Directory::with_options("/archive", self.options())
+    }
+
+    pub(super) fn archiver(&self) -> Result<Archiver> {
+        let config = ArchiveConfig::default().interval(None).take_over(true).without_pauses();
+        self.store.archive_to(self.archive(), config)
+    }
+
+    /// Starts the stream application, whose tables have the letters of the outbox.
+    pub(super) fn start_app(&self) -> Result<RunningApp> {
+        let app = Builder::new("letters");
+        let letters = app.stream::<String, String>("outbox");
+        letters.to_table().named("last").to_stream().to("results");
+        let joined = letters
+            .group_by_key()
+            .windowed_by(Tumbling::of_ms(60_000))
+            .reduce(|all, one| format!("{all}{one}"));
+        joined.top(2, |_, text| text.len()).named("longest");
+        app.start(&self.store)
+    }
+
+    /// Stores `text` for a customer by one of the routes.
+    pub(super) fn plant(&self, customer: usize, text: &str, random: &mut Random) -> Result<()> {
+        let (key, json) = (customer.to_string(), format!("{text:?}"));
+        let headers = [header("from", text)];
+        let letter = Record::to("outbox").key(&key).value(&json);
+        let timer = format!("{customer}/{}", random.below(2));
+        let delay = Duration::from_secs(random.below(120));
+        let moved = |_: &Addresses| Ok::<_, Error>([Change::Moved(text.to_owned())]);
+        match random.below(12) {
+            0 => drop(self.store.producer()?.send(letter)?.wait()?),
+            1 => {
+                let profile = Record::to("profiles").key(&key).value("\"\"").headers(&headers);
+                self.store.producer()?.send_all([letter, profile])?;
+            }
+            // It is written, and not committed yet.
+            2 => {
+                let outbox = self.store.topic("outbox")?;
+                outbox.partition(outbox.partition_for_key(key.as_bytes()))?.append(
+                    [letter],
+                    None,
+                    Acks::Leader,
+                )?;
+            }
+            3 | 4 => {
+                let transaction = self.store.producer()?.begin()?;
+                transaction.send(letter)?.wait()?;
+                self.timers.within(&transaction).send_after(&timer, delay, letter)?;
+                if random.one_in(2) { transaction.commit()? } else { transaction.abort()? }
+            }
+            5 => self.timers.send_after(&timer, delay, letter)?,
+            6 | 7 => {
+                let command = self.customers.command(format!("{customer}/address"));
+                command.tag(&key).header("by", text).execute(moved)?;
+            }
+            // An encrypted event belongs to the subject of its stream.
+            8 if !self.setup.is_encrypted => {
+                drop(self.customers.command("deliveries").tag(&key).execute(moved)?)
+            }
+            8 | 9 => drop(
+                self.customers.command_over(Query::tags([&key])).tag(&key).subject(&key).execute(moved)?,
+            ),
+            10 => {
+                let event = Event::encode(&Change::Moved(text.to_owned())).tag(&key);
+                self.events.commit(Append::new().to(format!("{customer}/notes"), Expected::Any, [event]))?;
+            }
+            _ => {
+                let stream = format!("{customer}/notes");
+                let version = self.events.version(&stream)?;
+                self.events.snapshots("notes")?.save(&stream, version, text.as_bytes())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Does something that copies, deletes or moves data.
+    pub(super) fn work(&self, random: &mut Random) -> Result<()> {
+        let store = &self.store;
+        let key = random.below(CUSTOMERS as u64).to_string();
+        match random.below(14) {
+            0 | 1 => {
+                let (topic, partition) =
+                    [("outbox", 0), ("outbox", 1), ("dead", 0)][random.below(3) as usize];
+                let end = store.topic(topic)?.partition(partition)?.try_high_watermark()?;
+                store.delete_records(topic, partition, end - random.below(2).min(end as u64) as i64)?;
+            }
+            2 => drop(store.compact_now(
+                ["profiles", "reminders.timers", "shop.view.addresses"][random.below(3) as usize],
+            )?),
+            3 | 4 => self.view.update()?,
+            5 => {
+                self.setup.clock.advance(Duration::from_secs(random.below(90)));
+                self.timers.fire_due()?;
+                store.maintain()?;
+            }
+            6 => drop(self.timers.cancel(&format!("{key}/{}", random.below(2)))?),
+            7 => {
+                let transaction = store.producer()?.begin()?;
+                transaction.send(Record::to("profiles").key(&key))?;
+                self.timers.within(&transaction).cancel(&format!("{key}/0"))?;
+                transaction.commit()?;
+            }
+            8 => drop(store.checkpoint("/checkpoint")?),
+            9 => drop(self.archiver()?.stop()?),
+            10 => self.give_up_letters()?,
+            11 => {
+                let app = self.start_app()?;
+                assert!(app.wait_caught_up(PATIENCE)?);
+                app.stop()?;
+            }
+            12 => {
+                let mut copies = self.events.subscribe("copies", Query::kinds(["Moved"]))?;
+                while copies.next_transactional(Duration::ZERO, |event, transaction| {
+                    let customer = event.tags().next().unwrap_or_default();
+                    transaction.send(Record::to("outbox").key(customer).value(event.data())).map(drop)
+                })? {}
+            }
+            _ => drop(store.run_retention_now()?),
+        }
+        Ok(())
+    }
+
+    /// Sends the new letters of the outbox to the dead-letter topic, with an error that quotes them.
+    pub(super) fn give_up_letters(&self) -> Result<()> {
+        self.commit_outbox()?;
+        let group = self.store.group("post").from_beginning();
+        let mut consumer = group.consumer()?;
+        consumer.subscribe(["outbox"])?;
+        let config = PoolConfig::default().on_error(OnError::dead_letter("dead"));
+        let pool = group.run_with(consumer, config, |letter| match letter.value() {
+            Some(text) => Err(HandlerError::permanent(format!("no stamp on {}", text.escape_ascii()))),
+            None => Ok(()),
+        })?;
+        assert!(pool.wait_caught_up(PATIENCE)?);
+        pool.stop().map(drop)
+    }
+
+    pub(super) fn commit_outbox(&self) -> Result<()> {
+        (0..2).try_for_each(|number| {
+            let partition = self.store.topic("outbox")?.partition(number)?;
+            partition.wait_committed(partition.try_log_end_offset()?, None).map(drop)
+        })
+    }
+
+    /// Reads everything with types that do not fit, and returns the errors.
+    pub(super) fn misread(&self) -> Result<Vec<Error>> {
+        fn failure<T: Debug>(result: Result<T>) -> Option<Error> {
+            result.err()
+        }
+        let mut errors = Vec::new();
+        let numbers = TypedTopic::<String, u32>::new("outbox", Plain, Json);
+        for number in 0..2 {
+            let partition = self.store.topic("outbox")?.partition(number)?;
+            for records in partition.scan(partition.try_log_start_offset()?) {
+                errors.extend(numbers.read(&records?).filter_map(failure));
+            }
+        }
+        for event in self.events.read(&Query::kinds(["Moved"]), ..)? {
+            errors.extend(failure(event?.decode::<Misread>()));
+        }
+        self.view.update()?;
+        let rows: TypedView<String, u32> =
+            self.events.view_with("addresses", Query::all(), ViewConfig::new(Json), |_, _| Ok(()))?;
+        errors.extend((0..CUSTOMERS).filter_map(|customer| failure(rows.get(customer.to_string()))));
+        let failing = self.events.view("failing", Query::kinds(["Moved"]), |event, _| {
+            Ok(serde_json::from_slice::<u32>(event.data()).map(drop)?)
+        })?;
+        errors.extend(failure(failing.update()));
+        Ok(errors)
+    }
+}
+
+/// Returns the values and headers that can be read in the topics whose names `is_chosen` accepts, each with its place.
+pub(super) fn readable(store: &Store, is_chosen: impl Fn(&str) -> bool) -> Result<Vec<String>> {
+    let mut all = Vec::new();
+    for topic in store.topics().into_iter().filter(|topic| is_chosen(topic.name())) {
+        for number in 0..topic.partitions() as i32 {
+            let partition = topic.partition(number)?;
+            for records in partition.scan(partition.try_log_start_offset()?) {
+                for record in &records? {
+                    let headers = record.headers().iter().filter_map(|header| header.value);
+                    let text = Vec::from_iter(headers.chain(record.value())).concat();
+                    all.push(format!(
+                        "{}-{number}@{}: {}",
+                        topic.name(),
+                        record.offset(),
+                        String::from_utf8_lossy(&text)
+                    ));
+                }
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Returns the names of the files that have this text.
+pub(super) fn files_with(disk: &SimDisk, text: &str) -> Vec<String> {
+    let has_text = |bytes: &[u8]| {
+        // Most of a database and of a journal is zeros, which this passes quickly.
+        const ZEROS: [u8; 256] = [0; 256];
+        let blocks = bytes.chunks(ZEROS.len()).zip((0..).step_by(ZEROS.len()));
+        blocks.filter(|(block, _)| *block != ZEROS).any(|(_, at)| {
+            String::from_utf8_lossy(&bytes[at..bytes.len().min(at + ZEROS.len() + text.len())]).contains(text)
+        })
+    };
+    let disk = disk.kill();
+    let files = disk.files().into_iter().filter(|file| has_text(&disk.read_file(file).unwrap()));
+    files.map(|file| crate::common::with_slashes(file.display())).collect()
+}
+
+/// Calls `work`, and returns the disk that a kill or a power cut at some moment of it leaves.
+pub(super) fn crash_during(disk: &SimDisk, random: &mut Random, work: impl FnOnce(&mut Random)) -> SimDisk {
+    disk.record_states(true);
+    work(random);
+    let points = disk.crash_points();
+    disk.record_states(false);
+    let point = &points[random.below(points.len() as u64) as usize];
+    match random.below(4) {
+        0 => point.killed(random.next()),
+        nth => point.states(nth as usize, random.next()).last().unwrap(),
+    }
+}
