@@ -17,8 +17,10 @@ use std::time::{Duration, Instant};
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{fingerprint, random};
 use crate::sync::{Arc, Mutex, Rank, RwLock};
+use crate::topic::internal::{Cursor, Found};
 use crate::{
-    Acks, CleanupPolicy, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store, TopicConfig,
+    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
+    TopicConfig,
 };
 
 const TOPIC: &str = TopicConfig::SUBJECTS_TOPIC;
@@ -110,7 +112,6 @@ enum KeyStatus {
 
 impl KeyCache {
     fn take(&mut self, record: &RecordRef<'_>) {
-        self.next = record.offset() + 1;
         let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
         match (kind, record.value().map(<[u8; 32]>::try_from)) {
             (b's', Some(Ok(secret))) => {
@@ -191,7 +192,7 @@ impl SubjectKeys {
         // A crash may have interrupted `forget`. The keys must open on a full disk too, so if one of these fails, it is
         // left to the next call.
         if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
-            let _ = store.alter_topic(TOPIC, topic.config().segment_bytes(SEGMENT_BYTES));
+            let _ = store.update_topic(TOPIC, TopicConfig::default().segment_bytes(SEGMENT_BYTES));
         }
         let _ = inner.erase_left();
         Ok(SubjectKeys { inner: Arc::new(inner) })
@@ -263,18 +264,22 @@ impl SubjectKeysInner {
     /// Reads what was appended since the last call.
     fn catch_up(&self) -> Result<()> {
         let now = Instant::now();
-        let mut at = self.known.read().next;
-        while at < self.partition.try_high_watermark()? {
-            let records = self.partition.read(at.max(self.partition.try_log_start_offset()?), 1 << 20)?;
+        let (log, mut cursor) = (self.partition.opened()?, Cursor::at(self.known.read().next));
+        while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
             let mut known = self.known.write();
-            for record in &records {
-                // Another thread may have read it.
-                if record.offset() >= known.next {
-                    known.take(&record);
+            match found {
+                Found::Records(records) => {
+                    // Another thread may have read some of them.
+                    let next = known.next;
+                    records
+                        .iter()
+                        .filter(|record| record.offset() >= next)
+                        .for_each(|record| known.take(&record));
                 }
+                Found::Damage(_, error) => return Err(error),
+                Found::Gap(_) | Found::Reopened => {}
             }
-            at = records.next_offset().unwrap_or(at + 1);
-            known.next = known.next.max(at);
+            known.next = known.next.max(cursor.next);
         }
         self.known.write().read_at = Some(now);
         Ok(())

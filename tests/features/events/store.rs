@@ -257,6 +257,7 @@ fn a_sink_that_is_ahead_of_the_event_store_is_an_error() {
     let mut follower = events.follow(Query::all(), Some(7)).unwrap();
     let error = follower.next_within(Duration::ZERO).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }), "{error}");
+    assert!(error.to_string().contains("restored") && !error.to_string().contains("seek"), "{error}");
 }
 
 #[test]
