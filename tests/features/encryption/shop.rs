@@ -18,7 +18,7 @@ use logstead::stream::{Builder, RunningApp, Tumbling};
 use logstead::timers::Timers;
 use logstead::typed::TypedTopic;
 use logstead::{
-    Acks, CleanupPolicy, Compression, Durability, Error, ManualClock, Record, Result, SimDisk, Store,
+    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ManualClock, Record, Result, SimDisk, Store,
     StoreOptions, TopicConfig, header,
 };
 use serde::{Deserialize, Serialize};
@@ -84,6 +84,11 @@ impl Setup {
             clock: ManualClock::new(1_800_000_000_000),
         }
     }
+
+    fn pass_time(&self, disk: &SimDisk, time: Duration) {
+        self.clock.advance(time);
+        disk.set_time_ms(self.clock.now_ms());
+    }
 }
 
 pub(super) struct Shop {
@@ -108,6 +113,7 @@ impl Shop {
     }
 
     pub(super) fn open(disk: SimDisk, setup: &Setup, vault_dir: &str, random: &mut Random) -> Result<Shop> {
+        setup.pass_time(&disk, Duration::from_secs(1));
         let vault = setup.is_encrypted.then(|| Shop::open_vault(&disk, setup, vault_dir)).transpose()?;
         let options = manual(&setup.clock).disk(&disk);
         let mut options = vault.iter().fold(options, |options, (keys, _)| options.keyring(keys.clone()));
@@ -257,7 +263,7 @@ impl Shop {
             )?),
             3 | 4 => self.view.update()?,
             5 => {
-                self.setup.clock.advance(Duration::from_secs(random.below(90)));
+                self.setup.pass_time(&self.disk, Duration::from_secs(random.below(90)));
                 self.timers.fire_due()?;
                 store.maintain()?;
             }
