@@ -12,7 +12,11 @@ const WITHHELD: &str = "the reason is not shown, because it can quote encrypted 
 /// come from the value.
 #[cold]
 pub(crate) fn reason(why: &(dyn Error + 'static), is_encrypted: bool) -> String {
-    if !is_encrypted || why.is::<crate::Error>() || why.is::<Fixed>() || why.is::<std::str::Utf8Error>() {
+    if !is_encrypted
+        || why.is::<crate::error::Error>()
+        || why.is::<Fixed>()
+        || why.is::<std::str::Utf8Error>()
+    {
         return why.to_string();
     }
     if let Some(Unreadable(form, why)) = why.downcast_ref() {
