@@ -17,6 +17,7 @@
 //! - It is used only if it is whole. Otherwise the segment is read without it, like one that a broker has compacted. If
 //!   it names another length than that of the `.log`, and no broker has used the store, the `.log` is damaged.
 
+use std::ops::Range;
 use std::path::Path;
 
 use super::batches::NOT_KNOWN;
@@ -41,7 +42,8 @@ const _: () = assert!(SUMMED_BYTES < BATCH_HEADER_BYTES);
 /// How many bytes of a new digest are collected in memory before they are written.
 const BUFFER_BYTES: usize = 64 * 1024;
 
-fn sum_of(batch: &[u8]) -> u32 {
+/// Returns what a digest stores for a batch.
+pub(crate) fn sum_of(batch: &[u8]) -> u32 {
     crc32fast::hash(batch.get(..SUMMED_BYTES).unwrap_or(batch))
 }
 
@@ -194,6 +196,21 @@ pub(crate) fn reader(
 ) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
     let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
     Ok(digest.map(|digest| move |position, batch: &[u8]| digest.knows(position, batch)))
+}
+
+/// Returns the checksum and the bytes of each batch, or nothing if there is no valid digest for a `.log` of this
+/// length.
+pub(crate) fn entries(
+    storage: &dyn Storage,
+    dir: &Path,
+    base: Offset,
+    log_bytes: u64,
+) -> Result<Vec<(u32, Range<u64>)>> {
+    let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
+    let entries = digest.as_ref().map(Digest::entries).unwrap_or_default();
+    let entries = entries.iter().map(|entry| u64::from_be_bytes(*entry));
+    let ends = entries.clone().skip(1).map(|next| next >> 32).chain([log_bytes]);
+    Ok(entries.zip(ends).map(|(entry, end)| (entry as u32, entry >> 32..end.max(entry >> 32))).collect())
 }
 
 fn load(

@@ -42,7 +42,9 @@ use read::LogMap;
 use txn_index::{Aborted, Findings};
 
 pub(crate) use batches::{BatchCheck, Batches, Found, Range as OffsetRange};
-pub(crate) use digest::{DigestDraft, Digested, reader as digest_reader};
+pub(crate) use digest::{
+    DigestDraft, Digested, entries as digest_entries, reader as digest_reader, sum_of as digest_sum,
+};
 pub(crate) use index::IndexBytes;
 pub(crate) use index::{Fill, IndexDraft};
 pub(crate) use read::{CheckedBatch, RecordStart};

@@ -11,6 +11,7 @@
 //! - After a crash the store is no worse than before, and the repair can be repeated.
 
 mod backup;
+mod earlier;
 mod markers;
 mod partition;
 mod patched;

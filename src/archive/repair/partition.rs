@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use super::markers::{Outcomes, outcomes};
 use super::survey::{Facts, OTHER_HISTORY, PlannedSegment, Seen, Survey};
-use super::{Loss, RepairReport};
+use super::{Loss, RepairReport, earlier};
 use crate::archive::indexes::{Indexer, LogFile, remove};
 use crate::archive::state::{PartitionId, Version};
 use crate::config::TopicConfig;
@@ -81,7 +81,11 @@ impl PartitionRepair<'_> {
         {
             return Ok(None);
         }
-        if let Some(survey) = Survey::take(facts)? {
+        if let Some(mut survey) = Survey::take(facts)? {
+            // The last one first, because later records tell which of the earlier ones were compacted.
+            for at in (0..survey.segments.len()).rev().filter(|_| facts.backup.is_some()) {
+                earlier::fill(&facts, &mut survey.segments, at, survey.cleaned.sparse_below)?;
+            }
             return Ok(Some(survey));
         }
         self.report.remaining.push(Finding {

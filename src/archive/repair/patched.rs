@@ -21,6 +21,8 @@ pub(super) struct Patched<'p> {
     pub(super) backup: Option<&'p BackupSegment>,
     /// The bytes that come from the backup.
     pub(super) patches: Vec<Range<u64>>,
+    /// The content of the patches, in their order, if the backup has another version of the segment.
+    rebuilt: Vec<Vec<u8>>,
     /// The positions of the fields that Kafka's checksum does not cover, with their right values: the leader epoch
     /// and the format.
     pub(super) fields: Vec<(u64, [u8; 5])>,
@@ -29,7 +31,24 @@ pub(super) struct Patched<'p> {
 
 impl Patched<'_> {
     pub(super) fn new(own: Option<Arc<dyn File>>, len: u64) -> Self {
-        Patched { own, len, backup: None, patches: Vec::new(), fields: Vec::new(), fetched: Mutex::default() }
+        let (patches, rebuilt, fields) = Default::default();
+        Patched { own, len, backup: None, patches, rebuilt, fields, fetched: Mutex::default() }
+    }
+
+    /// Adds a patch with a batch that was made from another version of the segment.
+    pub(super) fn add_rebuilt(&mut self, position: u64, batch: &[u8]) {
+        let end = position + batch.len() as u64;
+        self.len = self.len.max(end);
+        match self.patches.last_mut().zip(self.rebuilt.last_mut()) {
+            Some((last, bytes)) if last.end == position => {
+                last.end = end;
+                bytes.extend_from_slice(batch);
+            }
+            _ => {
+                self.patches.push(position..end);
+                self.rebuilt.push(batch.to_vec());
+            }
+        }
     }
 
     /// Frees the memory for reading from the backup.
@@ -96,8 +115,9 @@ impl File for Patched<'_> {
                 backup.read(part, at, &mut self.fetched.lock_apart())?;
             }
         }
-        for (begin, bytes) in &self.fields {
-            if let Some((part, at)) = part_in(into, position, *begin..begin + bytes.len() as u64) {
+        let rebuilt = self.patches.iter().zip(&self.rebuilt).map(|(patch, bytes)| (patch.start, &bytes[..]));
+        for (begin, bytes) in rebuilt.chain(self.fields.iter().map(|(begin, bytes)| (*begin, &bytes[..]))) {
+            if let Some((part, at)) = part_in(into, position, begin..begin + bytes.len() as u64) {
                 part.iter_mut()
                     .zip(bytes.iter().skip((at - begin) as usize))
                     .for_each(|(to, from)| *to = *from);

@@ -70,7 +70,7 @@ pub(super) struct PlannedSegment<'f> {
     pub(super) is_last: bool,
     pub(super) version: Version,
     /// The length with which a compaction has written it.
-    compacted_len: Option<u64>,
+    pub(super) compacted_len: Option<u64>,
     /// Whether its digest is valid, and that of this version.
     pub(super) has_digest: bool,
     pub(super) file: Patched<'f>,
@@ -445,7 +445,27 @@ fn parse_epochs(text: &[u8]) -> Vec<(i32, Offset)> {
     String::from_utf8_lossy(text).lines().filter_map(entry).collect()
 }
 
-impl PlannedSegment<'_> {
+impl<'f> PlannedSegment<'f> {
+    /// Returns a segment of the backup, so that it can be scanned.
+    pub(super) fn of_backup(offsets: Range<Offset>, saved: &'f BackupSegment) -> Self {
+        let mut file = Patched::new(None, saved.len);
+        file.backup = Some(saved);
+        file.patches.push(0..saved.len);
+        PlannedSegment {
+            base: offsets.start,
+            end: offsets.end,
+            is_last: false,
+            version: saved.version,
+            compacted_len: None,
+            has_digest: false,
+            file,
+            own_len: 0,
+            holes: Vec::new(),
+            data_len: 0,
+            next: offsets.start,
+        }
+    }
+
     fn header(&self, position: u64) -> Result<[u8; LastBatch::SUMMED_BYTES]> {
         let mut header = [0; LastBatch::SUMMED_BYTES];
         self.file.read_at(&mut header, position).map(|_| header)

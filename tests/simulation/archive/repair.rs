@@ -1,11 +1,12 @@
 //! A repair puts back what a backup has, keeps what is newer, and gives up records only on request.
 
+use logstead::admin::Maintenance;
 use logstead::archive::{Repair, RepairReport, Restore};
 use logstead::encryption::Key;
-use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, TopicConfig};
+use logstead::{Acks, CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, TopicConfig};
 
 use super::support::{DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request};
-use crate::common::{cases, sample, seed};
+use crate::common::{Random, cases, codecs, sample, seed};
 
 /// A closed store with 40 records in four segments. The archive and the checkpoint have the first 25.
 fn partly_saved() -> Site {
@@ -201,4 +202,73 @@ fn each_small_file_of_a_partition_is_verified_and_repaired() {
             assert!(report.is_complete() && site.options().verify(DATA).unwrap().is_sound(), "{report:?}");
         }
     }
+}
+
+#[test]
+fn the_last_round_has_the_segments_that_closing_the_store_has_compacted() {
+    let site = Site::new();
+    let store = site.options().maintenance(Maintenance::Threads).open(DATA).unwrap();
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(1_000);
+    store.create_topic("t", config).unwrap();
+    let _archiver = store.archive_to(directory(&site.disk), on_request()).unwrap();
+    append_numbered(&store, 0..40);
+    store.close().unwrap();
+    assert!(site.values().len() < 40, "closing has compacted nothing");
+    assert_same(&site.restore(Restore::latest()).unwrap().contents(), &site.contents());
+}
+
+#[test]
+fn a_segment_that_was_compacted_after_the_last_round_is_repaired_with_the_same_bytes() {
+    let mut random = Random(seed());
+    for case in 0..cases(6, 300) {
+        let site = Site::new();
+        let (store, archiver) = site.archived(on_request());
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+        store.update_topic("t", config.compression(codecs()[case % codecs().len()])).unwrap();
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        for step in 0..30 {
+            let keys = Vec::from_iter(
+                (0..=random.below(4)).map(|_| (random.below(40).to_string(), random.one_in(8))),
+            );
+            let records = keys.iter().map(|(key, is_deleted)| match is_deleted {
+                true => Record::to("t").key(key),
+                false => Record::to("t").key(key).value("a value"),
+            });
+            partition.append(records, None, Acks::All).unwrap();
+            if step == 15 && random.one_in(2) {
+                store.compact_now("t").unwrap();
+            }
+        }
+        archiver.stop().unwrap();
+        store.compact_now("t").unwrap();
+        let sound = site.with(site.disk.kill());
+        let (damaged, logs) = (site.with(site.disk.kill()), site.files(DATA, ".log"));
+        let log = &logs[random.below(logs.len() as u64 - 1) as usize];
+        let len = site.disk.read_file(log).unwrap().len() as u64;
+        // Only the header of a batch has the time at which its tombstones are removed.
+        let Some(at) = (61..len).nth(random.below(len) as usize).or(len.checked_sub(1)) else { continue };
+        damaged.disk.rot(log, at, 1).unwrap();
+        let report = damaged.repair().execute(DATA).unwrap();
+        assert!(report.is_complete(), "case {case}: {report:?}");
+        assert_same(&damaged.contents(), &sound.contents());
+    }
+}
+
+#[test]
+fn a_backup_from_before_an_erasure_brings_back_only_what_was_not_erased() {
+    use logstead::events::{Event, Events, Expected};
+    let site = Site::new();
+    let (store, archiver) = site.archived(on_request());
+    let events = Events::open(&store, "e").unwrap();
+    for (stream, data) in [("a", "first to keep"), ("b", "the secret"), ("a", "second to keep")] {
+        events.append(stream, Expected::Any, [Event::new("noted", data)]).unwrap();
+    }
+    archiver.stop().unwrap();
+    events.erase(["b"]).unwrap();
+    store.close().unwrap();
+    let (log, _) = site.find(DATA, "first to keep").unwrap();
+    let damaged = site.without(|path| *path == log);
+    assert!(damaged.repair().execute(DATA).unwrap().is_complete());
+    assert_eq!(damaged.find(DATA, "the secret"), None);
+    assert_same(&damaged.contents(), &site.contents());
 }
