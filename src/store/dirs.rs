@@ -142,17 +142,23 @@ pub(super) fn holds_log(name: &str) -> bool {
 }
 
 /// Removes a partition's directory, or as much of it as possible. The first result is the size of the removed
-/// `.log` files.
+/// `.log` files. A folder in it belongs to another program, so it stays, and the directory with it.
 pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, Result<()>) {
     let entries = match storage.list(dir) {
         Ok(entries) => entries,
         Err(error) => return (0, Err(error)),
     };
-    let mut given_back = 0;
+    let (mut given_back, mut has_folders) = (0, false);
     let removed = each(entries.iter().map(|entry| {
-        storage.remove_file(&dir.join(&entry.name))?;
+        match storage.remove_file(&dir.join(&entry.name)) {
+            Err(_) if entry.kind == EntryKind::Directory => has_folders = true,
+            removed => removed?,
+        }
         given_back += if holds_log(&entry.name) { entry.len } else { 0 };
         Ok(())
     }));
-    (given_back, removed.and_then(|()| storage.remove_dir(dir)))
+    (
+        given_back,
+        removed.and_then(|()| if has_folders { storage.sync_dir(dir) } else { storage.remove_dir(dir) }),
+    )
 }

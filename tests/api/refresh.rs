@@ -116,3 +116,25 @@ fn damage_in_a_checkpoint_is_reported_until_the_repaired_store_has_replaced_it()
         assert!(report.is_sound(), "{has_links} {is_compacted} {is_copied_first}: {report}");
     }
 }
+
+#[test]
+fn the_folder_of_another_program_stays_and_does_not_fail_a_refresh() {
+    let disk = SimDisk::new(1);
+    let store = on(&disk).open(DATA).unwrap();
+    let foreign = ["t-0/thumbnails/small", "t-0/upload.tmp/part"].map(|path| format!("{COPY}/{path}"));
+    for value in ["first", "second"] {
+        let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        topic.partition(0).unwrap().append([Record::to("t").value(value)], None, Acks::All).unwrap();
+        store.checkpoint(COPY).unwrap();
+        foreign.iter().for_each(|path| disk.write_file(path, "x").unwrap());
+        store.checkpoint(COPY).unwrap();
+        let copied = on(&disk).open_read_only(COPY).unwrap().topic("t").unwrap().partition(0).unwrap().get(0);
+        assert_eq!(copied.unwrap().unwrap().record().value(), Some(value.as_bytes()));
+        store.delete_topic("t").unwrap();
+        store.checkpoint(COPY).unwrap();
+        assert!(on(&disk).open_read_only(COPY).unwrap().topics().is_empty());
+        assert!(on(&disk).verify(COPY).unwrap().is_sound());
+        assert!(foreign.iter().all(|path| disk.read_file(path).is_ok()));
+    }
+    assert!(on(&disk).open(COPY).unwrap().topics().is_empty());
+}

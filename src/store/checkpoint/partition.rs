@@ -169,6 +169,8 @@ impl<'s> PartitionCopier<'s> {
         let storage = self.storage;
         match storage.list(to) {
             Err(error) if error.is_not_found() => return Ok(Default::default()),
+            // A deleted topic with this name leaves the folders that other programs have put into its directories.
+            Ok(files) if files.iter().all(|file| file.kind == EntryKind::Directory) => {}
             Ok(files) if dirs::is_of_user(&files) => {
                 let why = "it has the name of a partition, but other files".to_owned();
                 return Err(ErrorKind::NotACheckpoint { path: to.to_owned(), why }.into());
@@ -458,7 +460,8 @@ impl PartitionCopy<'_, '_> {
             // A small file that was being replaced.
             None => name.ends_with(".tmp"),
         };
-        self.there.keys().filter(is_stale).map(|name| self.to.join(name)).collect()
+        let files = self.there.iter().filter(|(_, entry)| entry.kind != EntryKind::Directory);
+        files.map(|(name, _)| name).filter(is_stale).map(|name| self.to.join(name)).collect()
     }
 }
 
