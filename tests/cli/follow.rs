@@ -261,3 +261,55 @@ fn each_line_is_stored_once_whenever_the_command_is_killed() {
     assert_eq!(stored.len(), lines.len());
     assert!(common::sorted(stored) == common::sorted(lines));
 }
+
+#[test]
+fn it_gives_the_warnings_of_the_other_modes() {
+    let shell = with_log("at,weight\n2001-01-01,2\n\"2001-01-02\",\"3\n\"\nbad\n");
+    let error = shell.bad(1, &words(&format!("{FOLLOW} --time at")));
+    assert_has(&error, &["older than the retention", "rows of several lines: 1"]);
+    shell.file("other.log", "item,weight\n,kg\nnuts,2\ntotal,2\nbad\n");
+    let error = shell.bad(1, &words("write t --follow other.log --format csv"));
+    assert_has(&error, &["line 2 looks like the units", "line 4 looks like a row of totals"]);
+}
+
+#[test]
+fn after_its_topic_is_restored_it_continues_behind_the_lines_that_the_topic_has() {
+    let (shell, lines) = (with_log("1\n2\n"), ["1", "2", "3", "4"]);
+    // The command stops at the invalid line, when everything before it is stored.
+    let run = |count: usize| {
+        shell.file("app.log", [lines[..count].join("\n").as_bytes(), b"\n\xff\n"].concat());
+        assert_has(&shell.bad(1, &words(FOLLOW)), &["not UTF-8"]);
+        assert_eq!(shell.values("t"), lines[..count]);
+    };
+    run(2);
+    shell.good(&words("backup copy"));
+    run(3);
+    for line in ["delete t", "restore-topic t copy"] {
+        shell.good(&words(line));
+    }
+    run(4);
+
+    // A program restores only the topic itself, from a backup that has all lines or from an older one.
+    shell.good(&words("backup newer"));
+    let restore = |from: &str| {
+        let store = logstead::Store::open(shell.store()).unwrap();
+        store.delete_topic("t").unwrap();
+        store.restore_topic("t", &logstead::Store::open_read_only(shell.path(from)).unwrap()).unwrap();
+        store.close().unwrap();
+    };
+    restore("newer");
+    run(4);
+    restore("copy");
+    assert_has(&shell.bad(1, &words(FOLLOW)), &["t was restored", "logstead restore-topic"]);
+
+    // In a new store, and in a topic that was created again.
+    fs::remove_dir_all(shell.store()).unwrap();
+    for line in ["create other", "restore-topic t copy"] {
+        shell.good(&words(line));
+    }
+    run(3);
+    for line in ["delete t", "create t"] {
+        shell.good(&words(line));
+    }
+    run(4);
+}

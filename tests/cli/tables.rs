@@ -262,3 +262,24 @@ fn each_row_of_a_random_table_is_stored_or_the_table_is_refused() {
         assert_eq!(Vec::from_iter(rows), table.rows, "{said}");
     });
 }
+
+#[test]
+fn rows_of_units_and_totals_are_stored_with_a_warning_that_names_their_lines() {
+    let shell = Shell::new();
+    shell.good(&["create", "t"]);
+    for (text, lines) in [
+        ("item;weight\n;kg\nnuts;2\nfigs;3\nTotal:;5\n", &[2, 5][..]),
+        ("item,weight\nnuts,2\nfigs,3\n,5\n\n", &[4]),
+        ("item,weight\nnuts,NA\nsum,2\n,1\nsalt,3\n,4\n", &[]),
+        ("item,colour\nnuts,brown\ntotally,red\n", &[]),
+    ] {
+        shell.file("rows.csv", text);
+        let rows = text.lines().filter(|line| !line.is_empty()).count() - 1;
+        let from_file = shell.run(&["write", "t", "rows.csv"]);
+        for ran in [from_file, shell.fed(&["write", "t", "--format", "csv"], text.as_bytes())] {
+            let named = ran.err.lines().map(|line| line.split(' ').nth(3).unwrap().parse::<u64>().unwrap());
+            assert!(named.eq(lines.iter().copied()), "{text:?}: {}", ran.err);
+            assert!(ran.out.starts_with(&format!("stored {rows} records")), "{}", ran.out);
+        }
+    }
+}

@@ -102,3 +102,89 @@ fn no_control_character_of_the_data_reaches_the_terminal() {
     }
     assert!(!printed.contains(|c: char| c.is_control() && c != '\n'), "{printed:?}");
 }
+
+#[test]
+fn a_number_beyond_the_end_that_can_be_a_time_is_refused_by_every_command() {
+    let shell = orders();
+    for number in ["2024", "20240101120000", "1700000000000000000"] {
+        for line in [
+            "delete orders --before",
+            "read orders --from",
+            "read orders --to",
+            "reset g --topic orders --execute --to",
+        ] {
+            let error = shell.bad(2, &[&words(line)[..], &[number]].concat());
+            assert_has(&error, &["write the time as 202", "an offset of at most 3"]);
+        }
+    }
+    shell.good(&words("delete orders --before 1970-01-01T00:00:00"));
+    assert_eq!(shell.stored("orders").len(), 4);
+    shell.good(&words("delete orders --before 3"));
+    assert_eq!(shell.stored("orders").len(), 0);
+}
+
+#[test]
+fn alter_changes_only_the_settings_that_it_names() {
+    let shell = Shell::new();
+    shell.good(&words("create t retention.ms=-1 segment.bytes=5000 logstead.hold.max.ms=7"));
+    shell.good(&words("alter t logstead.hold.groups=g --unset segment.bytes -p 2"));
+    let config = logstead::Store::open_read_only(shell.store()).unwrap().topic("t").unwrap().config();
+    assert_eq!(config, logstead::TopicConfig::keep_all().hold_for(["g"]).hold_max_ms(7).partitions(2));
+    assert!(!config.is_set("segment.bytes") && !config.is_set("flush.ms"));
+    assert_has(&shell.bad(2, &words("alter t flush.ms=1 --unset flush.ms")), &["leave out one"]);
+    assert_has(&shell.bad(2, &words("alter t --unset flush")), &["there is no setting"]);
+}
+
+#[test]
+fn advice_names_commands_that_work_and_no_calls_of_the_library() {
+    let shell = orders();
+    for line in
+        ["reset g --topic orders --to latest --execute", "create c cleanup.policy=compact", "backup copy"]
+    {
+        shell.good(&words(line));
+    }
+    shell.good(&words("create a logstead.append.only=true"));
+    shell.file("rows.csv", "k,v\na,b\n");
+    for (line, advice, next) in [
+        ("delete __consumer_offsets", "logstead groups --delete GROUP", "groups --delete g"),
+        ("write __consumer_offsets rows.csv --key k", "", ""),
+        ("to-kafka orders copy", "", ""),
+        ("compact a", "cannot be compacted", ""),
+        (
+            "delete c --before 0",
+            "add delete to the policy",
+            "alter c cleanup.policy=compact,delete retention.ms=-1",
+        ),
+    ] {
+        let error = shell.run(&words(line)).err;
+        assert!(!error.is_empty() && error.contains(advice) && !error.contains("::"), "{line}: {error}");
+        if !next.is_empty() {
+            shell.good(&words(next));
+        }
+    }
+    shell.good(&words("delete c --before 0"));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn help_that_cannot_be_written_is_an_error() {
+    for line in ["--help", "--version", "help read"] {
+        let ran = Shell::new().script(&format!("\"$L\" {line} >/dev/full"));
+        assert!(ran.code == 1 && ran.err.contains("standard output"), "{line}: {}", ran.err);
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_backup_waits_for_another_one_only_with_wait() {
+    let shell = orders();
+    shell.good(&words("backup copy"));
+    let lock = std::fs::File::create(shell.path("copy/.lock")).unwrap();
+    lock.lock().unwrap();
+    assert_has(&shell.bad(2, &words("backup copy")), &["--wait"]);
+    let mut waiting = shell.start(&words("backup copy --wait 10m"));
+    // This one gives up while the other continues to wait.
+    shell.bad(2, &words("backup copy --wait 300ms"));
+    drop(lock);
+    assert_eq!(waiting.wait().code, 0);
+}

@@ -8,7 +8,7 @@ use crate::Common;
 use crate::failure::{Done, Failure};
 use crate::output::{self, count, said, size};
 use crate::settings::{APPEND_ONLY, ENCRYPTED, Settings};
-use crate::topics::partitions;
+use crate::topics::{check_point, partitions};
 use crate::when::{self, Point};
 
 /// Only the topics that use these settings have them.
@@ -141,11 +141,6 @@ pub(crate) struct Delete {
 /// The topics of `PassphraseKey` and `SubjectKeys`.
 const KEY_TOPICS: [&str; 2] = ["passphrase-key", "subject-keys"];
 
-/// Returns true for a date without hyphens, and for seconds or milliseconds since 1970, of the years 2008 to 2036.
-fn looks_like_a_time(number: i64) -> bool {
-    matches!(number, 20_080_101..20_370_000 | 1_200_000_000..2_100_000_000 | 1_200_000_000_000..2_100_000_000_000)
-}
-
 impl Delete {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_existing()?;
@@ -165,18 +160,13 @@ impl Delete {
         };
         let numbers =
             if self.partition.is_empty() { partitions(&topic).collect() } else { self.partition.clone() };
+        check_point(before, &topic, &numbers)?;
         // All partitions are checked first, so that a refusal has deleted nothing.
         let mut starts = Vec::new();
         for number in numbers {
             let partition = topic.partition(number)?;
             let end = partition.try_high_watermark()?;
             let before = match before {
-                Point::Offset(offset) if offset > end && looks_like_a_time(offset) => {
-                    return Err(Failure::Usage(format!(
-                        "{offset} counts as an offset, and partition {number} ends at {end}; write a time like 2026-01-02, \
-                         or name the partition and its end to delete all its records"
-                    )));
-                }
                 Point::Offset(offset) => offset.min(end),
                 Point::Time(ms) => partition.offset_for_time(ms)?.map_or(end, |(offset, _)| offset),
             };
@@ -213,9 +203,14 @@ pub(crate) struct Compact {
 impl Compact {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_existing()?;
+        let is_append_only = || store.topic(&self.topic).is_ok_and(|topic| topic.config().get_append_only());
         let reports = store.compact_now(&self.topic).map_err(|error| match error.kind() {
+            ErrorKind::InvalidConfig { name: "cleanup.policy", .. } if is_append_only() => {
+                Failure::Usage(format!("{} is append-only, so it cannot be compacted", self.topic))
+            }
             ErrorKind::InvalidConfig { name: "cleanup.policy", .. } => Failure::Usage(format!(
-                "{topic} is not a compacted topic; logstead alter {topic} cleanup.policy=compact makes it one",
+                "{topic} is not a compacted topic; logstead alter {topic} cleanup.policy=compact makes it one, \
+                 which keeps only the last record of each key, and no record without a key",
                 topic = self.topic
             )),
             _ => error.into(),

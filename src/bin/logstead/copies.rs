@@ -10,6 +10,7 @@ use crate::Common;
 use crate::archive::{expiring, findings_json};
 use crate::failure::{Done, Failure, REPAIR, not_a_store, warn};
 use crate::output::{self, count, size};
+use crate::write::restore_positions;
 
 /// Read every byte of the store, and name each damaged place
 ///
@@ -64,7 +65,8 @@ pub(crate) struct Backup {
 
 impl Backup {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let copied = common.open_read_only()?.checkpoint(&self.to)?;
+        let store = common.open_read_only()?;
+        let copied = common.waiting(|| store.checkpoint(&self.to))?;
         if common.json {
             return output::json(&json!({
                 "segments_linked": copied.segments_linked, "segments_copied": copied.segments_copied,
@@ -90,7 +92,7 @@ pub(crate) struct ToKafka {
 impl ToKafka {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_existing()?;
-        let copied = store.hand_to_broker(&self.topic, &self.log_dir)?;
+        let copied = common.waiting(|| store.hand_to_broker(&self.topic, &self.log_dir))?;
         store.close()?;
         told(
             common,
@@ -117,15 +119,17 @@ impl FromKafka {
     pub(crate) fn run(&self, common: &Common) -> Done {
         // This returns an error if the topic does not exist, before a new store is created.
         let config = open_with_topic(&self.log_dir, &self.topic)?.topic(&self.topic)?.config();
-        let copied =
-            take(common, &self.topic, |store| store.take_from_broker(&self.log_dir, &self.topic, config))?;
+        let copied = take(common, &self.topic, |store| {
+            common.waiting(|| store.take_from_broker(&self.log_dir, &self.topic, config.clone()))
+        })?;
         told(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))
     }
 }
 
 /// Copy a topic of a restored store or of a backup into the store, with all its settings
 ///
-/// The store must lack the topic. An encrypted topic stays encrypted, and this needs no keys.
+/// The store must lack the topic. An encrypted topic stays encrypted, and this needs no keys. The positions of
+/// "write --follow" in the topic are restored with it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
   logstead -d new restore /backup/archive --to -2h --topic orders
@@ -140,7 +144,10 @@ impl RestoreTopic {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let from = open_with_topic(&self.from, &self.topic)?;
         drop(common.open_read_only()?);
-        take(common, &self.topic, |store| store.restore_topic(&self.topic, &from))?;
+        take(common, &self.topic, |store| {
+            store.restore_topic(&self.topic, &from)?;
+            restore_positions(store, &self.topic, &from)
+        })?;
         let text = format!("{} is in {} with its settings", self.topic, common.dir.display());
         output::said(common.json, text, &json!({ "topic": self.topic }))
     }

@@ -41,7 +41,7 @@ impl From<io::Error> for Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Store(error) => f.write_str(&explain(error).0),
+            Failure::Store(error) => f.write_str(&for_the_shell(&explain(error).0)),
             Failure::Usage(text) | Failure::Data(text) => f.write_str(text),
             Failure::Told => Ok(()),
             Failure::Output(error) => write!(f, "standard output: {error}"),
@@ -117,7 +117,7 @@ fn explain(error: &Error) -> (String, u8) {
             format!("there is no group {group:?}; \"logstead groups\" lists the existing groups")
         }
         ErrorKind::Locked { path, holder } => format!(
-            "{} is in use by {holder}; this command needs the store for itself, so stop that program first, or \
+            "{} is in use by {holder}; this command needs that directory for itself, so stop that program first, or \
              wait for its end with --wait 10s (commands that only read, and \"logstead backup\", work at the same time)",
             path.parent().unwrap_or(path).display()
         ),
@@ -129,7 +129,7 @@ fn explain(error: &Error) -> (String, u8) {
         }
         ErrorKind::KeyNotFound { topic, partition, offset, key } => format!(
             "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which --key-file and \
-             --vault do not have"
+             --vault do not have; add a line with this key to the file"
         ),
         ErrorKind::InvalidTopic { .. }
         | ErrorKind::InvalidConfig { .. }
@@ -139,8 +139,11 @@ fn explain(error: &Error) -> (String, u8) {
         | ErrorKind::NotACheckpoint { .. }
         | ErrorKind::ArchiveRefused { .. }
         | ErrorKind::RestoreRefused { .. }
-        | ErrorKind::TransferRefused { .. }
-        | ErrorKind::ReadOnly { .. } => error.to_string(),
+        | ErrorKind::TransferRefused { .. } => error.to_string(),
+        ErrorKind::ReadOnly { path } => format!(
+            "{} cannot be changed, because its file system is read-only; mount it for writing, or work in a copy",
+            path.display()
+        ),
         ErrorKind::Damaged { topic, partition, why } => {
             return (format!("{topic}-{partition} is damaged: {why}; {REPAIR}"), DATA);
         }
@@ -156,17 +159,71 @@ fn explain(error: &Error) -> (String, u8) {
     (text, USAGE)
 }
 
+/// Advice of the library, and what a shell user can do instead.
+pub(crate) const COMMANDS: [(&str, &str); 14] = [
+    ("call Store::recover, or open the store again", "repeat the command, which recovers the partition"),
+    (
+        "call Store::recover(\"__transaction_state\", 0) or open the store again",
+        "run a command that locks the store",
+    ),
+    ("raise its limit, or lower StoreOptions::max_open_files", "raise its limit with \"ulimit -n\""),
+    ("with Store::abort_transaction", "with \"logstead transactions --abort ID\""),
+    ("call Store::checkpoint in that program", "stop that program"),
+    ("wait for Store::checkpoint, or call it again", "wait for \"logstead backup\", or run it again"),
+    ("use Store::checkpoint", "use \"logstead backup\""),
+    ("take it with Store::take_from_broker", "take it with \"logstead from-kafka\""),
+    (", or open its directory with Store::open, which recovers it", ""),
+    ("with Group::delete", "with \"logstead groups --delete GROUP\""),
+    ("commit with a consumer or with Group::commit_offsets", "move a group with \"logstead reset\""),
+    (", seek and commit, or reset the group", ", or \"logstead reset\""),
+    (", or raise StoreOptions::index_memory_bytes", ""),
+    ("change them with Store::update_topic", "change them with \"logstead alter\""),
+];
+
+/// Puts commands in the place of the library's calls, and leaves out advice for which there is none.
+fn for_the_shell(text: &str) -> String {
+    let text = COMMANDS.iter().fold(text.to_owned(), |text, (call, command)| text.replace(call, command));
+    let mut parts = text.split("; ");
+    let what = parts.next();
+    what.into_iter().chain(parts.filter(|advice| !advice.contains("::"))).collect::<Vec<_>>().join("; ")
+}
+
 /// Returns true if the records are encrypted, and the command did not get their keys.
 pub(crate) fn lacks_key(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. })
 }
 
 pub(crate) fn not_a_store(path: &Path, why: &str) -> String {
-    // The rest of the text names functions of the library, which do not help a shell user.
-    let why = why.split("; Store::").next().unwrap_or_default();
+    let why = for_the_shell(why);
     format!(
         "{} is not a store: {}",
         path.display(),
         why.trim_end_matches("; use an empty or a new directory")
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_for_programs_becomes_a_command_or_is_left_out() {
+        let (topic, path) = (|| "t".to_owned(), || std::path::PathBuf::from("data"));
+        for (kind, end) in [
+            (ErrorKind::TooManyOpenFiles { path: path() }, "\"ulimit -n\""),
+            (ErrorKind::TransactionsInCopy { path: path() }, "try again, or stop that program"),
+            (ErrorKind::ReadOnly { path: path() }, "or work in a copy"),
+            (
+                ErrorKind::Poisoned { topic: topic(), partition: 0, from: 0, why: topic() },
+                "recovers the partition",
+            ),
+            (
+                ErrorKind::UnpackedTooLarge { file: path(), position: 0, needed: 2, limit: 1 },
+                "only 1 are allowed",
+            ),
+        ] {
+            let text = Failure::from(Error::from(kind)).to_string();
+            assert!(text.ends_with(end) && !text.contains("::"), "{text}");
+        }
+    }
 }

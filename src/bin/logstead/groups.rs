@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::Common;
 use crate::failure::{Done, Failure, Problems};
 use crate::output::{self, count, or_dash};
+use crate::topics::check_point;
 use crate::when::Point;
 
 /// List the consumer groups and how many records they are behind, or delete one
@@ -182,6 +183,11 @@ impl Reset {
             return Err(logstead::Error::from(ErrorKind::UnknownGroup { group }).into());
         }
         // All topics are checked first, so that a refusal has changed nothing.
+        if let ResetTo::Offset(offset) = self.to.0 {
+            for topic in &topics {
+                check_point(Point::Offset(offset), &store.topic(topic)?, &self.partition)?;
+            }
+        }
         let plans = topics.iter().map(|topic| group.plan_reset(topic, self.to.0));
         let plans: Vec<_> = plans.collect::<Result<_, _>>()?;
         let exists =

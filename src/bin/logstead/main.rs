@@ -36,9 +36,10 @@ mod views;
 mod when;
 mod write;
 
+use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Parser, Subcommand};
 use logstead::admin::{Maintenance, RecoveryEvent};
@@ -95,7 +96,7 @@ struct Common {
         value_name = "FILE"
     )]
     key_file: Option<PathBuf>,
-    /// If the command needs the store for itself, wait this long for another program to close it: 10s, 2m
+    /// If another program has locked a directory that the command needs, wait this long for it: 10s, 2m
     #[arg(long, global = true, display_order = 103, value_name = "DURATION", value_parser = when::duration)]
     wait: Option<Duration>,
 }
@@ -107,6 +108,19 @@ impl Common {
             Some(file) => options.keyring(keys::read(file)?),
             None => options,
         })
+    }
+
+    /// Repeats a call that locks another directory than the store's, for as long as `--wait` allows.
+    fn waiting<T>(&self, call: impl Fn() -> logstead::Result<T>) -> logstead::Result<T> {
+        let (began, wait) = (Instant::now(), self.wait.unwrap_or_default());
+        loop {
+            match call() {
+                Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && began.elapsed() < wait => {
+                    std::thread::sleep(Duration::from_millis(100));
+                }
+                done => return done,
+            }
+        }
     }
 
     fn for_archives(&self) -> Result<archive::Context<'_>, Failure> {
@@ -148,7 +162,11 @@ impl Common {
 
     /// Opens or creates the store, and applies neither retention nor compaction to it.
     fn open(&self) -> Result<Store, Failure> {
-        let store = self.options()?.maintenance(Maintenance::Manual).open(&self.dir)?;
+        self.open_with(Maintenance::Manual)
+    }
+
+    fn open_with(&self, maintenance: Maintenance) -> Result<Store, Failure> {
+        let store = self.options()?.maintenance(maintenance).open(&self.dir)?;
         let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
         // From now on `verify` cannot tell this any more.
         events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
@@ -217,7 +235,15 @@ impl Completions {
 }
 
 fn main() -> ExitCode {
-    let Cli { common, command } = Cli::parse();
+    let Cli { common, command } = match Cli::try_parse() {
+        Ok(cli) => cli,
+        Err(error) if error.use_stderr() => error.exit(),
+        // The help or the version.
+        Err(text) => {
+            let printed = text.print().and_then(|()| std::io::stdout().flush());
+            return printed.map_or_else(|error| Failure::from(error).tell(), |()| ExitCode::SUCCESS);
+        }
+    };
     let done = match command {
         Command::Topics(command) => command.run(&common),
         Command::Describe(command) => command.run(&common),
@@ -256,6 +282,25 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the sources of the library, with the lines of each string joined.
+    fn sources(dir: &Path) -> String {
+        let read = |path: PathBuf| match path.is_dir() {
+            true if path.ends_with("bin") => String::new(),
+            true => sources(&path),
+            false => std::fs::read_to_string(path).unwrap(),
+        };
+        let text: String = dir.read_dir().unwrap().map(|entry| read(entry.unwrap().path())).collect();
+        text.split("\\\n").map(str::trim_start).collect::<String>().replace("\\\"", "\"")
+    }
+
+    #[test]
+    fn the_library_still_gives_each_advice_that_is_replaced() {
+        let sources = sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"));
+        for (call, _) in failure::COMMANDS {
+            assert!(sources.contains(call), "{call}");
+        }
+    }
 
     #[test]
     fn the_definition_of_the_command_line_is_consistent() {

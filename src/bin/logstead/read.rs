@@ -13,7 +13,7 @@ use crate::Common;
 use crate::decode::{Decoder, Decoding};
 use crate::failure::{Done, Failure, Problems, lacks_key, warn};
 use crate::records::{Field, Format, Printer};
-use crate::topics::{open_partition, partitions, present_partitions};
+use crate::topics::{check_point, open_partition, partitions, present_partitions};
 use crate::when::Point;
 
 /// Print the records of a topic
@@ -103,6 +103,9 @@ impl Read {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
         let topic = store.topic(&self.topic)?;
+        for point in self.from.iter().chain(&self.to) {
+            check_point(*point, &topic, &self.partition)?;
+        }
         let format = if common.json { Format::Json } else { self.format };
         let shows_all = self.uncommitted || format == Format::Json && !self.committed;
         let level = if shows_all { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };

@@ -10,9 +10,9 @@ use logstead::{
 use serde_json::json;
 
 use crate::Common;
-use crate::failure::{Done, Problems, warn};
+use crate::failure::{Done, Failure, Problems, warn};
 use crate::output::{self, count, or_dash, size};
-use crate::when::Times;
+use crate::when::{Point, Times};
 
 /// List the topics: partitions, offsets, bytes, and settings that differ from the defaults
 ///
@@ -306,6 +306,15 @@ pub(crate) fn bytes_of(report: &RetentionReport) -> u64 {
 /// Returns the numbers of a topic's partitions. A broker's directory may lack some of them.
 pub(crate) fn partitions(topic: &Topic) -> std::ops::Range<i32> {
     0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX)
+}
+
+/// Checks an argument that is an offset or a time against the end of these partitions, or of all if none is named.
+pub(crate) fn check_point(point: Point, topic: &Topic, numbers: &[i32]) -> Done {
+    let chosen = partitions(topic).filter(|number| numbers.is_empty() || numbers.contains(number));
+    // The command itself tells the error of a partition.
+    let ends = chosen.filter_map(|number| topic.partition(number).ok()?.try_high_watermark().ok());
+    let end = matches!(point, Point::Offset(_)).then(|| ends.max()).flatten();
+    end.map_or(Ok(()), |end| point.check(topic.name(), end)).map_err(Failure::Usage)
 }
 
 /// Opens a partition. Returns `None` if a broker keeps it in another directory.

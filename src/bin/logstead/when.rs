@@ -28,6 +28,42 @@ impl FromStr for Point {
     }
 }
 
+impl Point {
+    /// Refuses an offset that is beyond the end of its topic and can be read as a time, which was probably meant.
+    pub(crate) fn check(self, topic: &str, end: i64) -> Result<(), String> {
+        let Point::Offset(number) = self else { return Ok(()) };
+        match as_time(number).filter(|_| number > end) {
+            Some(time) => Err(format!(
+                "{number} can be an offset or a time, and {topic} ends at offset {end}; write the time as {time}, or an \
+                 offset of at most {end}. A day is written like 2026-01-02"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the time for which a number may stand, as it must be written. That is a time without separators, from a year
+/// to nanoseconds, or a time of the years 2001 to 2036 in seconds or smaller units since 1970.
+fn as_time(number: i64) -> Option<String> {
+    let digits = number.to_string();
+    if let 10 | 13 | 16 | 19 = digits.len()
+        && let Ok(seconds @ 1_000_000_001..2_100_000_000) = digits[..10].parse()
+        && as_date(&digits).is_none()
+    {
+        return Timestamp::from_second(seconds).ok().map(|time| time.to_string());
+    }
+    as_date(&digits).map(|time| time.to_string())
+}
+
+fn as_date(digits: &str) -> Option<DateTime> {
+    let part = |at: usize, default: i8| digits.get(at..at + 2).map_or(Some(default), |it| it.parse().ok());
+    let year = digits.get(..4)?.parse().ok().filter(|year| (1970..2100).contains(year))?;
+    let is_whole = digits.len() > 14 || digits.len().is_multiple_of(2);
+    DateTime::new(year, part(4, 1)?, part(6, 1)?, part(8, 0)?, part(10, 0)?, part(12, 0)?, 0)
+        .ok()
+        .filter(|_| is_whole)
+}
+
 /// Returns the user's time zone, or `None` if `TZ` names one that is not known.
 fn local_zone() -> Option<TimeZone> {
     let unnamed = || std::env::var_os("TZ").is_none_or(|name| name == "UTC").then_some(TimeZone::UTC);
@@ -166,6 +202,30 @@ mod tests {
     fn digits_are_an_offset() {
         assert_eq!("17".parse(), Ok(Point::Offset(17)));
         assert!("99999999999999999999".parse::<Point>().is_err());
+    }
+
+    #[test]
+    fn a_number_beyond_the_end_is_refused_if_it_can_be_a_time() {
+        for (number, time) in [
+            (2024, "2024-01-01T00:00:00"),
+            (202_402, "2024-02-01T00:00:00"),
+            (19_991_231, "1999-12-31T00:00:00"),
+            (2_024_010_112, "2024-01-01T12:00:00"),
+            (202_401_011_230, "2024-01-01T12:30:00"),
+            (20_240_101_123_059, "2024-01-01T12:30:59"),
+            (20_240_101_123_059_999, "2024-01-01T12:30:59"),
+            (1_700_000_000, "2023-11-14T22:13:20Z"),
+            (1_700_000_000_123, "2023-11-14T22:13:20Z"),
+            (1_700_000_000_123_456, "2023-11-14T22:13:20Z"),
+            (1_700_000_000_123_456_789, "2023-11-14T22:13:20Z"),
+        ] {
+            assert!(Point::Offset(number).check("t", 10).unwrap_err().contains(time), "{number}");
+            assert!(matches!(time.parse(), Ok(Point::Time(_))), "{time}");
+            assert_eq!(Point::Offset(number).check("t", number), Ok(()));
+        }
+        for number in [11, 3_000, 20_240, 202_413, 999_999_999, 1_000_000_000, i32::MAX.into(), i64::MAX] {
+            assert_eq!(Point::Offset(number).check("t", 10), Ok(()), "{number}");
+        }
     }
 
     #[test]

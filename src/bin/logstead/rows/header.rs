@@ -56,7 +56,7 @@ impl Seen {
 }
 
 /// Returns true for a number, a date or a time, which the name of a column rarely is.
-fn is_figure(field: &str) -> bool {
+pub(super) fn is_figure(field: &str) -> bool {
     field.trim_start_matches(['-', '+']).starts_with(|c: char| c.is_ascii_digit())
         && field.chars().all(|c| c.is_ascii_digit() || " .,:/+-%TZeE".contains(c))
 }

@@ -3,6 +3,7 @@
 //! Each row is returned, or the input is refused with the line and the cause. What is no row, such as a title or an
 //! empty line, is counted in [`Notes`], so that the command can name it.
 
+mod doubts;
 mod encoding;
 mod export;
 mod fields;
@@ -17,6 +18,7 @@ mod times;
 use std::fmt;
 use std::io::{self, Cursor, Read};
 
+pub(crate) use doubts::Doubts;
 pub(crate) use fields::write_row;
 pub(crate) use header::Dialect;
 pub(crate) use json::compact;
@@ -109,6 +111,9 @@ pub(crate) struct Rows {
     lines: Lines,
     parser: Parser,
     notes: Notes,
+    pub(crate) doubts: Doubts,
+    /// Whether the first row is right below a header.
+    has_header: bool,
 }
 
 enum Parser {
@@ -156,7 +161,8 @@ impl Rows {
         if reading.format == Format::Csv {
             notes.layout = Some(header::read(&mut lines, reading, is_stream, &mut notes)?);
         }
-        Ok(Rows::with(lines, reading, notes))
+        let has_header = notes.layout.as_ref().is_some_and(|layout| layout.names.is_some());
+        Ok(Rows { has_header, ..Rows::with(lines, reading, notes) })
     }
 
     fn with(lines: Lines, reading: &Reading, notes: Notes) -> Rows {
@@ -166,16 +172,20 @@ impl Rows {
             (None, Format::Records) => Parser::Export(export::Export::default()),
             (None, Format::Lines | Format::Csv) => Parser::Lines,
         };
-        Rows { lines, parser, notes }
+        Rows { lines, parser, notes, doubts: Doubts::default(), has_header: false }
     }
 
     /// Returns the next row, and the number of its first line.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Row<'_>)>, Refused> {
-        let Rows { lines, parser, notes } = self;
+        let Rows { lines, parser, notes, doubts, has_header } = self;
         match parser {
             Parser::Lines if !lines.advance()? => Ok(None),
             Parser::Lines => Ok(Some((lines.number(), Row::of_text(lines.text()?, None, None)))),
-            Parser::Table(table) => table.next(lines, notes),
+            Parser::Table(table) => table.next(lines, notes).inspect(|next| {
+                if let Some((line, row)) = next {
+                    doubts.see(*line, row.value.unwrap_or_default(), *has_header);
+                }
+            }),
             Parser::Objects(objects) => objects.next(lines, notes),
             Parser::Export(export) => export.next(lines, notes),
         }

@@ -41,22 +41,34 @@ impl Notes {
             });
             lines.push(format!("separator: {:?}", char::from(*separator)));
         }
-        if let Some((rows, first)) = self.joined {
-            lines.push(format!("rows of several lines: {}, the first in line {first}", count(rows)));
-        }
+        lines.extend(self.joined_line());
         match self.lines_above {
             0 => {}
             1 => lines.push(format!("left out: line 1: {}", self.titles.join(" / "))),
             last => lines.push(format!("left out: lines 1 to {last}: {}", self.titles.join(" / "))),
         }
-        for (rows, what) in [
+        lines.extend(self.left_out());
+        lines
+    }
+
+    /// Returns what the summary says about rows, for input that has no end.
+    pub(crate) fn lines_about_rows(&self) -> impl Iterator<Item = String> {
+        self.joined_line().into_iter().chain(self.left_out())
+    }
+
+    fn joined_line(&self) -> Option<String> {
+        self.joined
+            .map(|(rows, first)| format!("rows of several lines: {}, the first in line {first}", count(rows)))
+    }
+
+    fn left_out(&self) -> impl Iterator<Item = String> {
+        let counts = [
             (self.empty_rows, "empty rows"),
             (self.uncommitted, "records that were not committed"),
             (self.erased, "erased records"),
-        ] {
-            lines.extend((rows > 0).then(|| format!("left out: {what}: {}", count(rows))));
-        }
-        lines
+        ];
+        let counts = counts.into_iter().filter(|(rows, _)| *rows > 0);
+        counts.map(|(rows, what)| format!("left out: {what}: {}", count(rows)))
     }
 
     pub(crate) fn json(&self) -> Map<String, Value> {

@@ -18,9 +18,9 @@ use super::position::Position;
 use super::sender::{ROW_HEADER_BYTES, Sender};
 use super::{Write, Written};
 use crate::Common;
-use crate::failure::{Done, Failure};
+use crate::failure::{Done, Failure, warn};
 use crate::output::progress;
-use crate::rows::{Format, Notes, Reading, Refused, Row, Rows, refused};
+use crate::rows::{Doubts, Format, Notes, Reading, Refused, Row, Rows, refused};
 use crate::settings::{Limits, producer_config};
 
 /// Rows with up to this many bytes are kept. In debug builds the limit is low, so that the tests exceed it.
@@ -59,6 +59,7 @@ struct Checked {
     /// Of the rows and the topic.
     hash: u128,
     notes: Notes,
+    doubts: Doubts,
 }
 
 pub(super) fn write(
@@ -76,8 +77,9 @@ pub(super) fn write(
     let (settings, limits) = command.look(common)?;
     let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
     let checked = input.check(&limits);
-    let checked =
+    let mut checked =
         checked.map_err(|why| Failure::Data(format!("{}: {why}; nothing was stored", path.display())))?;
+    checked.doubts.take_all().for_each(warn);
     if checked.oldest_ms.is_some_and(|ms| settings.has_expired(ms)) {
         command.warn_of_retention();
     }
@@ -93,7 +95,7 @@ impl Input<'_> {
         &self,
         doing: &'static str,
         mut see: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
-    ) -> Result<(u128, Notes), E> {
+    ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
         if self.bytes.is_some() {
             file.rewind().map_err(Refused::Io)?;
@@ -117,14 +119,14 @@ impl Input<'_> {
             }
             see(line, &row)?;
         }
-        Ok((hasher.finish128().as_u128(), rows.notes().clone()))
+        Ok((hasher.finish128().as_u128(), rows.notes().clone(), rows.doubts))
     }
 
     /// Reads all rows without storing them.
     fn check(&self, limits: &Limits) -> Result<Checked, Refused> {
         let kept = Some(Kept::new(if self.bytes.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
         let mut checked = Checked { kept, ..Checked::default() };
-        let (hash, notes) = self.pass("checking", |line, row| {
+        let (hash, notes, doubts) = self.pass("checking", |line, row| {
             limits.check(row).map_err(|why| refused(line, why))?;
             checked.kept.take_if(|kept| !kept.add(row));
             if checked.kept.is_none() && self.bytes.is_none() {
@@ -135,7 +137,7 @@ impl Input<'_> {
             checked.last_partition = checked.last_partition.max(row.partition);
             Ok(())
         })?;
-        Ok(Checked { hash, notes, ..checked })
+        Ok(Checked { hash, notes, doubts, ..checked })
     }
 
     /// Returns how many rows this run has stored.
@@ -159,7 +161,7 @@ impl Input<'_> {
         let sent = match &checked.kept {
             Some(kept) => send_kept(kept, checked.rows, sender),
             None => match self.pass::<Failure>("storing", |_, row| Ok(sender.send(row)?)) {
-                Ok((hash, _)) if hash != checked.hash => {
+                Ok((hash, ..)) if hash != checked.hash => {
                     let why = "it was changed after the check, and what it has now was stored";
                     return Err(Failure::Data(format!("{}: {why}", self.path.display())));
                 }

@@ -19,8 +19,8 @@ use super::rotation::{Found, Log, Next, Place, is_quiet, modified};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, short};
-use crate::rows::{Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
-use crate::settings::Limits;
+use crate::rows::{Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
+use crate::settings::{Limits, Settings};
 
 const POLL: Duration = Duration::from_millis(100);
 /// This much is read at once, unless a row is longer.
@@ -75,6 +75,10 @@ struct Follower<'a> {
     common: &'a Common,
     reading: &'a Reading,
     limits: Limits,
+    /// The settings of the topic, until the command has warned of its retention.
+    retention: Option<Settings>,
+    /// About the rows of the current file.
+    doubts: Doubts,
     log: Log,
     position: Position,
     state: State,
@@ -117,6 +121,8 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
             common,
             reading,
             limits,
+            retention: Some(Settings::of(&topic.config())),
+            doubts: Doubts::default(),
             log,
             position,
             state,
@@ -340,12 +346,29 @@ impl Follower<'_> {
             }
             above => Rows::of_later_part(text.to_vec(), above, self.reading, self.layout(place)?),
         };
+        if place.lines > 0 {
+            rows.doubts = std::mem::take(&mut self.doubts);
+        }
+        let sent = self.send_rows(&mut rows, is_end, read);
+        rows.doubts.take_all().for_each(warn);
+        let path = self.log.path.display();
+        rows.notes().lines_about_rows().for_each(|line| warn(format_args!("{path}: {line}")));
+        self.doubts = rows.doubts;
+        sent
+    }
+
+    fn send_rows(&mut self, rows: &mut Rows, is_end: bool, read: &mut (u64, usize)) -> Done {
         loop {
             *read = rows.read_so_far();
             let why = match rows.next() {
                 Ok(None) => break,
                 Ok(Some((line, row))) => match self.limits.check(&row) {
                     Ok(()) => {
+                        let is_old =
+                            |topic: &mut Settings| row.time_ms.is_some_and(|ms| topic.has_expired(ms));
+                        if self.retention.take_if(is_old).is_some() {
+                            self.command.warn_of_retention();
+                        }
                         self.position.sender.send(&row)?;
                         continue;
                     }

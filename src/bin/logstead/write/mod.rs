@@ -13,6 +13,7 @@ mod stream;
 
 use std::path::{Path, PathBuf};
 
+use logstead::admin::Maintenance;
 use logstead::{Compression, Error, ErrorKind, Store, Topic, TopicConfig};
 
 use crate::Common;
@@ -21,7 +22,7 @@ use crate::output::{self, count};
 use crate::rows::{Dialect, Format, Notes, Reading};
 use crate::settings::{ENCRYPTED, Limits, Settings};
 
-pub(crate) use position::POSITION;
+pub(crate) use position::{POSITION, restore_positions};
 
 /// Store lines, CSV rows, JSON lines or exported records
 ///
@@ -210,7 +211,7 @@ impl Write {
         partitions: u32,
         work: impl FnOnce(&Store, &Topic) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let store = common.options()?.open(&common.dir)?;
+        let store = common.open_with(Maintenance::Threads)?;
         let topic = match store.topic(&self.topic) {
             Err(error) if self.create.is_some() && is_missing(&error) => {
                 store.create_topic(&self.topic, self.new_config(common, partitions))?

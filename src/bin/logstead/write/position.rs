@@ -5,11 +5,11 @@
 //! next run reads from the saved position, and leaves out that many rows. A transaction would be simpler, but consumers
 //! with the default settings also read aborted records, and would get rows twice.
 
-use logstead::{Acks, Cleanup, Compression, Partition, Record, Store, Topic, TopicConfig};
+use logstead::{Acks, Cleanup, Compression, Partition, Producer, Record, Store, Topic, TopicConfig};
 use serde_json::{Value, json};
 
 use super::sender::{Sender, stored_since};
-use crate::failure::{Done, Failure};
+use crate::failure::{Done, Failure, lacks_key, warn};
 use crate::settings::{ENCRYPTED, Settings, producer_config};
 use crate::topics::partitions;
 
@@ -35,6 +35,11 @@ struct Saved {
     rows: u64,
     options: String,
     place: Value,
+    /// The id of the topic at that time, and the one that `restore-topic` has given it since.
+    topic_id: Value,
+    restored_id: Value,
+    /// For each partition the last offset of the producer. Earlier versions did not save this.
+    last: Option<Vec<Option<i64>>>,
 }
 
 impl Position {
@@ -50,13 +55,18 @@ impl Position {
         let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
         let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
         let saved_in = store.topic(&name).or_else(|_| store.create_topic(&name, config))?.partition(0)?;
-        let saved = Saved::read(&saved_in, topic)?;
+        let mut saved = Saved::read(&saved_in)?.unwrap_or_else(|| Saved::new(topic));
 
         // A name keeps the number of partitions with which it began, so another number needs another name.
         let name_for = |partitions: usize| format!("write-{input:016x}-{partitions}");
         let open = |name: &str| store.producer_with(producer_config(compression).producer_name(name));
         let mut producer_name = name_for(saved.partitions.len());
         let mut producer = open(&producer_name)?;
+        if !saved.is_of(topic, &producer, &name)? {
+            saved = Saved::new(topic);
+            producer_name = name_for(saved.partitions.len());
+            producer = open(&producer_name)?;
+        }
         let done = (0..).zip(&saved.partitions).map(|(partition, (end, done))| {
             Ok(done + stored_since(&producer, topic.name(), partition, *end)?)
         });
@@ -88,11 +98,13 @@ impl Position {
         let partitions =
             (0..).zip(done).map(|(p, done)| Ok((topic.partition(p)?.try_log_end_offset()?, *done)));
         let partitions: Vec<(i64, u64)> = partitions.collect::<logstead::Result<_>>()?;
+        let last = (0..).zip(done).map(|(partition, _)| producer.last_offset(topic.name(), partition));
+        let last: Vec<Option<i64>> = last.collect::<logstead::Result<_>>()?;
         let saved = json!({
             "topic_id": topic.id(), "partitions": partitions, "rows": number, "options": self.options, "place": place,
+            "last": last,
         });
-        let value = saved.to_string();
-        self.saved_in.append([Record::to(topic).key("position").value(&value)], None, Acks::All)?;
+        append(&self.saved_in, &saved)?;
         self.place = place;
         Ok(())
     }
@@ -112,22 +124,55 @@ impl Position {
 }
 
 impl Saved {
-    fn read(saved_in: &Partition, topic: &Topic) -> Result<Saved, Failure> {
-        let last = saved_in.last(1)?;
-        let value = last
-            .iter()
-            .next()
-            .map(|record| serde_json::from_slice::<Value>(record.value().unwrap_or_default()));
-        let saved = match value {
-            // A topic that was deleted and created again has none of the rows.
-            Some(Ok(value)) if value["topic_id"] == json!(topic.id()) => Saved::of(value),
-            Some(Err(_)) => None,
-            Some(Ok(_)) | None => {
-                let partitions = partitions(topic).map(|_| (i64::MAX, 0)).collect();
-                Some(Saved { partitions, rows: 0, options: String::new(), place: Value::Null })
-            }
-        };
-        saved.ok_or_else(|| unknown_format(saved_in.topic().name()))
+    /// Returns the position before the first row.
+    fn new(topic: &Topic) -> Saved {
+        Saved {
+            partitions: partitions(topic).map(|_| (i64::MAX, 0)).collect(),
+            rows: 0,
+            options: String::new(),
+            place: Value::Null,
+            topic_id: json!(topic.id()),
+            restored_id: Value::Null,
+            last: None,
+        }
+    }
+
+    fn read(saved_in: &Partition) -> Result<Option<Saved>, Failure> {
+        let parse = |value| Saved::of(value).ok_or_else(|| unknown_format(saved_in.topic().name()));
+        last_value(saved_in)?.map(parse).transpose()
+    }
+
+    /// Returns false if the topic was deleted and created again, so that it has none of the rows. Returns an error if
+    /// it was restored, and it is not known which rows it has. `name` is that of the topic with the position.
+    fn is_of(&self, topic: &Topic, producer: &Producer, name: &str) -> Result<bool, Failure> {
+        if self.topic_id == json!(topic.id()) {
+            return Ok(true);
+        }
+        let (mut is_known, mut has_all, mut has_same_ends) = (false, true, true);
+        for (number, (end, _)) in (0..).zip(&self.partitions) {
+            let (last, end_now) = match number < partitions(topic).end {
+                true => (
+                    producer.last_offset(topic.name(), number)?,
+                    topic.partition(number)?.try_log_end_offset()?,
+                ),
+                false => (None, -1),
+            };
+            let saved = self.last.as_ref().and_then(|last| last.get(number as usize).copied());
+            is_known |= last.is_some();
+            has_all &= end_now >= 0 && last >= saved.unwrap_or(Some(end - 1).filter(|last| *last >= 0));
+            has_same_ends &= end_now == *end;
+        }
+        // Another store does not know the producer.
+        match (is_known, self.restored_id == json!(topic.id())) {
+            (false, false) => Ok(false),
+            (true, _) if has_all => Ok(true),
+            (false, true) if has_same_ends => Ok(true),
+            _ => Err(Failure::Data(format!(
+                "{} was restored, and the position in {name} is of another time; restore the topic again with \
+                 \"logstead restore-topic\", which brings its position along, or delete {name} to store all rows again",
+                topic.name()
+            ))),
+        }
     }
 
     fn of(mut value: Value) -> Option<Saved> {
@@ -136,8 +181,46 @@ impl Saved {
             rows: value["rows"].as_u64()?,
             options: value["options"].as_str()?.to_owned(),
             place: value["place"].take(),
+            topic_id: value["topic_id"].take(),
+            restored_id: value["restored_id"].take(),
+            last: serde_json::from_value(value["last"].take()).ok()?,
         })
     }
+}
+
+/// Returns the last position, or null if it is no JSON.
+fn last_value(saved_in: &Partition) -> logstead::Result<Option<Value>> {
+    let parse = |bytes: Option<&[u8]>| serde_json::from_slice(bytes.unwrap_or_default()).unwrap_or_default();
+    Ok(saved_in.last(1)?.iter().next().map(|record| parse(record.value())))
+}
+
+fn append(saved_in: &Partition, saved: &Value) -> logstead::Result<()> {
+    let value = saved.to_string();
+    saved_in.append([Record::to(saved_in.topic()).key("position").value(&value)], None, Acks::All).map(drop)
+}
+
+/// After a topic was restored from another store, replaces its positions by those that it had there.
+pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
+    let (old_id, new_id) = (json!(from.topic(topic)?.id()), store.topic(topic)?.id());
+    let is_position = |name: &String| name.rsplit_once(POSITION).is_some_and(|(served, _)| served == topic);
+    for name in from.topic_names().into_iter().filter(is_position) {
+        if store.topic(&name).is_ok() {
+            store.delete_topic(&name)?;
+        }
+        store.restore_topic(&name, from)?;
+        let saved_in = store.topic(&name)?.partition(0)?;
+        match last_value(&saved_in) {
+            Ok(Some(mut saved)) if saved["topic_id"] == old_id || saved["restored_id"] == old_id => {
+                saved["restored_id"] = json!(new_id);
+                append(&saved_in, &saved)?;
+            }
+            Err(error) if lacks_key(&error) => warn(format_args!(
+                "warning: without --key-file, the position in {name} counts only in the store that has written it"
+            )),
+            other => drop(other?),
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn unknown_format(topic: &str) -> Failure {

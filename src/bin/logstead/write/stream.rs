@@ -4,12 +4,12 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use logstead::{Error, Producer, Store, Topic};
+use logstead::{Error, Producer, Store, Topic, TopicConfig};
 
 use super::sender::record;
 use super::{Write, Written};
 use crate::Common;
-use crate::failure::Failure;
+use crate::failure::{Failure, warn};
 use crate::output::count;
 use crate::rows::{Notes, Reading, Rows, refused};
 use crate::settings::{Limits, Settings, producer_config};
@@ -78,8 +78,7 @@ impl Stream<'_> {
             // The limits allow this only in a topic that was just created without a number of partitions.
             if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions())
             {
-                store
-                    .update_topic(topic.name(), logstead::TopicConfig::default().partitions(partition + 1))?;
+                store.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
             }
             if !has_warned && row.time_ms.is_some_and(|ms| self.settings.has_expired(ms)) {
                 self.command.warn_of_retention();
@@ -89,7 +88,9 @@ impl Stream<'_> {
                 .send(record(topic, &row))
                 .map_err(|error| refused(line, Failure::from(error).to_string()))?;
             self.sent += 1;
+            rows.doubts.take_units().into_iter().for_each(warn);
         }
+        rows.doubts.take_all().for_each(warn);
         Ok(rows.notes().clone())
     }
 }
