@@ -74,7 +74,7 @@ impl Restore {
     }
 
     /// Restores only this topic, and those of other such calls. Transactions end in it as in the whole store. The
-    /// positions of groups are left out.
+    /// positions of groups are left out. An encrypted topic comes with the topic `passphrase-key`, if the store has it.
     #[must_use]
     pub fn topic(mut self, name: &str) -> Restore {
         self.topics.push(name.to_owned());
@@ -276,8 +276,14 @@ impl Archive {
             let why = format!("round {} has no topic {name:?}; choose another time or round", header.number);
             return Err(self.refused(why));
         }
+        let is_chosen = |name: &str| what.topics.iter().any(|it| it == name);
+        let needs_key =
+            catalog.topics.iter().any(|(name, it)| it.config.encrypted && is_chosen(name.as_str()));
         let is_wanted = |name: &str| {
-            what.topics.is_empty() || name == STATE_TOPIC || what.topics.iter().any(|it| it == name)
+            what.topics.is_empty()
+                || name == STATE_TOPIC
+                || needs_key && name == TopicConfig::PASSPHRASE_TOPIC
+                || is_chosen(name)
         };
         state.partitions.retain(|id, _| is_wanted(id.topic.as_str()));
         catalog.topics.retain(|name, _| is_wanted(name.as_str()));

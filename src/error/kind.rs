@@ -10,6 +10,9 @@ use std::time::Duration;
 /// Ends the settings of [`ErrorKind::TopicDiffers`] if the topic cannot get the requested ones.
 pub(crate) const UNCHANGEABLE: &str = " (the topic cannot be changed in this way)";
 
+/// The topics whose `cleanup.policy` cannot be changed.
+const STORE_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
+
 /// The kind of an error, with its details.
 ///
 /// `std::io::Error` cannot be cloned, so [`ErrorKind::Io`] has its kind and its code instead.
@@ -55,9 +58,7 @@ pub enum ErrorKind {
         why: &'static str,
     },
     /// The topic has no partition with this number.
-    #[error(
-        "topic {topic:?} has no partition {partition}, only 0..{partitions}; add partitions with Store::update_topic"
-    )]
+    #[error("topic {topic:?} has no partition {partition}, only 0..{partitions}; choose one of these")]
     UnknownPartition {
         /// The topic.
         topic: String,
@@ -142,7 +143,7 @@ pub enum ErrorKind {
     },
     /// The topic has no index by which these records could be found.
     #[error(
-        "the records of topic {topic:?} cannot be found by {by}, because they are not indexed; set TopicConfig::index_keys or TopicConfig::index_headers with Store::update_topic"
+        "the records of topic {topic:?} cannot be found by {by}, because they are not indexed; set TopicConfig::index_keys, or add the header to TopicConfig::index_headers, with Store::update_topic"
     )]
     NotIndexed {
         /// The topic.
@@ -167,7 +168,8 @@ pub enum ErrorKind {
     },
     /// Records cannot be deleted, because the topic is only compacted.
     #[error(
-        "the records of topic {topic:?} cannot be deleted, because its cleanup.policy is {policy:?}; set it to compact,delete together with retention.ms=-1"
+        "the records of topic {topic:?} cannot be deleted, because its cleanup.policy is {policy:?}{}",
+        if STORE_TOPICS.contains(&topic.as_str()) { "" } else { "; add delete to the policy, and set retention.ms=-1 and retention.bytes=-1 with it, or retention deletes records too" }
     )]
     NotDeletable {
         /// The topic.
@@ -333,7 +335,7 @@ pub enum ErrorKind {
     },
     /// A record was encrypted with a key that the keyring does not have.
     #[error(
-        "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which is not in the keyring; add this key to it or, if it is lost, name it in LostKeys"
+        "the record at offset {offset} of {topic}-{partition} is encrypted with the key {key}, which is not in the keyring; add this key to it. If the topic was restored without its \"passphrase-key\", unlock that in the backup, and pass its key to PassphraseKey::older_keys. Name the key in LostKeys only if it is lost"
     )]
     KeyNotFound {
         /// The topic.
@@ -615,7 +617,9 @@ pub enum ErrorKind {
 
     // ───────── Consumers, groups and worker pools
     /// The partition is not assigned to this consumer.
-    #[error("{topic}-{partition} is not assigned to this consumer; call Consumer::assign first")]
+    #[error(
+        "{topic}-{partition} is not assigned to this consumer; call Consumer::assign first or, after Consumer::subscribe, use only the partitions of Consumer::assignment"
+    )]
     NotAssigned {
         /// The topic.
         topic: String,
@@ -764,7 +768,7 @@ pub enum ErrorKind {
     /// Topics whose records an application joins have different numbers of partitions, so that records with
     /// the same key can be in different partitions.
     #[error(
-        "{app:?} joins topics with different numbers of partitions ({}); give them the same number with Store::update_topic, or call Stream::repartition before the join",
+        "{app:?} joins topics with different numbers of partitions ({}); call Stream::repartition before the join, or give them the same number with Store::update_topic if they have no records yet",
         topics.iter().map(|(topic, partitions)| format!("{topic}: {partitions}")).collect::<Vec<_>>().join(", ")
     )]
     PartitionsDiffer {

@@ -107,7 +107,8 @@ impl Store {
     /// [`Durability::Disk`](crate::Durability::Disk) topic, it is synced first. With more partitions, keys
     /// are assigned to different partitions than before, as in Kafka.
     ///
-    /// Encryption can be switched on only for a topic whose settings were lost, as its first change.
+    /// Encryption can be switched on only for a topic whose settings were lost, as its first change. An event store
+    /// keeps its one partition, and its index by keys and tags.
     ///
     /// ```
     /// use logstead::{Store, TopicConfig};

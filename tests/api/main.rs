@@ -11,6 +11,7 @@
 #[path = "../common/mod.rs"]
 mod common;
 
+mod advice;
 mod archive;
 mod awaited;
 mod backup;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use logstead::{
-    Acks, CleanupPolicy, Compression, Durability, ErrorKind, ManualClock, Record, SimDisk, Store,
-    TimestampType, TopicConfig,
+    Acks, CleanupPolicy, Compression, Durability, ErrorKind, ManualClock, ProducerConfig, Record, SimDisk,
+    Store, TimestampType, TopicConfig,
 };
 
 use crate::common::{Random, cases, manual, seed};
@@ -182,5 +182,28 @@ fn a_lowered_retention_deletes_nothing_that_is_held() {
         store.group("g").commit_offsets([("t", 0, position)]).unwrap();
         store.run_retention_now().unwrap();
         assert_eq!(start(&store), expected);
+    }
+}
+
+#[test]
+fn records_that_were_accepted_are_stored_although_a_size_limit_is_lowered() {
+    let lowered = [TopicConfig::default().max_message_bytes(200), TopicConfig::default().segment_bytes(200)];
+    for (lowered, config) in
+        lowered.into_iter().zip([TopicConfig::keep_all(), TopicConfig::keep_all().encrypted()])
+    {
+        let store = open(&SimDisk::in_memory(), &ManualClock::new(NOW as _));
+        let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let mut writer = partition.writer(ProducerConfig::default()).unwrap();
+        let record = || Record::to("t").value(&[7; 300]);
+        for _ in 0..5 {
+            producer.send(record()).unwrap();
+            writer.send(record()).unwrap();
+        }
+        store.update_topic("t", lowered).unwrap();
+        producer.flush().unwrap();
+        assert_eq!(writer.flush().unwrap(), 10);
+        let refused = producer.send(record()).and_then(|delivery| delivery.wait()).unwrap_err();
+        assert!(matches!(refused.kind(), ErrorKind::RecordTooLarge { .. }), "{refused}");
     }
 }

@@ -1,8 +1,9 @@
 //! Changes the settings that a configuration names, and no others.
 
 use super::TopicConfig;
-use crate::config::{each_once, unknown};
+use crate::config::{check, each_once, unknown};
 use crate::error::Result;
+use crate::sorted::sort;
 
 impl TopicConfig {
     /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
@@ -62,6 +63,17 @@ impl TopicConfig {
         // As in a new topic, the default retention does not apply.
         if new.append_only && !new.is_set("retention.ms") {
             new.retention.ms = None;
+        }
+        if self.is_event_store() && self.partitions == 1 {
+            let why = "the topic is an event store, which could not be opened any more";
+            check(new.partitions == 1, "num.partitions", new.partitions, why)?;
+            check(new.index.keys, "logstead.index.keys", false, why)?;
+            // A program names only its own headers, as for `Events::open_with`.
+            if !new.is_event_store() {
+                new.index.headers.push("tag".to_owned());
+                sort(&mut new.index.headers);
+                new.index.headers.dedup();
+            }
         }
         Ok(new)
     }
