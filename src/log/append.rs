@@ -7,7 +7,7 @@ use super::journal::Copies;
 use super::producers::state::goes_on;
 use super::producers::{FirstBatch, refusal};
 use super::roll::{RollCheck, should_roll, time_left};
-use super::sizes::{RollLimits, span_ms};
+use super::sizes::{RollLimits, is_overfull_buffer, span_ms};
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
@@ -15,7 +15,7 @@ use crate::log::env::cleaner::CleanerWork;
 use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::{Fill, Segment, WriteFailed};
-use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Ordering, Rank};
+use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::types::Offset;
 
 /// The end of a log, and the lock under which records are appended.
@@ -36,14 +36,24 @@ pub(super) struct Tail {
     /// How full the active segment's indexes are.
     fill: Fill,
     rolling: bool,
+    /// Whether a writer has applied retention since the active segment began.
+    is_trimmed: bool,
     copies: Copies,
 }
 
 impl LogWriter {
     pub(super) fn new(active: Arc<Segment>, next_offset: Offset, config: &Arc<TopicConfig>) -> Self {
         let (fill, segment_ms, config) = (active.fill(), jittered_segment_ms(config), Arc::clone(config));
-        let tail =
-            Tail { active, next_offset, config, segment_ms, fill, rolling: false, copies: Copies::default() };
+        let tail = Tail {
+            active,
+            next_offset,
+            config,
+            segment_ms,
+            fill,
+            rolling: false,
+            is_trimmed: false,
+            copies: Copies::default(),
+        };
         LogWriter { tail: Mutex::ranked(Rank::LogEnd, tail), rolled: Condvar::new() }
     }
 
@@ -103,7 +113,8 @@ impl Log {
     /// Appends the first of `batches`, and as many more as fit into the same segment, with one write. Returns
     /// their number, and sets the offsets in their headers. After an error nothing was appended.
     ///
-    /// Returns 0 if too many bytes or segments are unsynced. Then call [`Log::wait_for_sync_window`] and try again.
+    /// Returns 0 if too many bytes or segments are unsynced, or a buffer is overfull. Then call
+    /// [`Log::wait_for_sync_window`] and try again.
     ///
     /// A batch that its producer has sent before is not appended again. It gets the offsets that it has in
     /// the log.
@@ -257,10 +268,26 @@ impl Log {
                 }
                 FirstBatch::Append => drop(producers),
             }
-            if self.must_sync_before_roll() {
+            if self.must_sync_before_roll() || self.must_trim(&tail) {
                 return Ok(0);
             }
             tail = self.roll_with(tail)?;
+        }
+    }
+
+    /// Returns true if this is a buffer whose next segment has to wait, because deleting has not kept up with writing.
+    fn must_trim(&self, tail: &Tail) -> bool {
+        let bytes = self.segments.closed_bytes() + tail.active.written();
+        !tail.is_trimmed && is_overfull_buffer(&tail.config, bytes) && !callback::is_inside()
+    }
+
+    /// Applies retention if an append waits for that. It is tried once for each segment, so a failure stops no writer.
+    pub(super) fn trim_if_overfull(&self) {
+        let must_trim = self.must_trim(&self.writer.tail.lock());
+        if must_trim {
+            self.env.hooks().inspect(|store| store.apply_retention(self.topic(), self.partition));
+            let mut tail = self.writer.tail.lock();
+            tail.is_trimmed = self.must_trim(&tail) || tail.is_trimmed;
         }
     }
 
@@ -365,6 +392,7 @@ impl Log {
         if let Ok(new) = &rolled {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
+            tail.is_trimmed = false;
             tail.forget_copies();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {

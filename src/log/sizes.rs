@@ -67,6 +67,13 @@ fn roll_bytes(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: 
     within_limits(config, max_store_bytes, closed_bytes).min(of_state)
 }
 
+/// Returns true if these are the settings of a buffer, and a partition of this size is more than two segments above
+/// what it holds. With one more it would exceed its size: see [`TopicConfig::buffer_for`].
+pub(super) fn is_overfull_buffer(config: &TopicConfig, bytes: u64) -> bool {
+    let is_buffer = config.cleanup.delete && config.retention.bytes == Some(0);
+    is_buffer && config.retention.hold.max_bytes.is_some_and(|held| bytes > held + 2 * (held / FINE_PARTS))
+}
+
 /// Returns the part of `retention.ms` by which the records of one segment may differ in age.
 pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
     config.retention.ms.filter(|_| config.cleanup.delete).map(|ms| (ms / PARTS).max(SPAN_MS_MIN))

@@ -28,6 +28,10 @@ impl StoreHooks for StoreInner {
         freed || need == Need::Now && !self.env.quota.is_tight() && self.free_journal()
     }
 
+    fn apply_retention(&self, topic: &str, partition: i32) {
+        self.scheduler.apply_retention(topic, partition);
+    }
+
     fn measure_space(&self) {
         space::measure(&self.env, &self.topics);
     }

@@ -376,3 +376,20 @@ fn records_inside_a_segment_can_be_deleted_again_and_again_on_a_full_disk() {
         assert!(manual(&bench.clock).disk(&bench.disk).verify("/s").unwrap().is_sound());
     }
 }
+
+#[test]
+fn a_writer_that_is_faster_than_the_deletion_does_not_overfill_a_buffer() {
+    const SIZE: u64 = 2_000_000;
+    let bench = Bench::new(|options| options.maintenance(logstead::Maintenance::Threads));
+    let topic = bench.topic(TopicConfig::buffer_for("g", SIZE));
+    let producer = bench.store.producer_with(ProducerConfig::default().batch_size(16 << 10)).unwrap();
+    for n in 0..cases(300, 5_000) {
+        match n / 100 % 2 {
+            0 => put(&topic, n, 45_000).unwrap(),
+            _ => drop(producer.send(Record::to(&topic).value(&[7; 45_000])).unwrap()),
+        }
+        assert!(bench.bytes() <= SIZE / 100 * 95, "{}", bench.bytes());
+    }
+    producer.flush().unwrap();
+    assert_eq!(topic.partition(0).unwrap().try_log_end_offset().unwrap(), cases(300, 5_000));
+}

@@ -163,9 +163,12 @@ impl TopicConfig {
     /// they are, in at most `max_bytes` for each partition.
     ///
     /// Unread records are safe up to four fifths of `max_bytes`. Beyond that the oldest are dropped, and the rest of
-    /// the space is for the segments that are being written and deleted. See
-    /// [`guide::retention`](crate::guide::retention). This sets `retention.ms` to -1, `retention.bytes` to 0,
-    /// [`TopicConfig::hold_for`] and [`TopicConfig::hold_max_bytes`].
+    /// the space is for the segments that are being written and deleted. A writer that is faster than the deletion
+    /// waits for it. A buffer of less than 10 MB can exceed its size by 400 KiB of small files, and by batches that are
+    /// larger than a twentieth of it.
+    ///
+    /// [`guide::retention`](crate::guide::retention) has a whole program. This sets `retention.ms` to -1,
+    /// `retention.bytes` to 0, [`TopicConfig::hold_for`] and [`TopicConfig::hold_max_bytes`].
     ///
     /// ```
     /// use logstead::{Store, TopicConfig};

@@ -18,6 +18,9 @@ pub(crate) trait StoreHooks: Send + Sync {
     /// Deletes and compacts what it can, and waits for that. Returns true if this freed space.
     fn free_space(&self, need: Need) -> bool;
 
+    /// Deletes what retention allows in a partition, unless the program decides when that is done.
+    fn apply_retention(&self, topic: &str, partition: i32);
+
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);
 

@@ -157,10 +157,12 @@ impl Log {
         Ok(true)
     }
 
-    /// Called when an append finds too many unsynced bytes or segments. Leads a sync, or waits for the thread that
-    /// leads one. The caller must hold nothing that a leader waits for. Returns false if the time was up.
+    /// Called when an append finds too many unsynced bytes or segments, or an overfull buffer. Leads a sync, or waits
+    /// for the thread that leads one. The caller must hold nothing that a leader waits for. Returns false if the time
+    /// was up.
     pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
+        self.trim_if_overfull();
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         // Another thread may have synced in the meantime, so that there is room again.
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {

@@ -141,6 +141,8 @@ pub(super) struct Scheduler {
     pub(super) compactor: CompactionScheduler,
     checker: Checker,
     indexer: Indexer,
+    /// Whether segments are deleted when they are due, and not at times that the program chooses.
+    deletes_when_due: bool,
     /// When a read-only store last looked for deleted files, on the monotonic clock.
     released_at: Mutex<Duration>,
     /// When producers last expired, on the monotonic clock.
@@ -160,10 +162,18 @@ impl Scheduler {
         Scheduler {
             cleaner: Cleaner::new(env, topics, offset_files, positions),
             checker: Checker::new(options, env, topics),
+            deletes_when_due: options.maintenance == Maintenance::Threads
+                && options.retention_check_interval.is_none(),
             released_at: Mutex::new(env.clock.monotonic()),
             compactor: CompactionScheduler::new(env, topics, offset_files, options.compactor),
             indexer: Indexer::new(env, topics, options.maintenance == Maintenance::Threads),
             expired_at: Mutex::new(env.clock.monotonic()),
+        }
+    }
+
+    pub(super) fn apply_retention(&self, topic: &str, partition: i32) {
+        if self.deletes_when_due {
+            self.cleaner.clean_one(topic, partition);
         }
     }
 

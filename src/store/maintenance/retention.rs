@@ -211,6 +211,13 @@ impl Cleaner {
         done.map(|()| run)
     }
 
+    /// Checks one partition now. Its next regular check reports what fails.
+    pub(super) fn clean_one(&self, topic: &str, partition: i32) {
+        let _frozen = self.env.freeze_clock();
+        let _turn = self.turn();
+        let _ = self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)]));
+    }
+
     /// Frees space for a thread that waits for it. Returns `true` if any was freed.
     pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
         let quota = &self.env.quota;
@@ -233,7 +240,7 @@ impl Cleaner {
             space::measure(&self.env, &self.topics);
             freed |= has_shrunk();
         }
-        if quota.is_tight() {
+        if quota.is_tight() || need == Need::Now && quota.limit().is_some() {
             quota.set_held(self.space_held());
         }
         self.state.lock().failed_attempt = (!freed).then_some(attempt);
