@@ -511,6 +511,9 @@ impl Shared {
     /// With [`Wanted::Full`], all rounds before the new one are deleted.
     fn round_and_prune(&self, store: &ArchivedStore, mut wanted: Wanted) -> Result<Header> {
         let before = |wanted, header: &Header| if wanted == Wanted::Full { header.number } else { 0 };
+        // These can have old records too. After the round, this archiver writes none of them any more.
+        let unfinished =
+            if wanted == Wanted::Full { self.pruner.lock_apart().unfinished()? } else { Vec::new() };
         let mut outcome = self.wait(wanted, Duration::MAX);
         if outcome.as_ref().is_err_and(is_full) {
             self.with_pruner(store, |pruner, now, basis| {
@@ -529,7 +532,7 @@ impl Shared {
         let before = before(wanted, &own);
         for _ in 0..PRUNE_ATTEMPTS {
             if self.with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, false))? {
-                return Ok(own);
+                return self.pruner.lock_apart().delete(&unfinished).map(|()| own);
             }
             // Objects of the last round are lost, or another archiver has pruned them. The writer finds out which.
             self.control.lock().waiting.doubts = true;

@@ -16,7 +16,7 @@ use crate::store::{ClosedStore, StoreOptions, sync_above};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
 /// The folder for files that are being written.
-const UNFINISHED: &str = "unfinished";
+pub(super) const UNFINISHED: &str = "unfinished";
 
 /// An unfinished file of this age was left by a killed process. A younger one may be that of another archiver.
 const ABANDONED_MS: i64 = 3_600_000;
@@ -150,6 +150,14 @@ impl Inner {
         }
     }
 
+    /// Removes an object durably. That includes the name that it had while it was written, which a power cut could
+    /// bring back.
+    fn delete(&self, folder: &Path, path: &Path) -> Result<()> {
+        self.storage.remove_file(path)?;
+        self.storage.sync_dir(folder)?;
+        self.storage.sync_dir(&self.root.join(UNFINISHED))
+    }
+
     fn get(&self, path: &Path, range: Range<u64>) -> Result<Vec<u8>> {
         let file = self.storage.open(path, Open::Read)?;
         let len = range.end.min(file.len()?).saturating_sub(range.start);
@@ -184,7 +192,7 @@ impl Objects for Directory {
 
     fn delete(&self, name: &str) -> io::Result<()> {
         let (folder, path) = self.0.paths(name)?;
-        match self.0.storage.remove_file(&path).and_then(|()| self.0.storage.sync_dir(&folder)) {
+        match self.0.delete(&folder, &path) {
             Err(error) if !error.is_not_found() => Err(to_io(error)),
             _ => Ok(()),
         }

@@ -14,7 +14,9 @@
 
 use std::time::Duration;
 
+use super::directory::UNFINISHED;
 use super::format::{FULL, Header};
+use super::objects::is_random_id;
 use super::reader::{Archive, unless_damaged};
 use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
@@ -144,6 +146,16 @@ impl Pruner {
         unused.retain(|name| name.kind != ObjectKind::Round);
         unused.iter().try_for_each(|name| archive.delete(name))?;
         Ok(!unused.is_empty())
+    }
+
+    /// Returns the objects that are being written, or that a killed process has left incomplete.
+    pub(super) fn unfinished(&self) -> Result<Vec<String>> {
+        let files = self.archive.list(UNFINISHED)?.into_iter().filter(|file| is_random_id(file));
+        Ok(files.map(|file| format!("{UNFINISHED}/{file}")).collect())
+    }
+
+    pub(super) fn delete(&self, names: &[String]) -> Result<()> {
+        names.iter().try_for_each(|name| self.archive.delete(name))
     }
 
     /// Returns the rounds that go, newest first.
