@@ -7,9 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Ends the settings of [`ErrorKind::TopicDiffers`] if the topic cannot get the requested ones.
-pub(crate) const UNCHANGEABLE: &str = " (the topic cannot be changed in this way)";
-
 /// The topics whose `cleanup.policy` cannot be changed.
 const STORE_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
@@ -40,8 +37,7 @@ pub enum ErrorKind {
     },
     /// The topic exists with other settings than those that were passed to `Store::open_topic`.
     #[error(
-        "topic {topic:?} exists with other settings: {settings}; {}, or open it without these settings",
-        if settings.ends_with(UNCHANGEABLE) { "create another topic" } else { "change them with Store::update_topic" }
+        "topic {topic:?} exists with other settings: {settings}; change them with Store::update_topic, or open it without these settings"
     )]
     TopicDiffers {
         /// The name of the topic.

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use crate::sys::code;
 use crate::types::TopicPartition;
 
-pub(crate) use kind::UNCHANGEABLE;
 pub use kind::{ErrorKind, HeldSpace};
 
 /// The result type of this crate's calls.
@@ -26,6 +25,8 @@ struct Details {
     kind: ErrorKind,
     /// The partition of [`ErrorKind::Corrupt`]. A new field in that variant would break the patterns of programs.
     partition: Option<TopicPartition>,
+    /// Replaces the advice at the end of the kind's text, where that would not work.
+    advice: Option<&'static str>,
 }
 
 impl Error {
@@ -64,12 +65,17 @@ impl Error {
         }
     }
 
+    /// Returns an error whose text ends with other advice than that of its kind.
+    pub(crate) fn with_advice(kind: ErrorKind, advice: &'static str) -> Self {
+        Error(Arc::new(Details { kind, partition: None, advice: Some(advice) }))
+    }
+
     /// Notes the partition in which records are damaged. Other errors stay as they are.
     pub(crate) fn in_partition(self, partition: TopicPartition) -> Self {
         let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
         let (file, offsets, why) = (file.clone(), offsets.clone(), why.clone());
         let kind = ErrorKind::Corrupt { file, position: *position, offsets, resume_at: *resume_at, why };
-        Error(Arc::new(Details { kind, partition: Some(partition) }))
+        Error(Arc::new(Details { kind, partition: Some(partition), advice: None }))
     }
 
     /// Returns true if the same call can succeed later without a repair. If an append or a send failed with
@@ -179,7 +185,7 @@ pub(crate) fn each(results: impl Iterator<Item = Result<()>>) -> Result<()> {
 impl From<ErrorKind> for Error {
     #[cold]
     fn from(kind: ErrorKind) -> Self {
-        Error(Arc::new(Details { kind, partition: None }))
+        Error(Arc::new(Details { kind, partition: None, advice: None }))
     }
 }
 
@@ -187,13 +193,15 @@ impl From<ErrorKind> for Error {
 /// `{:#?}` prints the fields.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if f.alternate() { fmt::Debug::fmt(self.kind(), f) } else { fmt::Display::fmt(self.kind(), f) }
+        if f.alternate() { fmt::Debug::fmt(self.kind(), f) } else { fmt::Display::fmt(self, f) }
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self.kind(), f)
+        let Some(advice) = self.0.advice else { return fmt::Display::fmt(self.kind(), f) };
+        let text = self.kind().to_string();
+        write!(f, "{}; {advice}", text.rsplit_once("; ").map_or(text.as_str(), |(what, _)| what))
     }
 }
 

@@ -16,7 +16,7 @@ use std::ops::{Deref, DerefMut};
 use super::dirs::remove_partition_dir;
 use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
 use crate::config::{CleanupPolicy, TopicConfig};
-use crate::error::{Error, ErrorKind, Result, UNCHANGEABLE};
+use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::OpenHints;
 use crate::metrics::span;
@@ -85,13 +85,15 @@ impl Store {
                 found => found?,
             };
             let wanted = effective_config(&topic.inner.name, config);
-            let Some(mut settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
+            let Some(settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
                 return Ok(topic);
             };
-            if self.shared().refuses_update(&topic.inner, &wanted) {
-                settings.push_str(UNCHANGEABLE);
-            }
-            return Err(ErrorKind::TopicDiffers { topic: name.to_owned(), settings }.into());
+            let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings };
+            let instead = "it cannot be changed in this way, so create another topic, or open it without these settings";
+            return Err(match self.shared().refuses_update(&topic.inner, &wanted) {
+                true => Error::with_advice(differs, instead),
+                false => differs.into(),
+            });
         }
     }
 

@@ -275,7 +275,7 @@ fn an_offset_out_of_range_is_named_with_the_range() {
     let partition = bench.store.topic("t").unwrap().partition(0).unwrap();
     let outside = is!(ErrorKind::OffsetOutOfRange { .. });
     for offset in [-1, 2, i64::MAX, i64::MIN] {
-        let words = ["t-0", &offset.to_string(), "0..=1", "seek"];
+        let words = ["t-0", &offset.to_string(), "use an offset in 0..=1"];
         refused(partition.read(offset, 1), outside, &words);
         refused(partition.get(offset), outside, &words);
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);

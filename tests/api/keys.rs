@@ -331,7 +331,7 @@ fn a_search_without_an_index_says_what_to_do() {
     ];
     for error in errors {
         assert!(matches!(error.kind(), ErrorKind::NotIndexed { .. }), "{error}");
-        assert!(error.to_string().contains("Store::alter_topic"), "{error}");
+        assert!(error.to_string().contains("Store::update_topic"), "{error}");
     }
     assert_eq!(partition.of_header("tag", "x", ..).unwrap().count(), 0);
 }

@@ -91,7 +91,8 @@ fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_ar
     let store = Store::in_memory().unwrap();
     let (mut kept, mut owned_by_hooks) = (Vec::new(), Vec::new());
     for delete in [true, false] {
-        store.create_topic("t", TopicConfig::default()).unwrap();
+        let limit = if delete { 10_000 } else { 1_000 };
+        store.create_topic("t", TopicConfig::default().max_message_bytes(limit)).unwrap();
         let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
         let (owned, (told, telling)) = (Arc::new(()), mpsc::channel());
         owned_by_hooks.push(Arc::downgrade(&owned));
@@ -101,9 +102,8 @@ fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_ar
         };
         producer.on_delivery(hook).unwrap();
         kept.push(producer.send(Record::to("t").value(&[7; 5_000])).unwrap());
-        match delete {
-            true => store.delete_topic("t").unwrap(),
-            false => store.alter_topic("t", TopicConfig::default().max_message_bytes(1_000)).unwrap(),
+        if delete {
+            store.delete_topic("t").unwrap();
         }
         drop(producer);
         assert!(!telling.recv_timeout(HANG).unwrap(), "the batch fails, and the hook is told");

@@ -35,6 +35,8 @@ struct Model {
 
 struct Expected {
     start: usize,
+    /// The start can move up to here if the first segment spans more time than the limit allows a segment.
+    inside: usize,
     bases: Vec<usize>,
     is_sure: bool,
 }
@@ -42,7 +44,7 @@ struct Expected {
 impl Expected {
     /// The highest possible start of the log.
     fn most(&self, end: usize) -> usize {
-        if self.is_sure { self.start } else { end }
+        if self.is_sure { self.inside } else { end }
     }
 }
 
@@ -210,7 +212,7 @@ impl World {
         let (model, mut bases) = (&self.models[t], self.bases(t));
         let end = model.records.len();
         let mut start = model.start;
-        let mut is_sure = true;
+        let (mut is_sure, mut inside) = (true, 0);
         loop {
             let base = bases[0];
             let next = bases.get(1).copied().unwrap_or(end);
@@ -225,6 +227,12 @@ impl World {
             let old = model.retention_ms.is_some_and(|ms| now - youngest > ms as i64);
             if !(below || large || old) {
                 is_sure = model.retention_ms.is_none() || youngest <= now + HOUR;
+                if let Some(ms) =
+                    model.retention_ms.filter(|ms| youngest - model.records[base].1 > *ms as i64 / 4)
+                {
+                    inside =
+                        (start..next).find(|at| now - model.records[*at].1 <= ms as i64).unwrap_or(start);
+                }
                 break;
             }
             bases.remove(0);
@@ -233,7 +241,7 @@ impl World {
                 bases.push(end);
             }
         }
-        Expected { start, bases, is_sure }
+        Expected { start, inside: inside.max(start), bases, is_sure }
     }
 
     /// The start may move this far, even if the call returns an error.
@@ -255,7 +263,11 @@ impl World {
                     let start = self.partition(t).try_log_start_offset().unwrap() as usize;
                     assert!(start >= expected.start, "{}: {start} of {}", TOPICS[t].0, expected.start);
                     if expected.is_sure {
-                        assert_eq!(start, expected.start, "{}", TOPICS[t].0);
+                        assert!(
+                            [expected.start, expected.inside].contains(&start),
+                            "{}: {start}",
+                            TOPICS[t].0
+                        );
                         assert_eq!(self.bases(t), expected.bases, "{}", TOPICS[t].0);
                     }
                     self.models[t].start = start;

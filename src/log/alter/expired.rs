@@ -51,6 +51,10 @@ impl Log {
         let (decision, segment, view) = (decisions.get(at)?, input.segments.get(at)?, input.views.get(at)?);
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
         let first = segment.first_timestamp().ok()?.filter(|first| is_believed(*first, rules.now_ms))?;
+        // The search below compares timestamps as they are, which are too low if the clock was set back then.
+        if self.env.restored_time(first) != first {
+            return None;
+        }
         // For a segment of an earlier run, this time is an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first = began.map_or(first, |began| began.max(first));
