@@ -55,6 +55,10 @@ fn beside_records(topic: &TopicInner, partition: i32) -> (u64, u64) {
             _ => files += blocks,
         }
     }
-    // An entry is at most twice as large as the smallest record. More are those of records that were removed.
-    (files.saturating_sub(PARTITION_BYTES), index.unwrap_or(index_files).min(2 * records) + database)
+    // After a compaction, and in a partition that is not open, entries of removed records cannot be told apart. So the
+    // index counts only up to a size that the remaining records can explain.
+    let config = topic.config();
+    let is_exact = config.append_only || index.is_some() && !config.cleanup.compact;
+    let index = index.unwrap_or(index_files).min(if is_exact { u64::MAX } else { 2 * records });
+    (files.saturating_sub(PARTITION_BYTES), index + database)
 }
