@@ -2,8 +2,8 @@
 //! has, or has deleted, at least one of them.
 //!
 //! The records tell the keys. A topic may have no records yet, or no more. So the file [`TOPIC_KEYS`] in its first
-//! partition names one key: that of the creation, of the last re-encryption, or of the first record since the store
-//! was opened.
+//! partition names one key: that for a record without a key at the creation, at the last re-encryption, or at the
+//! first append since the store was opened. It is not the key of a customer, which an older backup of the keys can lack.
 //! ```text
 //! logstead-keys 1
 //! 0123456789abcdef
@@ -59,7 +59,8 @@ impl Encryption {
         Err(ErrorKind::WrongKey { topic: log.topic.to_string(), key }.into())
     }
 
-    /// Notes the key of a record that is about to be written, if it is the topic's first since the store was opened.
+    /// Notes a key if a record with the key `id` is about to be written, and is the topic's first since the store was
+    /// opened.
     pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
         if let Some(id) = id.filter(|_| !self.checked.is_noted.load(Ordering::Relaxed))
             && log.check_writable().is_ok()
@@ -67,7 +68,7 @@ impl Encryption {
             self.checked.is_noted.store(true, Ordering::Relaxed);
             if log.env.keyring.is_first_use(log.topic()) {
                 // If this fails, the records tell the key.
-                let _ = write(&log.env, &log.topic, id);
+                let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
             }
         }
     }
