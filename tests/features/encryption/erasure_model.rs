@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use logstead::archive::{Archive, Restore};
 use logstead::encryption::Keyring;
-use logstead::events::{Append, Event, Query};
-use logstead::{Error, Record, Result, SimDisk, Store, stream};
+use logstead::events::{Append, Event, Expected, Query};
+use logstead::{Error, ErrorKind, FaultKind, FaultOp, Record, Result, SimDisk, Store, stream};
 
 use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
 use crate::common::{Random, cases, seed, telling};
@@ -53,16 +53,38 @@ impl Model {
         self.start_again(disk);
     }
 
+    /// Starts the program again if it cannot go on after an error.
+    fn recover_from(&mut self, failed: Option<Error>) {
+        if failed.is_some_and(|error| !error.is_retriable() && !matches!(error.kind(), ErrorKind::Io { .. }))
+        {
+            self.start_again(self.shop.disk.kill());
+        }
+    }
+
     fn run(&mut self, steps: usize) {
         for _ in 0..steps {
             let customer = self.customer();
-            match self.random.below(24) {
+            match self.random.below(26) {
                 0 => self.crash_during(Shop::work),
                 1 => {
                     let text = self.mark(customer);
                     self.crash_during(|shop, random| shop.plant(customer, &text, random));
                 }
-                2..10 => self.shop.work(&mut self.random).unwrap(),
+                2 => {
+                    self.shop.disk.fail_nth(FaultOp::Remove, 1 + self.random.below(3), FaultKind::Io, true);
+                    let failed = self.shop.work(&mut self.random).err();
+                    self.shop.disk.clear_faults();
+                    self.recover_from(failed);
+                }
+                3 => {
+                    // The disk is full in the middle of a write.
+                    let (text, written) = (self.mark(customer).repeat(20), 200);
+                    self.shop.disk.fail_write_short(1, FaultKind::NoSpace, written);
+                    let failed = self.shop.plant(customer, &text, &mut self.random).err();
+                    self.shop.disk.clear_faults();
+                    self.recover_from(failed);
+                }
+                4..12 => self.shop.work(&mut self.random).unwrap(),
                 _ => self.plant(customer),
             }
         }
@@ -203,11 +225,7 @@ impl Model {
         let customer = self.customer();
         self.shop
             .events
-            .append(
-                "start",
-                logstead::events::Expected::Any,
-                [Event::encode(&Change::Forgotten).tag("start")],
-            )
+            .append("start", Expected::Any, [Event::encode(&Change::Forgotten).tag("start")])
             .unwrap();
         self.shop.view.update().unwrap();
         self.send(customer);

@@ -14,12 +14,12 @@ use logstead::events::{
 };
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::state::StateStorage;
-use logstead::stream::{Builder, RunningApp, Tumbling};
+use logstead::stream::{self, Builder, RunningApp, Tumbling};
 use logstead::timers::Timers;
 use logstead::typed::TypedTopic;
 use logstead::{
-    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ManualClock, Record, Result, SimDisk, Store,
-    StoreOptions, TopicConfig, header,
+    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, ManualClock, Record, Result,
+    SimDisk, Store, StoreOptions, TopicConfig, header,
 };
 use serde::{Deserialize, Serialize};
 
@@ -182,6 +182,17 @@ impl Shop {
 
     /// Starts the stream application, whose tables have the letters of the outbox.
     pub(super) fn start_app(&self) -> Result<RunningApp> {
+        match Shop::app().start(&self.store) {
+            // A reset was interrupted.
+            Err(error) if matches!(error.kind(), ErrorKind::AppChanged { .. }) => {
+                stream::reset(&self.store, "letters")?;
+                Shop::app().start(&self.store)
+            }
+            started => started,
+        }
+    }
+
+    fn app() -> Builder {
         let app = Builder::new("letters");
         let letters = app.stream::<String, String>("outbox");
         letters.to_table().named("last").to_stream().to("results");
@@ -190,7 +201,7 @@ impl Shop {
             .windowed_by(Tumbling::of_ms(60_000))
             .reduce(|all, one| format!("{all}{one}"));
         joined.top(2, |_, text| text.len()).named("longest");
-        app.start(&self.store)
+        app
     }
 
     /// Stores `text` for a customer by one of the routes.
@@ -251,7 +262,7 @@ impl Shop {
     pub(super) fn work(&self, random: &mut Random) -> Result<()> {
         let store = &self.store;
         let key = random.below(CUSTOMERS as u64).to_string();
-        match random.below(14) {
+        match random.below(15) {
             0 | 1 => {
                 let (topic, partition) =
                     [("outbox", 0), ("outbox", 1), ("dead", 0)][random.below(3) as usize];
@@ -289,6 +300,7 @@ impl Shop {
                     transaction.send(Record::to("outbox").key(customer).value(event.data())).map(drop)
                 })? {}
             }
+            13 => stream::reset(store, "letters")?,
             _ => drop(store.run_retention_now()?),
         }
         Ok(())
