@@ -219,15 +219,19 @@ impl Journal {
             current.began_at = now;
         }
         current.end += if is_durable { bytes.len() } else { 0 };
+        // These can be the last references to deleted segments, whose files must not be closed under the lock.
+        let mut earlier_segments = Vec::new();
         for (log, end) in ends {
             let new = || Member { log: Arc::clone(log), first_base: end.segment.base(), end: None };
             let member = current.logs.entry(log.instance()).or_insert_with(new);
-            member.end = is_durable.then(|| end.clone()).or(member.end.take());
+            let earlier = is_durable.then(|| member.end.replace(end.clone())).flatten();
+            earlier_segments.extend(earlier.filter(|earlier| !Arc::ptr_eq(&earlier.segment, &end.segment)));
         }
         if !is_durable {
             self.give_up(&mut state, now);
         }
         drop(state);
+        drop(earlier_segments);
         if has_switched || !is_durable {
             env.flush.timer.wake();
         } else if at == FIRST_FRAME {
