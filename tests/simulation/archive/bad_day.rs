@@ -86,11 +86,14 @@ fn a_directory_loses_neither_files_of_its_user_nor_those_that_another_archiver_i
     let (store, archiver) = site.archived(on_request());
     for n in 0..2 {
         append_numbered(&store, n..n + 1);
-        archiver.drop_history().unwrap();
+        archiver.prune().unwrap();
     }
     let exists = |name: &str| site.disk.read_file(format!("/archive/{name}")).is_ok();
-    assert!(theirs.into_iter().all(exists) && exists("unfinished/00000000000000bb"));
+    assert!(exists("unfinished/00000000000000bb"));
     assert!(!exists("unfinished/00000000000000aa"), "a killed process has left it an hour ago");
+    archiver.drop_history().unwrap();
+    assert!(!exists("unfinished/00000000000000bb"), "it can have records that were erased");
+    assert!(theirs.into_iter().all(exists));
 }
 
 #[test]
