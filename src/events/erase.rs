@@ -128,7 +128,8 @@ impl Events {
         commit_written(&self.inner.partition)
     }
 
-    /// Erases events, the snapshots of their streams, and the databases of views that are not in use.
+    /// Erases events and the snapshots of their streams. Removes the databases of views that are not in use, and the
+    /// files of deleted topics.
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
@@ -141,7 +142,8 @@ impl Events {
         let moved = self.inner.partition.append([Record::to(&self.inner.topic)], None, Acks::All);
         // Commands may have stored snapshots meanwhile. Those that do it later notice the new count.
         erased.and(moved).and_then(|_| snapshot::erase(self, streams))?;
-        self.remove_unused_databases()
+        self.remove_unused_databases()?;
+        self.inner.store.remove_deleted_topics()
     }
 
     /// Adds the positions of a stream's events, including those that cannot be decrypted.
@@ -189,7 +191,7 @@ impl Store {
     /// erase all records of a key or none, because an earlier value would count again.
     ///
     /// Records that retention or [`Store::delete_records`] has deleted can still be in a file. All of these are erased
-    /// too. They are not passed to `is_erased`, and not counted.
+    /// too, and so is what the deletion of topics has left. They are not passed to `is_erased`, and not counted.
     ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};
@@ -229,6 +231,6 @@ impl Store {
             partition.erase("Store::erase_records", &offsets)?;
             count += offsets.len() as u64;
         }
-        Ok(count)
+        self.remove_deleted_topics().map(|()| count)
     }
 }

@@ -243,14 +243,17 @@ pub(super) fn erase(events: &Events, streams: &[&str]) -> Result<()> {
 /// Returns `true` if the record at this offset is a snapshot that an erasure names, or whose last event is gone.
 fn must_go(events: &Events, snapshots: &Partition, offset: Offset, is_named: bool) -> Result<bool> {
     let Some(found) = snapshots.get(offset)? else { return Ok(false) };
+    let record = found.record();
     // A topic of the program can have such a name too.
-    let Some(next) = number(&found.record(), NEXT) else { return Ok(is_named && found.record().is_erased()) };
-    match is_named || next < 0 {
-        true => Ok(is_named),
-        false => match has_last_event(events, &found.record(), next) {
-            // Damage to the events of others must not stop an erasure.
-            Err(error) if error.is_corrupt() => Ok(true),
-            has => Ok(!has?),
-        },
+    if is_named {
+        return Ok(record.is_erased() || record.headers().get(NEXT).is_some());
+    }
+    let [Some(_), Some(_), Some(next @ 0..)] = [VERSION, SUM, NEXT].map(|name| number(&record, name)) else {
+        return Ok(false);
+    };
+    match has_last_event(events, &record, next) {
+        // Damage to the events of others must not stop an erasure.
+        Err(error) if error.is_corrupt() => Ok(true),
+        has => Ok(!has?),
     }
 }

@@ -132,7 +132,8 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
         }
     }
     if !env.is_read_only() {
-        remove_deleted(env, &entries);
+        // The next open removes what could not be removed now.
+        let _ = remove_deleted(env, &entries);
     }
     add_topics(env, &mut opened, found)?;
     // A read-only store checks a partition when it is first used: there may be many, and another process may
@@ -562,13 +563,31 @@ pub(super) fn put_partitions_away(
 const DELETED: &str = "-delete";
 
 /// Removes the remaining directories of topics that this crate or a broker has deleted.
-fn remove_deleted(env: &LogEnv, entries: &[Entry]) {
+/// Returns the size of their records, and the first error.
+fn remove_deleted(env: &LogEnv, entries: &[Entry]) -> (u64, Result<()>) {
     let deleted = |name: &str| {
         let hex = name.strip_suffix(DELETED).and_then(|name| name.rsplit_once('.'));
         hex.is_some_and(|(_, hex)| hex.len() == 32 && hex.bytes().all(|c| c.is_ascii_hexdigit()))
     };
+    let (mut freed, mut outcome) = (0, Ok(()));
     for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Directory && deleted(&entry.name)) {
-        // The next open removes what could not be removed now.
-        let _ = remove_partition_dir(env.storage.as_ref(), &env.root.join(&entry.name));
+        let (bytes, removed) = remove_partition_dir(env.storage.as_ref(), &env.root.join(&entry.name));
+        // The call that deletes the topic may be removing it too.
+        outcome =
+            outcome.and(removed.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) }));
+        freed += bytes;
+    }
+    (freed, outcome)
+}
+
+#[cfg(feature = "events")]
+impl super::Store {
+    /// Removes, durably, what the deletion of topics has left.
+    pub(crate) fn remove_deleted_topics(&self) -> Result<()> {
+        let env = &self.shared().env;
+        self.shared().check_writable()?;
+        let (freed, removed) = remove_deleted(env, &list_root(env.storage.as_ref(), &env.root)?);
+        env.quota.subtract(freed);
+        removed.and_then(|()| env.storage.sync_dir(&env.root))
     }
 }

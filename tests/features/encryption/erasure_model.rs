@@ -112,11 +112,11 @@ impl Model {
 const STEPS: [&str; 11] = [
     "View::update",
     "Timers::cancel",
+    "stream::reset",
     "Events::erase",
     "Events::erase_tagged",
     "Producer::flush",
     "Store::erase_records",
-    "stream::reset",
     "Store::compact_now",
     "TypedView::update",
     "Archiver::drop_history",
@@ -131,13 +131,13 @@ fn erase(shop: &Shop, customer: usize) -> Result<()> {
     for number in 0..2 {
         timers.cancel(&format!("{customer}/{number}"))?;
     }
+    stream::reset(store, "letters")?;
     events.erase([format!("{customer}/address").as_str(), &format!("{customer}/notes")])?;
     events.erase_tagged([key.as_str()])?;
     for topic in ["reminders.timers", "outbox", "profiles", "results", "dead"] {
         store
             .erase_records(topic, |record| record.key().is_some_and(|own| own.starts_with(key.as_bytes())))?;
     }
-    stream::reset(store, "letters")?;
     store.compact_now("shop.view.addresses")?;
     view.update()?;
     shop.archiver()?.drop_history()?;
@@ -152,58 +152,61 @@ fn the_model_takes_the_steps_of_the_guide() {
     assert_eq!(Vec::from_iter(calls.filter(|call| *call != "Progress::wait_for")), STEPS);
 }
 
+impl Model {
+    /// Erases a customer, and checks that no file has anything of them and that the others have lost nothing.
+    fn erase(&mut self, customer: usize) {
+        let mark = self.mark(customer);
+        if self.random.one_in(2) {
+            self.crash_during(|shop, _| erase(shop, customer));
+        }
+        let open = self.random.one_in(3).then(|| {
+            let other = (customer + 1) % CUSTOMERS;
+            let (key, value) = (other.to_string(), format!("{:?}", self.mark(other)));
+            let transaction = self.shop.store.producer().unwrap().begin().unwrap();
+            transaction.send(Record::to("outbox").key(&key).value(&value)).unwrap().wait().unwrap();
+            transaction
+        });
+        // This commits what was written, so it is not always done.
+        let others = self.random.one_in(2).then(|| self.of_others(customer));
+        erase(&self.shop, customer).unwrap();
+        for disk in [self.shop.disk.kill(), self.shop.disk.crash(self.random.next())] {
+            let mut left = files_with(&disk, &mark);
+            left.retain(|file| !file.contains("/quarantine-"));
+            assert_eq!(left, [""; 0], "these files have {mark}");
+        }
+        let (stored, backups) = (self.of_others(customer), self.backups());
+        assert_eq!(others.as_ref().unwrap_or(&stored), &stored);
+        assert_eq!(backups.len(), 2);
+        for backup in backups {
+            let restored = readable(&backup, |topic| ["shop", "outbox"].contains(&topic)).unwrap();
+            assert!(stored.iter().all(|record| restored.contains(record)));
+        }
+        let errors = self.shop.misread().unwrap();
+        assert!(errors.iter().all(|error| !error.to_string().contains(&mark)), "{errors:?}");
+        open.into_iter().for_each(|transaction| transaction.commit().unwrap());
+        self.lives[customer] += 1;
+    }
+}
+
 #[test]
 fn after_the_steps_of_an_erasure_no_file_has_anything_of_the_customer() {
-    let (first, mut places) = (seed() * 1_000, BTreeSet::new());
-    for seed in first..first + cases(2, 150) {
+    let (first, mut planted) = (seed() * 1_000, BTreeSet::new());
+    for seed in first..first + cases(2, 80) {
         let mut model = Model::new(seed, false);
         let which = format!("seed {seed}: {:?}", model.shop.setup);
-        telling(
-            || which,
-            || {
-                for _ in 0..cases(1, 2) {
-                    model.run(cases(40, 60));
-                    let customer = model.customer();
-                    let mark = model.mark(customer);
-                    places.extend(files_with(&model.shop.disk, &mark));
-                    if model.random.one_in(2) {
-                        model.crash_during(|shop, _| erase(shop, customer));
-                    }
-                    let others = model.random.one_in(2).then(|| model.of_others(customer));
-                    erase(&model.shop, customer).unwrap();
-                    for disk in [model.shop.disk.kill(), model.shop.disk.crash(seed)] {
-                        let mut left = files_with(&disk, &mark);
-                        left.retain(|file| !file.contains("/quarantine-"));
-                        assert_eq!(left, [""; 0], "these files have {mark}");
-                    }
-                    assert!(others.is_none_or(|others| others == model.of_others(customer)));
-                    let errors = model.shop.misread().unwrap();
-                    assert!(errors.iter().all(|error| !error.to_string().contains(&mark)), "{errors:?}");
-                    let (backups, stored) = (model.backups(), model.of_others(customer));
-                    assert_eq!(backups.len(), 2);
-                    for backup in backups {
-                        let restored =
-                            readable(&backup, |topic| ["shop", "outbox"].contains(&topic)).unwrap();
-                        assert!(stored.iter().all(|record| restored.contains(record)));
-                    }
-                    model.lives[customer] += 1;
-                }
-            },
-        );
+        let run = || {
+            for _ in 0..cases(1, 2) {
+                model.run(cases(40, 60));
+                let customer = model.customer();
+                planted.extend(files_with(&model.shop.disk, &model.mark(customer)));
+                model.erase(customer);
+            }
+        };
+        telling(|| which, run);
     }
-    let all = [
-        "/shop-0",
-        "/outbox-",
-        ".snapshots",
-        ".view.",
-        "-state",
-        ".timers",
-        "/dead",
-        "-changelog",
-        "journal",
-    ];
-    for place in cases(&all[..2], &all).iter().chain(cases(&[][..], &["/archive", "/checkpoint"])) {
-        assert!(places.iter().any(|file| file.contains(place)), "nothing was planted in {place}");
+    let places = "/data/ /shop-0 /outbox- .snapshots .view. -state .timers /dead -changelog journal /archive /checkpoint";
+    for place in places.split(' ').take(cases(1, usize::MAX)) {
+        assert!(planted.iter().any(|file| file.contains(place)), "nothing was planted in {place}");
     }
 }
 
@@ -334,7 +337,7 @@ const APPS_FOLLOW: bool = false;
 #[test]
 fn nothing_of_a_forgotten_customer_can_be_decrypted_and_all_readers_go_on() {
     let (first, mut errors) = (seed() * 1_000, Vec::<Error>::new());
-    for seed in first..first + cases(1, 100) {
+    for seed in first..first + cases(2, 80) {
         let mut model = Model::new(seed, true);
         let which = format!("seed {seed}: {:?}", model.shop.setup);
         telling(

@@ -18,8 +18,8 @@ use logstead::stream::{self, Builder, RunningApp, Tumbling};
 use logstead::timers::Timers;
 use logstead::typed::TypedTopic;
 use logstead::{
-    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, ManualClock, Record, Result,
-    SimDisk, Store, StoreOptions, TopicConfig, header,
+    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, IsolationLevel, ManualClock,
+    Record, Result, SimDisk, Store, StoreOptions, TopicConfig, header,
 };
 use serde::{Deserialize, Serialize};
 
@@ -356,22 +356,22 @@ impl Shop {
     }
 }
 
-/// Returns the values and headers that can be read in the topics whose names `is_chosen` accepts, each with its place.
+/// Returns the values and headers that can be read at each isolation level, with their places, in the topics whose
+/// names `is_chosen` accepts.
 pub(super) fn readable(store: &Store, is_chosen: impl Fn(&str) -> bool) -> Result<Vec<String>> {
     let mut all = Vec::new();
-    for topic in store.topics().into_iter().filter(|topic| is_chosen(topic.name())) {
-        for number in 0..topic.partitions() as i32 {
-            let partition = topic.partition(number)?;
+    let topics = store.topics().into_iter().filter(|topic| is_chosen(topic.name()));
+    for partition in
+        topics.flat_map(|topic| (0..topic.partitions() as i32).map(move |at| topic.partition(at)))
+    {
+        for level in [IsolationLevel::ReadUncommitted, IsolationLevel::ReadCommitted] {
+            let partition = partition.clone()?.isolation_level(level);
             for records in partition.scan(partition.try_log_start_offset()?) {
                 for record in &records? {
                     let headers = record.headers().iter().filter_map(|header| header.value);
                     let text = Vec::from_iter(headers.chain(record.value())).concat();
-                    all.push(format!(
-                        "{}-{number}@{}: {}",
-                        topic.name(),
-                        record.offset(),
-                        String::from_utf8_lossy(&text)
-                    ));
+                    let place = (record.topic(), record.partition(), record.offset(), level);
+                    all.push(format!("{place:?}: {}", String::from_utf8_lossy(&text)));
                 }
             }
         }

@@ -209,13 +209,12 @@ fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
     assert!(matches!(all.next_within(Duration::ZERO).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 }
 
+fn has_traces(disk: &SimDisk) -> bool {
+    disk.files().iter().any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
+}
+
 #[test]
 fn an_erasure_succeeds_only_when_no_file_has_the_data_whichever_removal_fails() {
-    let has_traces = |disk: &SimDisk| {
-        disk.files()
-            .iter()
-            .any(|file| disk.read_file(file).unwrap().windows(6).any(|bytes| bytes == b"SECRET"))
-    };
     let mut failures = 0;
     for (nth, is_lasting) in (1..=8).flat_map(|nth| [(nth, false), (nth, true)]) {
         let disk = SimDisk::new(1);
@@ -232,6 +231,58 @@ fn an_erasure_succeeds_only_when_no_file_has_the_data_whichever_removal_fails() 
         assert!(!has_traces(&disk), "removal {nth}, second call");
     }
     assert!(failures > 0);
+}
+
+#[test]
+fn an_erasure_removes_what_can_no_longer_be_read() {
+    fn send(store: &Store, topic: &str, value: &str) {
+        let records = [topic, "others"].map(|topic| Record::to(topic).key("7").value(value));
+        store.producer().unwrap().send_all([records[0], records[1].value("")]).unwrap();
+    }
+    type Route = fn(&Store, &SimDisk);
+    let routes: [(&str, Route); 5] = [
+        ("before the start", |store, _| {
+            send(store, "letters", "SECRET");
+            store.delete_records("letters", 0, -1).unwrap();
+        }),
+        ("the journal has a deleted segment", |store, _| {
+            (0..3).for_each(|_| send(store, "letters", "SECRET"));
+            send(store, "letters", &"x".repeat(900));
+            store.delete_records("letters", 0, 3).unwrap();
+        }),
+        ("a segment could not be removed", |store, disk| {
+            send(store, "letters", &"SECRET".repeat(100));
+            send(store, "letters", &"x".repeat(900));
+            disk.fail_nth(logstead::FaultOp::Remove, 1, logstead::FaultKind::Io, true);
+            store.delete_records("letters", 0, 1).unwrap_err();
+        }),
+        ("a topic could not be removed", |store, disk| {
+            store.create_topic("old", TopicConfig::keep_all()).unwrap();
+            send(store, "old", "SECRET");
+            disk.fail_nth(logstead::FaultOp::Remove, 1, logstead::FaultKind::Io, true);
+            store.delete_topic("old").unwrap();
+        }),
+        ("not committed", |store, _| {
+            let (partition, letter) = (store.topic("letters").unwrap().partition(0), Record::to("letters"));
+            partition
+                .unwrap()
+                .append([letter.key("7").value("SECRET")], None, logstead::Acks::Leader)
+                .unwrap();
+        }),
+    ];
+    for (name, route) in routes {
+        let disk = SimDisk::new(1);
+        let options = crate::common::manual(&logstead::ManualClock::new(1_800_000_000_000));
+        let store = options.eager_journal(24 * 1024, true).disk(&disk).open("/s").unwrap();
+        for topic in ["letters", "others"] {
+            store.create_topic(topic, TopicConfig::keep_all().segment_bytes(1024)).unwrap();
+        }
+        route(&store, &disk);
+        disk.clear_faults();
+        assert!(has_traces(&disk), "{name}");
+        store.erase_records("letters", |letter| letter.value() == Some(b"SECRET")).unwrap();
+        assert!(!has_traces(&disk) && !has_traces(&disk.crash(1)), "{name}");
+    }
 }
 
 #[test]
