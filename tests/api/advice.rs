@@ -3,14 +3,17 @@
 //! Each case provokes an error, looks for the advice in its text, and does what it says. Afterwards the records of a
 //! month ago must still be there.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
 use logstead::encryption::{Key, LostKeys, PassphraseKey};
 use logstead::events::{Event, Events, Expected};
+use logstead::groups::ResetTo;
 use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Error, ErrorKind, FaultKind, FaultOp, ManualClock,
-    Partition, ProducerConfig, Record, Result, SimDisk, Store, StoreOptions, TopicConfig, header,
+    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Error, ErrorKind, FaultKind, FaultOp,
+    IsolationLevel, ManualClock, Partition, ProducerConfig, Record, Result, SimDisk, Store, StoreOptions,
+    TopicConfig, header,
 };
 
 use crate::common::{manual, telling, used};
@@ -382,4 +385,158 @@ fn a_topic_that_is_restored_alone_is_read_with_its_passphrase() {
     other.close().unwrap();
     let key = PassphraseKey::new().unlock(&backup, "secret").unwrap();
     assert_eq!(read(&unlocked("/other", PassphraseKey::new().older_keys([key])).1).unwrap(), 1);
+}
+
+#[test]
+fn a_transaction_that_is_aborted_or_in_doubt_is_stored_once_after_the_advice() {
+    in_topics(&KINDS[..5], |site| {
+        let producer = site.store.producer().unwrap();
+        let begin = || {
+            let transaction = producer.begin().unwrap();
+            transaction.send(Record::to("t").key("k").value("once")).unwrap().wait().unwrap();
+            transaction
+        };
+        let count = || {
+            let partition = site.partition().isolation_level(IsolationLevel::ReadCommitted);
+            partition.scan(OLD_RECORDS).map(|records| records.unwrap().len()).sum::<usize>()
+        };
+        let aborted = begin();
+        site.store.abort_transaction(&site.store.transactions().unwrap()[0].transactional_id).unwrap();
+        told(aborted.commit(), "begin a new one and repeat its work");
+        begin().commit().unwrap();
+        assert_eq!(count(), 1);
+
+        // One of the syncs of a commit is that of its decision.
+        for nth in 0.. {
+            let (before, transaction) = (count(), begin());
+            site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, false);
+            let error = transaction.commit().expect_err("no sync has left the transaction in doubt");
+            site.disk.clear_faults();
+            site.store.recover("__transaction_state", 0).unwrap();
+            site.store.recover("t", 0).unwrap();
+            if matches!(error.kind(), ErrorKind::TransactionInDoubt { .. }) {
+                told::<()>(Err(error), "call Store::recover(\"__transaction_state\", 0)");
+                if count() == before {
+                    begin().commit().unwrap();
+                }
+                assert_eq!(count(), before + 1);
+                break;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_partition_whose_files_are_missing_is_used_again_when_they_are_back() {
+    in_topics(&KINDS, |site| {
+        site.store.clone().close().unwrap();
+        let (whole, is_lost) = (site.disk.clone(), |path: &PathBuf| path.starts_with("/s/t-0"));
+        let copy = |to: &SimDisk, lost: bool| {
+            for path in whole.files().iter().filter(|path| is_lost(path) == lost) {
+                to.write_file(path, whole.read_file(path).unwrap()).unwrap();
+            }
+        };
+        site.disk = SimDisk::new(2);
+        copy(&site.disk, false);
+        site.store = site.options().open("/s").unwrap();
+        let partition = site.store.topic("t").unwrap().partition(0);
+        told(
+            partition.and_then(|partition| partition.read(0, 1)),
+            "restore its files and call Store::recover",
+        );
+        copy(&site.disk, true);
+        site.store.recover("t", 0).unwrap();
+    });
+}
+
+#[test]
+fn a_group_whose_offsets_are_damaged_continues_after_each_advice() {
+    for advice in ["logstead repair", "seek and commit", "reset the group"] {
+        let mut site = Site::new(Kind::Plain);
+        site.store.group("g").commit_offsets([("t", 0, 2)]).unwrap();
+        site.disk.set_hard_links(false);
+        site.store.checkpoint("/copy").unwrap();
+        site.store.clone().close().unwrap();
+        site.disk.rot("/s/__consumer_offsets-0/00000000000000000000.log", 65, 1).unwrap();
+        site.store = site.options().open("/s").unwrap();
+        let assigned = |store: &Store| {
+            let mut consumer = store.group("g").consumer().unwrap();
+            consumer.assign([("t", 0)]).unwrap();
+            consumer
+        };
+        let mut consumer = assigned(&site.store);
+        told(consumer.poll(Duration::ZERO), advice);
+        match advice {
+            "seek and commit" => consumer.seek("t", 0, 2).and_then(|()| consumer.commit()).unwrap(),
+            "reset the group" => {
+                site.store.group("g").plan_reset("t", ResetTo::Offset(2)).unwrap().apply().unwrap()
+            }
+            _ => {
+                site.store.clone().close().unwrap();
+                Repair::from_checkpoint("/copy").options(site.options()).execute("/s").unwrap();
+                site.store = site.options().open("/s").unwrap();
+            }
+        }
+        assert_eq!(assigned(&site.store).poll(Duration::ZERO).unwrap().len(), 1, "{advice}");
+    }
+}
+
+#[test]
+fn an_archive_that_is_damaged_or_of_another_store_is_used_again_after_the_advice() {
+    in_topics(&KINDS, |site| {
+        let place = || Directory::with_options("/archive", site.options());
+        let config = || ArchiveConfig::default().interval(None).without_pauses();
+        let other = site.options().open("/other").unwrap();
+        other.create_topic("u", TopicConfig::keep_all()).unwrap();
+        let replaced = other.archive_to(place(), config()).unwrap();
+        replaced.wait().unwrap();
+        told(site.store.archive_to(place(), config()), "ArchiveConfig::take_over");
+        let archiver = site.store.archive_to(place(), config().take_over(true)).unwrap();
+        let before = site.disk.files();
+        archiver.wait().unwrap();
+        other.create_topic("v", TopicConfig::keep_all()).unwrap();
+        told(replaced.stop(), "stop one of the two");
+
+        let is_new = |path: &PathBuf| path.starts_with("/archive") && !before.contains(path);
+        let len = |path: &PathBuf| site.disk.read_file(path).unwrap().len() as u64;
+        let object = site.disk.files().into_iter().filter(is_new).max_by_key(len).unwrap();
+        site.disk.rot(&object, len(&object) / 2, 1).unwrap();
+        let restore = || Archive::new(place()).restore("/new", Restore::latest().options(site.options()));
+        told(restore(), "--resend");
+        archiver.resend().unwrap();
+        restore().unwrap();
+        archiver.stop().unwrap();
+    });
+}
+
+#[test]
+fn a_call_that_lacked_a_resource_succeeds_when_it_is_there() {
+    in_topics(&KINDS, |site| {
+        site.reopen(site.options());
+        site.disk.fail_nth(FaultOp::Open, 0, FaultKind::TooManyFiles, true);
+        told(site.store.topic("t").unwrap().partition(0).and_then(|it| it.read(0, 1)), "raise its limit");
+        site.disk.clear_faults();
+        site.read().unwrap();
+    });
+    in_topics(&[Kind::Encrypted], |site| {
+        site.reopen(crate::common::options().clock(site.clock.clone()).disk(&site.disk));
+        told(site.read(), "StoreOptions::keyring");
+        site.reopen(site.options());
+    });
+}
+
+#[test]
+fn records_of_a_writer_are_stored_if_it_is_flushed_before_the_store_is_closed() {
+    in_topics(&KINDS[..5], |site| {
+        for flushes in [false, true] {
+            let mut writer = site.partition().writer(ProducerConfig::default()).unwrap();
+            writer.send(Record::to("t").key("k").value("v")).unwrap();
+            match flushes {
+                true => writer.flush().and_then(|_| site.store.clone().close()).unwrap(),
+                false => drop(told(site.store.clone().close(), "call Writer::flush")),
+            }
+            site.store = site.options().open("/s").unwrap();
+        }
+        assert_eq!(site.partition().try_high_watermark().unwrap(), OLD_RECORDS + 1);
+    });
 }
