@@ -3,7 +3,7 @@
 //!
 //! The records tell the keys. A topic may have no records yet, or no more. So the file [`TOPIC_KEYS`] in its first
 //! partition names one key: that for a record without a key at the creation, at the last re-encryption, or at the
-//! first append since the store was opened. It is not the key of a customer, which an older backup of the keys can lack.
+//! first append since the store was opened. It is not a customer's key, which an older backup can lack.
 //! ```text
 //! logstead-keys 1
 //! 0123456789abcdef
