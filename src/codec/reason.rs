@@ -59,3 +59,33 @@ fn without_values(error: &serde_json::Error) -> Option<String> {
     let expected = text.rsplit_once(", expected ").filter(|(_, rest)| !rest.contains("`, there are no "));
     Some(expected.map_or_else(|| problem.to_owned(), |(_, rest)| format!("{problem}, expected {rest}")))
 }
+
+#[cfg(test)]
+#[cfg(feature = "serde")]
+mod tests {
+    use serde::Deserialize;
+    use serde::de::{DeserializeOwned, Error as _};
+
+    use super::*;
+
+    fn reason_for<T: DeserializeOwned>(json: &str) -> String {
+        reason(&serde_json::from_str::<T>(json).err().unwrap(), true)
+    }
+
+    #[test]
+    fn a_reason_says_what_was_expected_and_not_what_was_found() {
+        #[derive(Deserialize)]
+        enum Nothing {}
+        let reasons = [
+            (reason_for::<u32>(r#""secret, expected secret""#), "invalid type, expected u32 at line 1"),
+            (reason_for::<Nothing>(r#""secret, expected secret""#), "unknown variant"),
+            (reason_for::<Result<u8, u8>>(r#""secret""#), "unknown variant, expected `Ok` or `Err`"),
+            (reason_for::<u32>("secret"), "expected value at line 1"),
+            (reason(&serde_json::Error::custom("secret"), true), WITHHELD),
+            (reason(&Unreadable("bytes", "secret".into()), true), "its bytes could not be read again"),
+        ];
+        for (text, start) in reasons {
+            assert!(text.starts_with(start) && !text.contains("secret"), "{text}");
+        }
+    }
+}

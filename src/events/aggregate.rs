@@ -306,14 +306,7 @@ impl<A: Aggregate> CachedAggregate<A> {
         scope: &Scope,
         preview: &RecordedEvent,
     ) -> Result<()> {
-        let mut parts = Vec::new();
-        A::decode_into(preview, &mut parts).map_err(|why| {
-            let why = codec::reason(&*why, events.is_encrypted());
-            let why = format!("Aggregate::decode could not read it again ({why})");
-            ErrorKind::UnencodableEvent { event_type: type_name::<A::Event>(), why }
-        })?;
-        self.apply_parts(scope, preview, &mut parts);
-        Ok(())
+        decode_preview::<A>(events, preview).map(|mut parts| self.apply_parts(scope, preview, &mut parts))
     }
 
     fn apply_parts(&mut self, scope: &Scope, event: &RecordedEvent, parts: &mut Vec<A::Event>) {
@@ -379,6 +372,20 @@ impl<A> Remembered<A> {
 
 pub(super) fn decode_into<A: Aggregate>(event: &RecordedEvent, events: &mut Vec<A::Event>) -> Result<()> {
     A::decode_into(event, events).map_err(|why| event.undecodable(&why))
+}
+
+/// Decodes an event that is not stored yet.
+pub(super) fn decode_preview<A: Aggregate>(
+    events: &Events,
+    preview: &RecordedEvent,
+) -> Result<Vec<A::Event>> {
+    let mut parts = Vec::new();
+    A::decode_into(preview, &mut parts).map_err(|why| {
+        let why = codec::reason(&*why, events.is_encrypted());
+        let why = format!("Aggregate::decode could not read it again ({why})");
+        ErrorKind::UnencodableEvent { event_type: type_name::<A::Event>(), why }
+    })?;
+    Ok(parts)
 }
 
 impl Events {

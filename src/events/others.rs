@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::aggregate::{CachedAggregate, Limit, Scope};
+use super::aggregate::{CachedAggregate, Limit, Scope, decode_preview};
 use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded, RecordedEvent};
 use crate::sorted::SortedSet;
 use crate::{ErrorKind, Result};
@@ -51,10 +51,11 @@ impl<'c> OtherStreams<'c> {
     }
 
     /// Adds events for a stream. They get the headers and tags of the command. The stream is loaded and the events are
-    /// applied to its state, so that it can still be loaded when they are stored.
+    /// applied to its state, so that it can still be loaded when they are stored. If the stream has events that this
+    /// aggregate cannot decode, it has no such state, and the new events are only decoded.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and the errors of
+    /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and the other errors of
     /// [`OtherStreams::load`]. Then none of these events is added.
     pub fn append<A: Aggregate>(
         &mut self,
@@ -64,21 +65,25 @@ impl<'c> OtherStreams<'c> {
     ) -> Result<()> {
         let (store, complete, scope) = (self.events, self.complete, Scope::stream(stream));
         let other = self.entry(aggregates, stream)?;
-        let mut known = other.load(aggregates, &scope)?;
-        let check = |event| {
+        let mut known = match other.load(aggregates, &scope) {
+            Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
+            known => Some(known?),
+        };
+        let first = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
+        let check = |(event, version)| {
             let (mut event, decoded) = A::encode_and_decode(&event);
             complete(&mut event);
-            match decoded {
-                Some(decoded) => known.apply_decoded(&decoded),
-                None => known.apply_preview(
-                    store,
-                    &scope,
-                    &store.preview(stream, known.state.version() + 1, &event)?,
-                )?,
+            match (decoded, &mut known) {
+                (Some(decoded), Some(known)) => known.apply_decoded(&decoded),
+                (Some(_), None) => {}
+                (None, Some(known)) => {
+                    known.apply_preview(store, &scope, &store.preview(stream, version, &event)?)?
+                }
+                (None, None) => drop(decode_preview::<A>(store, &store.preview(stream, version, &event)?)?),
             }
             Ok(event)
         };
-        other.events.extend(events.into_iter().map(check).collect::<Result<Vec<_>>>()?);
+        other.events.extend(events.into_iter().zip(first..).map(check).collect::<Result<Vec<_>>>()?);
         Ok(())
     }
 

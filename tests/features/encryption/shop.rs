@@ -35,7 +35,7 @@ const ALL: &str = "all";
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Addresses(pub(super) Vec<String>);
 
-/// Its `Deserialize` quotes what it gets.
+/// A type that does not fit the stored events.
 #[derive(Debug, Serialize, Deserialize)]
 enum Misread {
     Moved(u32),

@@ -287,6 +287,16 @@ fn a_command_stores_its_events_if_and_only_if_every_state_can_be_loaded_with_the
 }
 
 #[test]
+fn a_command_appends_to_a_stream_that_also_has_events_of_another_type() {
+    let Program { carts, events, _store, .. } = Program::open(&SimDisk::new(1));
+    events.append("mixed", 0, [Event::new("Noted", "")]).unwrap();
+    let command = carts
+        .command("cart")
+        .execute_across(|_, others| others.append(&carts, "mixed", [Change::Removed(0)]).map(|()| []));
+    assert_eq!((command.unwrap().positions(), events.version("mixed").unwrap()), (1..2, 2));
+}
+
+#[test]
 fn a_snapshot_that_names_no_type_is_not_loaded_when_two_types_use_its_name() {
     let (_store, events) = open_manual(&SimDisk::new(1));
     events.append("cart", 0, [Event::encode(&Change::Added(1))]).unwrap();
