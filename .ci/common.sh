@@ -6,6 +6,11 @@ shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Nothing is built twice here, so a setting of the developer would only take time.
 export CARGO_INCREMENTAL=0
+# Four times as many crash points and schedules as in a plain `cargo test`.
+export LOGSTEAD_MORE=1
+# Several steps run at a time, so this takes back the setting of .cargo/config.toml.
+RUST_TEST_THREADS=$(nproc)
+export RUST_TEST_THREADS
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
@@ -125,6 +130,22 @@ component() {
   cargo "$1" --version >/dev/null 2>&1 || rustup component add "$2"
 }
 
+format() {
+  component fmt rustfmt
+  # With --all, each of these would check the library again.
+  local manifest
+  while read -r manifest; do
+    ! grep -q '^\[package\]' "$manifest" || cargo fmt --check --manifest-path "$manifest"
+  done < <(git ls-files '*Cargo.toml')
+}
+
+lint() {
+  component clippy clippy
+  cargo clippy --workspace --all-targets --all-features -- -D warnings
+  # `--all-targets` leaves out the unit tests: see Cargo.toml.
+  cargo clippy -p logstead --lib --profile test --all-features -- -D warnings
+}
+
 # Kafka's own classes.
 need_oracle() {
   need javac default-jdk-headless
@@ -199,7 +220,7 @@ schedules() {
 
 # with_checkers FILTER…: runs unit tests in the build that has shuttle and an independent codec of the record format.
 with_checkers() {
-  with_cfg logstead_shuttle+logstead_interop test --lib --features gzip,snappy,testing "$@"
+  with_cfg logstead_shuttle+logstead_interop test -p logstead --lib --features gzip,snappy,testing "$@"
 }
 
 # with_cfg CFG ARGUMENT…: runs cargo with a cfg that changes the dev-dependencies: see Cargo.toml.
@@ -220,6 +241,11 @@ test_program() {
   [ "$1" != lib ] || command=(cargo test --lib)
   "${command[@]}" --no-run --message-format json-render-diagnostics |
     sed -n 's/.*"executable":"\([^"]*\/deps\/[^"]*\)".*/\1/p'
+}
+
+# modules_with PATTERN FOLDER: prints the module of each file below the folder that has the pattern.
+modules_with() {
+  grep -rl "$1" "$2" --include '*.rs' | sed -E "s#^$2/##; s#(/mod)?\.rs\$##; s#/#::#g"
 }
 
 # same_as_kafka_streams COUNT [OPTION]…: random topologies must give the results of Kafka Streams: a fixed set, and

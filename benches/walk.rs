@@ -24,7 +24,7 @@ use support::{Bench, MIB, Payload, Random, page_cache, plain, send};
 const FIRST_TIME: i64 = 1_700_000_000_000;
 
 fn main() {
-    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();
+    let args = support::operands();
     let [path, count, rest @ ..] = args.as_slice() else {
         println!("walk: nothing to do without PATH and COUNT");
         return;

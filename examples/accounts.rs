@@ -20,7 +20,7 @@ use std::time::Duration;
 use logstead::{ConsumerConfig, IsolationLevel, ProducerConfig, Record, Store, TopicConfig};
 
 const ACCOUNTS: u64 = 100;
-const ORDERS: u64 = 20_000;
+const ORDERS: u64 = if cfg!(test) { 4_000 } else { 20_000 };
 /// The money in each account at the beginning.
 const DEPOSIT: i64 = 1_000;
 

@@ -1,7 +1,7 @@
 //! The last flight of every aircraft: a year of departures keyed by tail number, compacted to one record each.
 //!
 //! ```sh
-//! cargo run --release --example compact -- flights.csv    # zstd -d ../shared/data/flights.csv.zst
+//! cargo run --release --example compact -- flights.csv
 //! cargo run --release --example compact                   # the excerpt in examples/data
 //! ```
 

@@ -32,7 +32,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.90 --profile minimal
-      - run: cargo +1.90 run --example quickstart
+      - run: cargo +1.90 run -p quickstart
       - name: Tests
         run: >-
           cargo +1.90 test --all-features --no-fail-fast

@@ -8,7 +8,7 @@
 //!   medians. Absolute figures of a shared machine mean little, and differences below 15 % are noise.
 //!
 //! `LOGSTEAD_BENCH_DIR` is a directory on the disk to measure. The default is the directory for temporary
-//! files.
+//! files. With `LOGSTEAD_FULL=1` the benchmarks use 4 to 20 times as much data.
 #![allow(dead_code, unreachable_pub, reason = "each benchmark uses only a part of this module")]
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 #![allow(
@@ -71,25 +71,48 @@ fn open_store(dir: &Path) -> Store {
     options.open(dir).unwrap()
 }
 
+fn has_flag(flag: &str) -> bool {
+    std::env::args().any(|arg| arg == flag)
+}
+
+/// The arguments that are neither options of criterion nor their values.
+pub fn operands() -> Vec<String> {
+    const WITH_VALUE: &str = "-b -c -s --baseline --baseline-lenient --color --confidence-level --format \
+        --load-baseline --measurement-time --noise-threshold --nresamples --output-format --plotting-backend \
+        --profile-time --sample-size --save-baseline --significance-level --warm-up-time";
+    let args = Vec::from_iter(std::env::args());
+    let has_value = |option: &str| WITH_VALUE.split(' ').any(|known| known == option);
+    let operands = args.windows(2).filter(|pair| !has_value(&pair[0]) && !pair[1].starts_with('-'));
+    operands.map(|pair| pair[1].clone()).collect()
+}
+
+/// Whether criterion measures, and does not only list the benchmarks or run each of them once.
+fn is_measured() -> bool {
+    has_flag("--bench") && !has_flag("--test") && !has_flag("--list")
+}
+
+/// Whether to use the small sizes. `LOGSTEAD_FULL` chooses the large ones.
 pub fn is_quick() -> bool {
-    std::env::args().any(|arg| arg == "--quick")
+    has_flag("--quick") || std::env::var_os("LOGSTEAD_FULL").is_none()
 }
 
 /// The payload bytes of one run of a ratio.
 pub fn run_bytes() -> u64 {
-    if is_quick() { 64 * MIB } else { 256 * MIB }
+    match is_measured() {
+        false => MIB,
+        true if is_quick() => 64 * MIB,
+        true => 256 * MIB,
+    }
 }
 
 /// Whether to measure the ratio with this name. Criterion's filter applies, and nothing is measured with
 /// `--test` or `--list`.
 pub fn wants(name: &str) -> bool {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let has = |flag: &str| args.iter().any(|arg| arg == flag);
-    if !has("--bench") || has("--test") || has("--list") || has("--profile-time") {
-        return false;
-    }
-    let mut filters = args.iter().filter(|arg| !arg.starts_with('-')).peekable();
-    filters.peek().is_none() || filters.any(|filter| name.contains(filter.as_str()))
+    let is_chosen = |filter: &String| match has_flag("--exact") {
+        true => name == filter,
+        false => regex::Regex::new(filter).unwrap().is_match(name),
+    };
+    is_measured() && !has_flag("--profile-time") && operands().iter().all(is_chosen)
 }
 
 // ───────── payloads

@@ -2,8 +2,8 @@
 //! one hour, and prints how long each step took.
 //!
 //! ```text
-//! cargo run --release --example quickstart                       # the flights in examples/data
-//! cargo run --release --example quickstart -- --dir data my.csv  # your own file; the directory is kept
+//! cargo run --release -p quickstart                       # the flights in examples/data
+//! cargo run --release -p quickstart -- --dir data my.csv  # your own file; the directory is kept
 //! ```
 //!
 //! If the file is a CSV file with the columns `tailnum` and `time_hour`, these become the key and the timestamp.

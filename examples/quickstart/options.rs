@@ -8,7 +8,12 @@ use std::process::ExitCode;
 use logstead::Compression;
 use tempfile::TempDir;
 
-const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/data/flights-sample.csv");
+/// The flights in `examples/data`. This program is built as an example of logstead, and from `examples/standalone`.
+fn sample() -> PathBuf {
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = if env!("CARGO_PKG_NAME") == "logstead" { Some(package) } else { package.ancestors().nth(2) };
+    root.unwrap_or(package).join("examples/data/flights-sample.csv")
+}
 
 const USAGE: &str = "\
 usage: quickstart [OPTIONS] [FILE|-]
@@ -82,7 +87,7 @@ fn parse(args: impl IntoIterator<Item = String>) -> Result<Option<Options>, Stri
         topic: "flights".to_owned(),
         partitions: None,
         compression: Compression::Zstd,
-        input: Input::File(SAMPLE.into()),
+        input: Input::File(sample()),
     };
     let mut input = None;
     let mut args = args.into_iter();
@@ -157,7 +162,7 @@ mod tests {
         assert_eq!(options.dir, Some("d".into()));
         assert_eq!((options.topic.as_str(), options.partitions), ("t", Some(7)));
         assert_eq!((options.compression, options.input), (Compression::Lz4, Input::Stdin));
-        assert_eq!(args("").unwrap().unwrap().input, Input::File(SAMPLE.into()));
+        assert_eq!(args("").unwrap().unwrap().input, Input::File(sample()));
         assert_eq!(args("--help").unwrap(), None);
         for (line, why) in [
             ("--dir", "--dir needs a value"),

@@ -440,7 +440,7 @@ fn after_any_failed_operation_the_source_works_and_the_copy_can_be_finished() {
         let here = check(&store.topic("t").unwrap().partition(0).unwrap(), &sent).unwrap();
         let there = check(&copy.topic("t").unwrap().partition(0).unwrap(), &sent).unwrap();
         assert!(here == there && (here == 80 || poisoned && here >= 50), "operation {nth}: {here}, {there}");
-        nth += 1;
+        nth += u64::from(common::stride());
         assert!(manual(&clock).disk(&disk).verify(COPY).unwrap().is_sound());
     }
     assert!(operations > 60, "only {operations} operations");

@@ -357,7 +357,8 @@ fn after_any_crash_a_broker_has_all_of_a_partition_or_nothing() {
     let expected = rows(&store);
     disk.record_states(true);
     store.hand_to_broker("orders", BROKER).unwrap();
-    let points = common::sample(disk.crash_points(), 3);
+    // Few of the points leave only some partitions, so a plain `cargo test` takes as many as `.ci/run`.
+    let points = common::sample(disk.crash_points(), common::fewer(3));
     disk.record_states(false);
     let limit = if soak() { 2_000 } else { common::cases(2, 12) };
     let (all, none, part) = (counter(), counter(), counter());
@@ -448,7 +449,10 @@ fn after_any_crash_the_store_has_the_whole_topic_or_nothing() {
 
 #[test]
 fn any_failure_is_reported_and_can_be_retried() {
-    for (nth, kind) in (1..).flat_map(|nth| [(nth, FaultKind::Io), (nth, FaultKind::NoSpace)]) {
+    for (nth, kind) in (1..)
+        .step_by(common::stride().into())
+        .flat_map(|nth| [(nth, FaultKind::Io), (nth, FaultKind::NoSpace)])
+    {
         let disk = SimDisk::new(nth);
         plant_broker(&disk, 3);
         let store = written(&disk, nth, Durability::PageCache);
@@ -468,7 +472,7 @@ fn any_failure_is_reported_and_can_be_retried() {
             }
         }
     }
-    for nth in 1.. {
+    for nth in (1..).step_by(common::stride().into()) {
         let disk = SimDisk::new(nth);
         plant_broker(&disk, 3);
         let store = written(&disk, nth, Durability::Disk);

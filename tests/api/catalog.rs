@@ -620,7 +620,7 @@ fn after_any_crash_each_change_is_complete_or_not_made() {
     });
     let states = seen.into_inner().unwrap().len();
     eprintln!("{states} different states");
-    assert!(states >= common::cases(100, 2_000), "only {states}");
+    assert!(states >= crate::common::fewer(common::cases(100, 2_000)), "only {states}");
 }
 
 #[test]

@@ -296,7 +296,7 @@ fn options(clock: &ManualClock) -> StoreOptions {
 
 #[test]
 fn the_latest_value_of_each_key_is_kept_and_seen_by_every_reader() {
-    run_schedules(common::cases(25, 500));
+    run_schedules(crate::common::fewer(common::cases(25, 500)));
 }
 
 #[test]
@@ -648,7 +648,7 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
         assert!(report.is_sound(), "round {round}: {report}");
         // At every moment, the copy has the state of some offset.
         for point in points.iter().filter(|_| round > 0) {
-            for disk in point.states(4, seed) {
+            for disk in point.states(crate::common::fewer(4), seed) {
                 let which = || format!("seed {seed}, round {round}, operation {}", point.op());
                 telling(which, || {
                     let refreshed = manual(&run.clock).disk(&disk.kill());
@@ -744,7 +744,7 @@ fn compacted_segments_are_readable_without_their_checksum_files() {
 
 #[test]
 fn compact_now_reports_its_records_although_the_new_segment_wakes_the_cleaner() {
-    for _ in 0..common::cases(50, 2_000) {
+    for _ in 0..crate::common::fewer(common::cases(50, 2_000)) {
         let store = Store::in_memory().unwrap();
         let topic = store.create_topic("t", TopicConfig::default().cleanup_policy(Cleanup::COMPACT)).unwrap();
         let records = ["a", "b", "c"].map(|value| Record::to(&topic).key("k").value(value));

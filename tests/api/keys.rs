@@ -298,7 +298,7 @@ fn run_schedules(schedules: usize) {
 
 #[test]
 fn every_answer_is_that_of_a_scan() {
-    run_schedules(common::cases(4, 30));
+    run_schedules(crate::common::fewer(common::cases(4, 30)));
 }
 
 #[test]
@@ -636,7 +636,7 @@ fn after_a_crash_at_any_operation_every_answer_is_right() {
     drop(topic);
     store.close().unwrap();
     let points = disk.crash_points();
-    let step = if soak() { 1 } else { points.len() / common::cases(15, 150) + 1 };
+    let step = if soak() { 1 } else { points.len() / crate::common::fewer(common::cases(15, 150)) + 1 };
     let first = (seed % step as u64) as usize;
     let chosen: Vec<_> = points.iter().skip(first).step_by(step).collect();
     in_parallel(chosen.len(), |i| {

@@ -623,7 +623,7 @@ fn a_record_sent_during_a_close_is_stored_or_refused() {
 
 #[test]
 fn a_send_writes_waiting_batches_to_free_buffer_space() {
-    for round in 0..crate::common::cases(8, 40) {
+    for round in 0..crate::common::fewer(crate::common::cases(8, 40)) {
         let maintenance = if round % 2 == 0 { Maintenance::Manual } else { Maintenance::Threads };
         let store = open(&SimDisk::new(round), maintenance);
         let topic = store.create_topic("t", TopicConfig::default().partitions(20)).unwrap();

@@ -303,7 +303,7 @@ fn a_commit_counts_everywhere_when_there_is_no_space_for_its_lost_markers() {
     let full = disk.crash_points().pop().unwrap().states(1, 0).next().unwrap();
     // If not even the decision can be read, the group gets an error instead of its old offset.
     for op in [FaultOp::Write, FaultOp::Open, FaultOp::Read] {
-        for nth in 1..150 {
+        for nth in common::sample(1..150, 1) {
             let disk = full.kill();
             disk.fail_nth(op, nth, FaultKind::NoSpace, false);
             let offsets = manual(&clock).disk(&disk).open(DIR).and_then(|store| store.group("g").committed());
@@ -862,7 +862,7 @@ fn no_crash_leaves_a_part_of_a_transaction_or_loses_a_committed_one() {
     let seed = seed();
     let (runs, steps, limit) = if soak() { (20, 60, 12) } else { (1, 16, 1) };
     let states: usize = (seed..seed + runs).map(|seed| crash_everywhere(seed, steps, limit)).sum();
-    assert!(states > common::cases(20, 50), "only {states}");
+    assert!(states > crate::common::fewer(common::cases(20, 50)), "only {states}");
 }
 
 #[test]

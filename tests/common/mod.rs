@@ -57,16 +57,29 @@ pub(crate) fn soak() -> bool {
     std::env::var_os("LOGSTEAD_SOAK").is_some()
 }
 
-/// Returns `few` in a plain `cargo test`, which is not optimized, and `all` with `LOGSTEAD_FULL` or `LOGSTEAD_SOAK`.
+/// Returns `all` with `LOGSTEAD_FULL` or `LOGSTEAD_SOAK`, and otherwise `few`.
 pub(crate) fn cases<T>(few: T, all: T) -> T {
     if soak() || std::env::var_os("LOGSTEAD_FULL").is_some() { all } else { few }
 }
 
-/// In a plain `cargo test`, returns the first item, the last one, and one in `n` of the others, which the seed
-/// chooses. Otherwise returns all items: see [`cases`].
+/// A plain `cargo test` runs one in this many of the cases that `LOGSTEAD_MORE` runs.
+pub(crate) fn stride() -> u8 {
+    cases(if std::env::var_os("LOGSTEAD_MORE").is_some() { 1 } else { 4 }, 1)
+}
+
+/// Returns a quarter of `count`, rounded up, in a plain `cargo test`. Otherwise returns `count`.
+pub(crate) fn fewer<T>(count: T) -> T
+where
+    T: From<u8> + std::ops::Add<Output = T> + std::ops::Div<Output = T>,
+{
+    (count + T::from(stride() - 1)) / T::from(stride())
+}
+
+/// Returns the first item, the last one, and one in `n` of the others, which the seed chooses. A plain `cargo test`
+/// gets [`fewer`] of the others, and `LOGSTEAD_FULL` all.
 pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, n: u64) -> Vec<T> {
     let (items, mut random) = (Vec::from_iter(items), Random(seed()));
-    let (last, n) = (items.len().saturating_sub(1), cases(n, 1));
+    let (last, n) = (items.len().saturating_sub(1), cases(n * u64::from(stride()), 1));
     let chosen = items.into_iter().enumerate().filter(|(i, _)| random.one_in(n) || [0, last].contains(i));
     chosen.map(|(_, item)| item).collect()
 }

@@ -153,12 +153,12 @@ impl Drop for Stop<'_> {
 
 #[test]
 fn a_read_only_store_copies_a_store_that_is_written_and_compacted_all_the_time() {
-    copy_in_use(seed(), true, if soak() { 500 } else { 10 });
+    copy_in_use(seed(), true, if soak() { 500 } else { crate::common::fewer(10) });
 }
 
 #[test]
 fn a_read_only_store_copies_a_store_in_use_without_hard_links() {
-    copy_in_use(seed(), false, if soak() { 500 } else { 10 });
+    copy_in_use(seed(), false, if soak() { 500 } else { crate::common::fewer(10) });
 }
 
 /// This is not a test. It is the writer process, which runs until it is killed.
@@ -208,7 +208,7 @@ fn a_second_process_copies_a_store_whose_writer_runs_or_was_killed() {
     };
     let mut end = run(1, 0);
     let reader = Store::open_read_only(&dir).unwrap();
-    for _ in 0..if soak() { 100 } else { 3 } {
+    for _ in 0..if soak() { 100 } else { crate::common::fewer(3) } {
         let (records, more) = (100 + random.below(300), random.below(3_000));
         std::thread::scope(|scope| {
             let writing = scope.spawn(|| run(records, more));

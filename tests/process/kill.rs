@@ -155,19 +155,19 @@ fn kills(count: u64, file: &Path, durability: Durability) {
 
 #[test]
 fn a_kill_takes_nothing_acknowledged_of_a_disk_topic() {
-    kills(5, &sample(), Durability::Disk);
+    kills(crate::common::fewer(5), &sample(), Durability::Disk);
 }
 
 #[test]
 fn a_kill_takes_nothing_acknowledged_of_a_page_cache_topic() {
-    kills(5, &sample(), Durability::PageCache);
+    kills(crate::common::fewer(5), &sample(), Durability::PageCache);
 }
 
 #[test]
 #[ignore = "takes about a minute; .ci/run runs it"]
 fn thirty_kills_while_all_flights_are_written_take_nothing_acknowledged() {
-    let full = Path::new(env!("CARGO_MANIFEST_DIR")).join("../shared/data/flights.csv.zst");
-    let file = if cases(false, true) && full.exists() { full } else { sample() };
+    let full = std::env::var_os("LOGSTEAD_FLIGHTS").filter(|_| cases(false, true));
+    let file = full.map_or_else(sample, Into::into);
     kills(30, &file, Durability::Disk);
     kills(30, &file, Durability::PageCache);
 }

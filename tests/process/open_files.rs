@@ -32,7 +32,8 @@ fn many_partitions_need_few_open_files() {
         let config = TopicConfig::default().partitions(PARTITIONS).durability(durability);
         let topic = store.create_topic("t", config).unwrap();
         let producer = store.producer_with(ProducerConfig::default().acks(Acks::All)).unwrap();
-        for round in 0..3 {
+        let rounds = crate::common::fewer(3);
+        for round in 0..rounds {
             for p in 0..PARTITIONS as i32 {
                 producer.send(Record::to(&topic).partition(p).value("v")).unwrap();
             }
@@ -43,9 +44,9 @@ fn many_partitions_need_few_open_files() {
             assert!(open <= LIMIT as usize / 2 + 16, "{durability}, round {round}: {open} files");
         }
         for p in 0..PARTITIONS as i32 {
-            assert_eq!(topic.partition(p).unwrap().try_high_watermark().unwrap(), 3);
+            assert_eq!(topic.partition(p).unwrap().try_high_watermark().unwrap(), rounds);
             let read = topic.partition(p).unwrap().read(0, 1 << 20).unwrap();
-            assert_eq!(read.len(), 3);
+            assert_eq!(read.len() as i64, rounds);
         }
         drop(topic);
         producer.close().unwrap();
@@ -54,7 +55,7 @@ fn many_partitions_need_few_open_files() {
         assert!(store.recovery_report().clean, "{}", store.recovery_report());
         assert_eq!(
             store.topic("t").unwrap().partition(PARTITIONS as i32 - 1).unwrap().try_high_watermark().unwrap(),
-            3
+            rounds
         );
     }
 

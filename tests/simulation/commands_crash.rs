@@ -87,7 +87,7 @@ fn each_request_happens_once_whichever_futures_are_dropped_and_whenever_the_powe
     let acknowledged = run(&disk, &mut Random(seed), requests);
     let points = disk.crash_points();
     assert!(!acknowledged.is_empty());
-    let every = cases(points.len().div_ceil(25), 1);
+    let every = cases(points.len().div_ceil(crate::common::fewer(25)), 1);
     let points: Vec<_> = points.iter().skip(seed as usize % every).step_by(every).collect();
     let check = |disk: &SimDisk, op: u64| {
         let (_store, events, steps) = open(disk);

@@ -298,7 +298,7 @@ fn no_crash_takes_a_committed_record_or_invents_one() {
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");
-    assert!(states >= common::cases(200, 5_000), "only {states}");
+    assert!(states >= crate::common::fewer(common::cases(200, 5_000)), "only {states}");
     assert!(twice >= common::cases(1, 500), "only {twice}");
 }
 
@@ -450,7 +450,7 @@ fn no_crash_brings_back_bytes_that_were_cut_from_a_segment_below_the_recovery_po
         run.disk.record_states(true);
         append(&store, &run.sent[6]).unwrap();
         for point in run.disk.crash_points() {
-            for disk in point.states(100, run.seed) {
+            for disk in point.states(common::fewer(100), run.seed) {
                 proven_segments_are_complete(&disk);
                 run.opens(&disk, Some(6));
             }

@@ -202,7 +202,7 @@ impl Sample {
 fn damage_anywhere(durability: Durability, end: End) {
     let seed = seed();
     let sample = Sample::new(seed, durability, end);
-    let (batches, rounds) = (sample.batches(), if soak() { 20_000 } else { 60 });
+    let (batches, rounds) = (sample.batches(), if soak() { 20_000 } else { crate::common::fewer(60) });
     in_parallel(rounds, |round| {
         let mut random = Random(seed ^ (round as u64) << 32);
         // Damages bytes where two batches meet, since the first header fields are not covered by a checksum.

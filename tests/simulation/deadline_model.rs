@@ -297,7 +297,7 @@ impl World {
 
 #[test]
 fn records_are_removed_neither_early_nor_late_whatever_the_traffic_and_the_run_times() {
-    let (seed, schedules) = (seed(), cases(6, 400));
+    let (seed, schedules) = (seed(), crate::common::fewer(cases(6, 400)));
     let removed = std::sync::Mutex::new(0);
     in_parallel(schedules, |i| {
         let seed = seed.wrapping_add(i as u64);
@@ -326,7 +326,8 @@ fn records_are_removed_neither_early_nor_late_whatever_the_traffic_and_the_run_t
 fn a_year_of_one_record_a_day_leaves_few_files_in_topics_that_keep_everything() {
     let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(1_790_000_000_000));
     let open = || manual(&clock).disk(&disk).open(DIR).unwrap();
-    let (mut store, names) = (open(), Vec::from_iter((0..20).map(|number| format!("t{number}"))));
+    let (mut store, names) =
+        (open(), Vec::from_iter((0..crate::common::fewer(20)).map(|number| format!("t{number}"))));
     names.iter().for_each(|name| drop(store.create_topic(name, TopicConfig::keep_all()).unwrap()));
     for day in 1..=365 {
         store
@@ -341,8 +342,8 @@ fn a_year_of_one_record_a_day_leaves_few_files_in_topics_that_keep_everything() 
             store = open();
         }
     }
-    assert_eq!(store.topic("t7").unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap().len(), 365);
-    assert!(disk.files().len() <= 200, "{} files", disk.files().len());
+    assert_eq!(store.topic("t3").unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap().len(), 365);
+    assert!(disk.files().len() <= 10 * names.len(), "{} files", disk.files().len());
 }
 
 #[test]

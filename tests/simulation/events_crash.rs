@@ -65,7 +65,7 @@ fn a_kill_takes_no_acknowledged_event_and_no_version_is_given_twice() {
     let mut random = Random(seed());
     let dir = tempfile::tempdir().unwrap();
     let mut acknowledged: HashMap<(String, u64), String> = HashMap::new();
-    for life in 0..if soak() { 50 } else { 4 } {
+    for life in 0..if soak() { 50 } else { crate::common::fewer(4) } {
         let variables = [(DIR, dir.path().display().to_string()), (LIFE, life.to_string())];
         let more = Duration::from_micros(random.below(3_000));
         let said = run_and_kill(writer, &variables, 200 + random.below(20_000) as usize, more);
@@ -208,7 +208,7 @@ fn a_power_cut_at_any_operation_takes_no_acknowledged_event() {
     let seed = seed();
     let run = run(seed, if soak() { 60 } else { 12 });
     let points = run.disk.crash_points();
-    let (every, states) = if soak() { (1, 20) } else { (points.len().div_ceil(80), 2) };
+    let (every, states) = if soak() { (1, 20) } else { (points.len().div_ceil(crate::common::fewer(80)), 2) };
     let points: Vec<_> = points.iter().skip(seed as usize % every).step_by(every).collect();
     in_parallel(points.len(), |i| {
         for (n, disk) in points[i].states(states, seed).enumerate() {

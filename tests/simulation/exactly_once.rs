@@ -295,7 +295,7 @@ impl World {
 
 #[test]
 fn restarted_programs_store_each_record_once() {
-    run_schedules(common::cases(50, 1_000));
+    run_schedules(crate::common::fewer(common::cases(50, 1_000)));
 }
 
 #[test]

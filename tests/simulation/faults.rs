@@ -391,7 +391,7 @@ fn recovering_a_healthy_partition_loses_nothing() {
 
 /// Fails the n-th operation, for n = 1, 2, … until the workload runs without a fault.
 fn sweep(op: FaultOp, kind: FaultKind, sticky: bool, durability: Durability) -> u64 {
-    for nth in 1.. {
+    for nth in (1..).step_by(common::stride().into()) {
         let passed = telling(
             || format!("{op:?} {nth}, {kind:?}, sticky {sticky}, {durability}"),
             || one_of_sweep(op, nth, kind, sticky, durability),
@@ -491,7 +491,7 @@ fn any_operation_may_fail_once_or_for_ever_and_nothing_acknowledged_is_lost() {
 #[test]
 fn a_short_write_leaves_no_half_batch() {
     for written in [0, 1, 11, 12, 60, 61, 100, 1_000] {
-        for nth in 1..30 {
+        for nth in common::sample(1..30, 1) {
             let mut run = Run::new(nth);
             let store = run.made(Durability::Disk);
             run.disk.fail_write_short(nth, FaultKind::NoSpace, written);

@@ -535,7 +535,7 @@ fn run(schedules: usize) {
 
 #[test]
 fn random_schedules_of_a_group_agree_with_the_model() {
-    run(if soak() { 50_000 } else { common::cases(15, 40) });
+    run(if soak() { 50_000 } else { crate::common::fewer(common::cases(15, 40)) });
 }
 
 #[test]

@@ -437,7 +437,7 @@ fn hands(store: &Store, threads: bool) -> (Producer, Consumer) {
 #[test]
 fn random_schedules_agree_with_the_model() {
     let seed = seed();
-    let schedules = if soak() { 500_000 } else { common::cases(150, 5_000) };
+    let schedules = if soak() { 500_000 } else { crate::common::fewer(common::cases(150, 5_000)) };
     in_parallel(schedules, |i| {
         let seed = seed.wrapping_add(i as u64);
         telling(

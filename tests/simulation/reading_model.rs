@@ -187,7 +187,7 @@ impl World {
 #[test]
 fn a_group_that_keeps_reading_gets_every_committed_record_and_serves_each_partition() {
     let first = seed();
-    in_parallel(if soak() { 20_000 } else { common::cases(12, 400) }, |i| {
+    in_parallel(if soak() { 20_000 } else { crate::common::fewer(common::cases(12, 400)) }, |i| {
         let seed = first.wrapping_add(i as u64);
         telling(
             || format!("LOGSTEAD_SEED={seed}, its first schedule"),

@@ -274,7 +274,7 @@ fn no_crash_moves_the_start_back_or_loses_a_committed_record_after_it() {
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");
-    assert!(states >= common::cases(100, 2_000), "only {states}");
+    assert!(states >= crate::common::fewer(common::cases(100, 2_000)), "only {states}");
     assert!(twice >= common::cases(1, 200), "only {twice}");
 }
 

@@ -120,7 +120,7 @@ fn after_any_crash_the_results_are_those_of_a_run_without_crashes() {
     assert_eq!(expected.0.len(), RECORDS as usize);
     assert_eq!(expected.2.values().sum::<u64>(), 2 * RECORDS as u64);
     let first = seed();
-    in_parallel(if soak() { 2_000 } else { 20 }, |schedule| {
+    in_parallel(if soak() { 2_000 } else { crate::common::fewer(20) }, |schedule| {
         let seed = first + schedule as u64;
         let mut random = Random(seed);
         let interruptions: Vec<u64> =

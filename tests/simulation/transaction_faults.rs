@@ -179,7 +179,7 @@ impl Run {
 #[test]
 fn no_sequence_of_faults_and_restarts_changes_the_outcome_of_a_transaction() {
     let first = seed();
-    let runs = if soak() { 20_000 } else { common::cases(12, 200) };
+    let runs = if soak() { 20_000 } else { crate::common::fewer(common::cases(12, 200)) };
     in_parallel(runs, |i| {
         let seed = first.wrapping_add(i as u64);
         let go = || {

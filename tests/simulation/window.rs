@@ -117,7 +117,10 @@ fn unsynced_data_is_limited_and_a_power_cut_is_never_reported_as_damage() {
         }
         while running.load(Ordering::SeqCst) > 0 {
             let unsynced = unsynced(&disk, &partition);
-            if unsynced > most && cuts.len() < 6 && unsynced > WINDOW * (cuts.len() as u64 + 1) / 8 {
+            if unsynced > most
+                && cuts.len() < crate::common::fewer(6)
+                && unsynced > WINDOW * (cuts.len() as u64 + 1) / 8
+            {
                 let committed = partition.try_high_watermark().unwrap();
                 cuts.push((committed, disk.crash(seed + cuts.len() as u64)));
             }

@@ -265,7 +265,7 @@ fn check_readers<V: Version>(events: &Events, query: &Query, expected: &[Fact], 
 
 #[test]
 fn each_version_of_a_program_sees_all_facts_that_were_stored_and_not_erased() {
-    for seed in (seed()..).take(cases(3, 200)) {
+    for seed in (seed()..).take(crate::common::fewer(cases(3, 200))) {
         let (mut disk, mut model, mut random) = (SimDisk::new(seed), Vec::new(), Random(seed));
         for life in [live::<First>, live::<Second>, live::<Second>, live::<Third>, live::<Third>] {
             disk = telling(|| format!("LOGSTEAD_SEED={seed}"), || life(&disk, &mut model, &mut random));

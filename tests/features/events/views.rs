@@ -109,7 +109,7 @@ fn shrink(store: &Store) {
 fn a_view_has_what_a_map_has_after_restarts_and_compactions_and_with_several_handles() {
     let (seed, clock) = (seed(), ManualClock::new(1_700_000_000_000));
     let (mut random, disk) = (Random(seed), SimDisk::new(seed));
-    for _ in 0..if soak() { 200 } else { 12 } {
+    for _ in 0..if soak() { 200 } else { crate::common::fewer(12) } {
         let store = manual(&clock).disk(&disk).open("/s/data").unwrap();
         let events = Events::open(&store, "events").unwrap();
         let views = [open(&events), open(&events)];
@@ -187,7 +187,7 @@ fn writer() {
 fn after_a_kill_each_event_counts_once() {
     let mut random = Random(seed());
     let dir = tempfile::tempdir().unwrap();
-    for _ in 0..if soak() { 100 } else { 5 } {
+    for _ in 0..if soak() { 100 } else { crate::common::fewer(5) } {
         let more = Duration::from_micros(random.below(3_000));
         let variables = [(DIR, dir.path().display().to_string())];
         run_and_kill(writer, &variables, 20 + random.below(100) as usize, more);
@@ -226,8 +226,11 @@ fn after_a_power_cut_at_any_operation_each_event_counts_once() {
         }
         store.close().unwrap();
         let points = disk.crash_points();
-        let (every, states) =
-            if soak() { (1, 20) } else { (points.len().div_ceil(common::cases(15, 60)), 3) };
+        let (every, states) = if soak() {
+            (1, 20)
+        } else {
+            (points.len().div_ceil(crate::common::fewer(common::cases(15, 60))), 3)
+        };
         let points: Vec<_> = points.iter().skip(seed as usize % every).step_by(every).collect();
         in_parallel(points.len(), |i| {
             for (n, disk) in points[i].states(states, seed).enumerate() {

@@ -33,7 +33,7 @@ fn a_new_row_of_a_count_removes_nothing_from_its_group() {
 
 #[test]
 fn a_total_is_that_of_the_rows_after_each_kind_of_table() {
-    for seed in (seed()..).take(cases(3, 50)) {
+    for seed in (seed()..).take(crate::common::fewer(cases(3, 50))) {
         let app = Builder::new("app");
         let groups = app.stream::<u64, ()>("in").group_by_key();
         let tumbling = groups.windowed_by(Tumbling::of_ms(10).grace_ms(5)).retention_ms(10_000);

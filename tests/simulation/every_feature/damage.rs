@@ -309,13 +309,15 @@ fn damage_of_data(count: usize, is_wanted: impl Fn(&Case) -> bool) -> Vec<Case> 
 fn after_any_damage_a_repair_from_an_archive_gives_every_answer_back() {
     let states = cases(&Sound::STATES[..1], &Sound::STATES[..2]);
     let archives = Vec::from_iter(states.iter().map(|state| SOUND.archive(*state)));
-    let all = damage_of_data(if soak() { 1_000 } else { cases(2, 4) }, |case| states.contains(&case.state));
+    let all = damage_of_data(if soak() { 1_000 } else { crate::common::fewer(cases(2, 4)) }, |case| {
+        states.contains(&case.state)
+    });
     SOUND.check_all(&all, |case| SOUND.check_repaired(case, &archives[case.state as usize]));
 }
 
 #[test]
 fn an_accepted_loss_shows_no_aborted_record_and_hides_only_what_it_lists() {
     let is_wanted = |case: &Case| case.state == State::Closed && case.file.ends_with(".log");
-    let all = damage_of_data(if soak() { 500 } else { cases(2, 4) }, is_wanted);
+    let all = damage_of_data(if soak() { 500 } else { crate::common::fewer(cases(2, 4)) }, is_wanted);
     SOUND.check_all(&all, |case| SOUND.check_given_up(case));
 }

@@ -51,7 +51,7 @@ pub(super) fn check(disk: &SimDisk) {
 #[test]
 fn after_a_kill_at_any_moment_all_features_agree() {
     let (moments, seed) = (program::moments().unwrap(), seed());
-    in_parallel(if soak() { 1_000 } else { cases(2, 20) }, |case| {
+    in_parallel(if soak() { 1_000 } else { crate::common::fewer(cases(2, 20)) }, |case| {
         let mut random = Random(seed + case as u64);
         let at = random.below(moments.len() as u64) as usize;
         let disk = match case % 2 {

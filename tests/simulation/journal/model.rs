@@ -244,7 +244,7 @@ fn run(seed: u64, replays: bool) {
 #[test]
 fn no_sequence_of_faults_and_crashes_loses_a_commit_or_splits_a_transaction() {
     let first = seed();
-    in_parallel(if soak() { 20_000 } else { common::cases(10, 300) }, |number| {
+    in_parallel(if soak() { 20_000 } else { crate::common::fewer(common::cases(10, 300)) }, |number| {
         let seed = first.wrapping_add(number as u64);
         telling(|| format!("seed {seed}"), || run(seed, true));
     });
