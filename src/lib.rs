@@ -236,7 +236,7 @@ pub mod retention {
 /// See [`guide::metrics`].
 pub mod stats {
     pub use crate::metrics::{SyncTimes, Traffic};
-    pub use crate::store::{ArchiveStats, PartitionMetrics, PartitionStats, Stats, TopicStats};
+    pub use crate::store::{ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, TopicStats};
 }
 
 /// A simulated disk with crashes and injected errors, for tests of programs that use this crate.

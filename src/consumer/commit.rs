@@ -185,6 +185,11 @@ impl Consumer {
         Ok(())
     }
 
+    /// The topics of the subscription. For a pattern, these are the ones that it has matched.
+    pub(crate) fn subscribed_topics(&self) -> Arc<[Arc<str>]> {
+        self.member.as_ref().map_or_else(Arc::default, |member| Arc::clone(&member.list))
+    }
+
     /// Returns `true` if the consumer subscribed to this topic, by name or by a pattern.
     pub(crate) fn wants(&self, topic: &str) -> bool {
         self.member.as_ref().is_some_and(|member| member.wants(topic))

@@ -41,7 +41,7 @@ pub(super) struct Membership {
     pub(super) cell: Arc<GroupCell>,
     wanted: Subscription,
     /// The names of the subscribed topics, sorted.
-    list: Arc<[Arc<str>]>,
+    pub(super) list: Arc<[Arc<str>]>,
     /// The coordinator does not have this list yet.
     list_changed: bool,
     pub(super) handle: Option<MemberHandle>,

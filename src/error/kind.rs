@@ -735,7 +735,7 @@ pub enum ErrorKind {
     },
     /// The handler of a worker pool failed for a record after all retries, and the pool has stopped.
     #[error(
-        "the handler of group {group:?} failed {attempts} times for offset {offset} of {topic}-{partition}: {why}; fix the cause and start the pool again, or choose an OnError that skips such records or sends them to a dead-letter topic"
+        "the handler of group {group:?} failed {attempts} times for offset {offset} of {topic}-{partition}: {why}; fix the cause and start the pool again. With PoolConfig::retries(u32::MAX) a pool waits out an outage, and with an OnError it skips such records or sends them to a dead-letter topic"
     )]
     HandlerFailed {
         /// The group.
@@ -761,10 +761,9 @@ pub enum ErrorKind {
         /// The mistake.
         why: String,
     },
-    /// Topics whose records an application joins have different numbers of partitions, so that records with
-    /// the same key can be in different partitions.
+    /// No call returns this: an application can join topics with any numbers of partitions.
     #[error(
-        "{app:?} joins topics with different numbers of partitions ({}); call Stream::repartition before the join, or give them the same number with Store::update_topic if they have no records yet",
+        "{app:?} joins topics with different numbers of partitions ({})",
         topics.iter().map(|(topic, partitions)| format!("{topic}: {partitions}")).collect::<Vec<_>>().join(", ")
     )]
     PartitionsDiffer {

@@ -158,8 +158,9 @@ impl PoolConfig {
         self
     }
 
-    /// How often the offsets of what is done are committed. They are also committed when partitions are given
-    /// back and when the pool stops. Default 5000, as `auto.commit.interval.ms`.
+    /// How often the offsets of what is done are committed. After the start the pause begins at 100 ms and
+    /// doubles up to this. They are also committed when partitions are given back and when the pool stops.
+    /// Default 5000, as `auto.commit.interval.ms`.
     #[must_use]
     pub fn commit_interval_ms(mut self, ms: u64) -> Self {
         self.commit_interval_ms = ms;

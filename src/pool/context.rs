@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::breaker::BreakerState;
 use super::config::PoolConfig;
+use super::done_ahead::LastDone;
 use super::outcome::Outcome;
 use super::progress::{InFlight, PartitionProgress, PoolProgress};
 use super::schedule::Schedule;
@@ -94,6 +95,7 @@ impl PoolContext {
             moved: Condvar::new(),
         });
         context.watch.start(&*context.clock, &context, Stoppable::wake_all);
+        group.store().add_pool(group.id(), context.signal.error());
         Ok(context)
     }
 
@@ -253,6 +255,8 @@ impl PoolContext {
             is_paused: view.paused,
         });
         let partitions = partitions.collect();
+        let why =
+            || self.signal.result().map_or_else(|error| error.to_string(), |()| "it was stopped".to_owned());
         PoolProgress {
             partitions,
             handled,
@@ -264,6 +268,8 @@ impl PoolContext {
             breaker,
             in_hand,
             last_error,
+            ended: self.is_stopping().then(why),
+            missing_topics: Vec::new(),
         }
     }
 
@@ -271,11 +277,18 @@ impl PoolContext {
         self.group.store().topic(&name.topic)?.partition(name.partition)?.try_high_watermark()
     }
 
-    /// Returns `true` if the batch at this offset has this checksum, or if the partition begins after it.
-    pub(super) fn has_batch(&self, name: &TopicPartition, offset: Offset, sum: u32) -> Result<bool> {
+    /// Returns a checksum of the id of a topic.
+    pub(super) fn sum_of_topic(&self, name: &TopicPartition) -> Option<u32> {
+        Some(crc32c::crc32c(self.group.store().topic(&name.topic).ok()?.id()?.as_bytes()))
+    }
+
+    /// Returns `true` if the batch at this offset has this checksum, or if the partition begins after it. A compaction
+    /// changes batches, so after one it is enough that this is the same topic.
+    pub(super) fn has_batch(&self, name: &TopicPartition, last: &LastDone) -> Result<bool> {
         let partition = self.group.store().topic(&name.topic)?.partition(name.partition)?;
-        Ok(offset < partition.try_log_start_offset()?
-            || partition.get(offset)?.is_some_and(|record| record.batch_crc() == sum))
+        Ok(last.offset < partition.try_log_start_offset()?
+            || partition.get(last.offset)?.is_some_and(|record| record.batch_crc() == last.sum)
+            || partition.was_rewritten()? && last.topic.is_some() && last.topic == self.sum_of_topic(name))
     }
 
     /// Waits until all records are done that were committed to the assigned partitions when this call first

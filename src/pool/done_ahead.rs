@@ -2,7 +2,10 @@
 //!
 //! The word is `logstead-done=<last>,<sum>,<gap>,<length>,<gap>,<length>…`. Each gap is the distance from the end of
 //! the previous range of offsets, or from 0. `<last>` is the greatest offset that is done, and `<sum>` the checksum of
-//! its batch.
+//! its batch. `;<topic>` can follow, which is a checksum of the topic's id or empty.
+//!
+//! If the ranges do not fit, they also cover the records of the keys with the most waiting ones. Each of these keys
+//! follows as `;<hash>,<offset>`: its records from this offset on are not done.
 //!
 //! Invariant: the word never applies to other records with the same offsets. The group removes it when the partition
 //! has lost records (`group/ends.rs`). If the metadata is copied to another log, the checksum does not match.
@@ -12,19 +15,41 @@ use std::ops::Range;
 use crate::Offset;
 use crate::group::DONE_AHEAD;
 use crate::limits::OFFSET_METADATA_BYTES_MAX;
+use crate::sorted::{SortedMap, sort_by_key};
 
 #[derive(Debug, Default)]
 pub(super) struct DoneAhead {
     /// What earlier pools have done, in ascending order.
     earlier: Vec<Range<Offset>>,
+    /// The exceptions from these ranges: the first offset that is not done, by the hash of a key.
+    held: SortedMap<u32, Offset>,
     /// `<last>` and `<sum>`.
     last: Option<(Offset, u32)>,
+    topic: Option<u32>,
 }
 
+/// `<last>`, `<sum>` and `<topic>`.
+pub(super) struct LastDone {
+    pub(super) offset: Offset,
+    pub(super) sum: u32,
+    pub(super) topic: Option<u32>,
+}
+
+/// How many keys a word names at most, and how many waiting records each of them has at least.
+const HELD_KEYS_MAX: usize = 150;
+const HELD_RECORDS_MIN: usize = 6;
+
 impl DoneAhead {
-    /// Returns `None` if the metadata has no word that counts. `is_same` checks `<last>` and `<sum>`.
-    pub(super) fn read(metadata: &str, is_same: impl FnOnce(Offset, u32) -> bool) -> Option<DoneAhead> {
+    /// Returns `None` if the metadata has no word that counts. `is_same` checks that it is about this log.
+    pub(super) fn read(metadata: &str, is_same: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
+        let mut parts = word.split(';');
+        let (word, topic) = (parts.next()?, parts.next().and_then(|sum| sum.parse().ok()));
+        let mut held = SortedMap::default();
+        for part in parts {
+            let (key, offset) = part.split_once(',')?;
+            held.insert(key.parse().ok()?, offset.parse().ok()?);
+        }
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
         let ([[last, sum], ranges @ ..], []) = numbers.as_chunks() else { return None };
@@ -35,18 +60,26 @@ impl DoneAhead {
             earlier.push(start..end);
         }
         let sum = u32::try_from(*sum).ok()?;
-        (end - 1 <= *last && is_same(*last, sum)).then_some(DoneAhead { earlier, last: Some((*last, sum)) })
+        let counts = end - 1 <= *last && is_same(&LastDone { offset: *last, sum, topic });
+        counts.then_some(DoneAhead { earlier, held, last: Some((*last, sum)), topic })
     }
 
-    /// Returns `true` if an earlier pool has done this record.
-    pub(super) fn contains(&self, offset: Offset) -> bool {
+    /// Sets `<topic>` for the words that are written.
+    pub(super) fn of_topic(self, topic: Option<u32>) -> DoneAhead {
+        DoneAhead { topic, ..self }
+    }
+
+    /// Returns `true` if an earlier pool has done this record. `key` returns the hash of its key.
+    pub(super) fn contains(&self, offset: Offset, key: impl FnOnce() -> u32) -> bool {
         let at = self.earlier.partition_point(|range| range.end <= offset);
         self.earlier.get(at).is_some_and(|range| range.contains(&offset))
+            && self.held.get(&key()).is_none_or(|first| offset < *first)
     }
 
-    /// Returns how many of these offsets an earlier pool has done.
+    /// Returns how many of these offsets an earlier pool is known to have done.
     pub(super) fn count_in(&self, offsets: &Range<Offset>) -> u64 {
-        let shared = |range: &Range<Offset>| range.end.min(offsets.end) - range.start.max(offsets.start);
+        let end = self.held.values().copied().fold(offsets.end, Offset::min);
+        let shared = |range: &Range<Offset>| range.end.min(end) - range.start.max(offsets.start);
         self.earlier.iter().map(|range| shared(range).max(0).unsigned_abs()).sum()
     }
 
@@ -60,29 +93,63 @@ impl DoneAhead {
     }
 
     /// Adds the word to the metadata of the offset `read.start`, with as many ranges as fit. This pool has read the
-    /// offsets in `read`, and `open` has those in ascending order that are not done.
+    /// offsets in `read`, and `open` has those in ascending order that are not done, with the hashes of their keys.
     pub(super) fn write(
         &self,
         metadata: &mut String,
         read: Range<Offset>,
-        open: impl Iterator<Item = Offset>,
+        open: impl Iterator<Item = (Offset, u32)> + Clone,
     ) {
         let Some((last, sum)) = self.last.filter(|_| self.has_any_from(read.start)) else { return };
         let separator = if metadata.is_empty() { "" } else { " " };
         metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
+        let (length, open) = (metadata.len(), open.filter(|(offset, _)| read.contains(offset)));
+        let mut held = SortedMap::default();
+        if self.earlier.last().is_some_and(|range| range.end > read.end) {
+            self.held.iter().for_each(|(key, first)| _ = held.insert(*key, read.end.max(*first)));
+        }
+        if self.write_ranges(metadata, &read, last, &mut open.clone().map(|(offset, _)| offset), &held) {
+            return;
+        }
+        let mut keys = SortedMap::<u32, (Offset, usize)>::default();
+        open.clone().for_each(|(offset, key)| keys.entry(key).or_insert((offset, 0)).1 += 1);
+        let mut keys = Vec::from_iter(keys.iter().filter(|(_, (_, count))| *count >= HELD_RECORDS_MIN));
+        sort_by_key(&mut keys, |(_, (_, count))| std::cmp::Reverse(*count));
+        for (key, (first, _)) in keys {
+            if held.len() < HELD_KEYS_MAX || held.contains_key(key) {
+                held.insert(*key, *first);
+            }
+        }
+        let others = open.filter(|(offset, key)| held.get(key).is_none_or(|first| offset < first));
+        metadata.truncate(length);
+        self.write_ranges(metadata, &read, last, &mut others.map(|(offset, _)| offset), &held);
+    }
+
+    /// Adds the rest of the word. Returns whether all ranges fit.
+    fn write_ranges(
+        &self,
+        metadata: &mut String,
+        read: &Range<Offset>,
+        last: Offset,
+        open: &mut dyn Iterator<Item = Offset>,
+        held: &SortedMap<u32, Offset>,
+    ) -> bool {
+        let mut rest = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
+        rest.extend(held.iter().map(|(key, first)| format!(";{key},{first}")));
         let mut start = read.start;
-        let ends = open.filter(|open| read.contains(open)).chain([read.end]);
-        let own = ends.map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
+        let own = open.chain([read.end]).map(|end| std::mem::replace(&mut start, end + 1)..end.min(last + 1));
         let unread = self.earlier.iter().map(|range| range.start.max(read.end)..range.end);
         let mut end = 0;
-        for range in own.chain(unread).filter(|range| !range.is_empty()) {
+        let fits = own.chain(unread).filter(|range| !range.is_empty()).all(|range| {
             let text = format!(",{},{}", range.start - end, range.end - range.start);
-            if metadata.len() + text.len() > OFFSET_METADATA_BYTES_MAX {
-                return;
-            }
-            metadata.push_str(&text);
             end = range.end;
-        }
+            let fits = metadata.len() + text.len() + rest.len() <= OFFSET_METADATA_BYTES_MAX;
+            metadata.extend(fits.then_some(text));
+            fits
+        });
+        // Without a range, the keys say nothing.
+        metadata.extend((metadata.len() + rest.len() <= OFFSET_METADATA_BYTES_MAX).then_some(rest));
+        fits
     }
 }
 
@@ -92,8 +159,8 @@ mod tests {
 
     #[test]
     fn a_word_that_is_invalid_or_about_other_records_does_not_count() {
-        let read = |numbers: &str| DoneAhead::read(&format!("{DONE_AHEAD}{numbers}"), |_, sum| sum == 7);
-        assert!(read("9,7,2,8").unwrap().contains(9));
+        let read = |numbers: &str| DoneAhead::read(&format!("{DONE_AHEAD}{numbers}"), |last| last.sum == 7);
+        assert!(read("9,7,2,8").unwrap().contains(9, || 0));
         for numbers in
             ["", "9", "9,7,2", "9,8,2,8", "9,7,2,9", "9,7,-2,8", "9,7,x,1", "9,7,9223372036854775807,1"]
         {
@@ -105,10 +172,10 @@ mod tests {
     fn ranges_that_do_not_fit_count_as_not_done() {
         let (mut ahead, mut metadata) = (DoneAhead::default(), "other".to_owned());
         ahead.finish(9_999, 7);
-        ahead.write(&mut metadata, 0..10_000, (0..10_000).step_by(2));
+        ahead.write(&mut metadata, 0..10_000, (0..10_000).step_by(2).map(|offset| (offset, offset as u32)));
         assert!(metadata.len() <= OFFSET_METADATA_BYTES_MAX);
-        let next = DoneAhead::read(&metadata, |_, sum| sum == 7).unwrap();
-        let done = Vec::from_iter((0..10_000).filter(|offset| next.contains(*offset)));
+        let next = DoneAhead::read(&metadata, |last| last.sum == 7).unwrap();
+        let done = Vec::from_iter((0..10_000).filter(|offset| next.contains(*offset, || 0)));
         assert!(done.len() > 1_000 && done.iter().copied().eq((1..).step_by(2).take(done.len())));
     }
 }

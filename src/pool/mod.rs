@@ -332,6 +332,7 @@ impl Group {
 pub struct WorkerPool {
     context: Arc<PoolContext>,
     threads: ThreadGroup<PoolContext>,
+    topics: Arc<[Arc<str>]>,
 }
 
 /// Stops a [`WorkerPool`] from elsewhere, for example from a signal handler, from another thread or from the
@@ -364,7 +365,7 @@ impl WorkerPool {
             _ => None,
         };
         consumer.drive_for_handlers();
-        let (clock, waker) = (group.store().clock(), consumer.waker());
+        let (clock, waker, topics) = (group.store().clock(), consumer.waker(), consumer.subscribed_topics());
         let (exactly_once, handler) = (handler.producer().cloned(), Arc::new(handler));
         let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
         let reader = Reader::new(&context, consumer).started();
@@ -377,7 +378,7 @@ impl WorkerPool {
                 worker::run(context, thread, &handler)
             })?;
         }
-        Ok(WorkerPool { context, threads })
+        Ok(WorkerPool { context, threads, topics })
     }
 
     /// Stops the pool: every thread finishes the record that it is handling, then the pool commits what is
@@ -413,7 +414,10 @@ impl WorkerPool {
     ///
     /// [`Group::lag`] returns the lag of the whole group, including partitions that other members read.
     pub fn progress(&self) -> PoolProgress {
-        self.context.progress()
+        let is_unknown = |error: Error| matches!(error.kind(), ErrorKind::UnknownTopic { .. });
+        let missing =
+            self.topics.iter().filter(|name| self.context.group.store().topic(name).is_err_and(is_unknown));
+        PoolProgress { missing_topics: missing.map(ToString::to_string).collect(), ..self.context.progress() }
     }
 
     /// Waits until all records are done that were committed to the pool's partitions when this call first saw

@@ -299,7 +299,8 @@ impl Run<'_> {
             let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
             let last = last.map_or(0.into(), |(_, offset)| offset.clone());
             let is_same = |offset, sum| self.written[partition][offset as usize].batch_crc() == sum;
-            let ahead = DoneAhead::read(&last.metadata, is_same).unwrap_or_default();
+            let ahead =
+                DoneAhead::read(&last.metadata, |last| is_same(last.offset, last.sum)).unwrap_or_default();
             self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
             self.scheduler.schedule.leave_out(&name(partition), ahead);
             self.read[partition] = (last.offset as usize, false);

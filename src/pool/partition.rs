@@ -12,8 +12,8 @@ use crate::{Offset, OffsetAndMetadata, TopicPartition};
 pub(super) struct PartitionState {
     pub(super) name: TopicPartition,
     /// The records that were added, beginning with the first one that is not done. The flag says whether a record is
-    /// done. Later records that are done may be missing.
-    added: VecDeque<(Offset, bool)>,
+    /// done, and the number is the hash of its key. Later records that are done may be missing.
+    added: VecDeque<(Offset, bool, u32)>,
     /// The offset where reading continues after the added records, or where it begins.
     pub(super) position: Option<Offset>,
     pub(super) committed: Option<Offset>,
@@ -59,15 +59,15 @@ impl PartitionState {
 
     /// Returns the lowest offset that is not done.
     pub(super) fn done(&self) -> Option<Offset> {
-        self.added.front().map(|(offset, _)| *offset).or(self.position)
+        self.added.front().map(|(offset, ..)| *offset).or(self.position)
     }
 
     pub(super) fn add(&mut self, item: &Item) {
         // Otherwise the memory would grow for as long as one record waits.
         if self.added.len() > 1_024 + 2 * self.open {
-            self.added.retain(|(_, done)| !done);
+            self.added.retain(|(_, done, _)| !done);
         }
-        self.added.push_back((item.offset, false));
+        self.added.push_back((item.offset, false, item.queue.key as u32));
         self.position = Some(item.offset + 1);
         self.buffered.add(item);
         self.open += 1;
@@ -77,15 +77,15 @@ impl PartitionState {
         let offset = item.offset;
         self.ahead.finish(offset, item.record.batch_crc());
         let at = match self.added.front() {
-            Some((first, _)) if *first == offset => Ok(0),
-            _ => self.added.binary_search_by_key(&offset, |(offset, _)| *offset),
+            Some((first, ..)) if *first == offset => Ok(0),
+            _ => self.added.binary_search_by_key(&offset, |(offset, ..)| *offset),
         };
-        if let Some((_, done)) = at.ok().and_then(|at| self.added.get_mut(at))
+        if let Some((_, done, _)) = at.ok().and_then(|at| self.added.get_mut(at))
             && !std::mem::replace(done, true)
         {
             self.open -= 1;
         }
-        while self.added.front().is_some_and(|(_, done)| *done) {
+        while self.added.front().is_some_and(|(_, done, _)| *done) {
             self.added.pop_front();
         }
     }
@@ -94,7 +94,7 @@ impl PartitionState {
     pub(super) fn with_note(&self, offset: Offset) -> OffsetAndMetadata {
         let note = self.notes.as_ref().map(|notes| notes.text(offset, self.leaving));
         let mut note = note.unwrap_or_default();
-        let open = self.added.iter().filter(|(_, done)| !done).map(|(offset, _)| *offset);
+        let open = self.added.iter().filter(|(_, done, _)| !done).map(|(offset, _, key)| (*offset, *key));
         self.ahead.write(&mut note, offset..self.position.map_or(offset, |at| at.max(offset)), open);
         OffsetAndMetadata::from(offset).metadata(note)
     }

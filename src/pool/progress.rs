@@ -33,6 +33,11 @@ pub struct PoolProgress {
     pub in_hand: Vec<InFlight>,
     /// The message of the last error, of an attempt or of a commit.
     pub last_error: Option<String>,
+    /// Why the pool handles no more records: the message of the error that has ended it, or that it was stopped. `None`
+    /// while it runs.
+    pub ended: Option<String>,
+    /// The topics of the subscription that do not exist. The pool reads them once they are created.
+    pub missing_topics: Vec<String>,
 }
 
 /// How far a pool has come in one partition.
@@ -124,9 +129,10 @@ impl fmt::Display for PoolProgress {
                 attempt.thread, attempt.partition, attempt.offset, attempt.since
             )?;
         }
-        match &self.last_error {
-            Some(error) => write!(f, "\nlast error: {error}"),
-            None => Ok(()),
+        for topic in &self.missing_topics {
+            write!(f, "\nthe topic {topic:?} does not exist")?;
         }
+        self.last_error.iter().try_for_each(|error| write!(f, "\nlast error: {error}"))?;
+        self.ended.iter().try_for_each(|why| write!(f, "\nthe pool has ended: {why}"))
     }
 }

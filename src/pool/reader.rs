@@ -17,9 +17,9 @@ use std::time::Duration;
 
 use super::context::PoolContext;
 use super::crashes::CrashNotes;
-use super::done_ahead::DoneAhead;
+use super::done_ahead::{DoneAhead, LastDone};
 use super::schedule::Commit;
-use crate::workers::Stoppable;
+use crate::workers::{Stoppable, commit_pause};
 use crate::{
     Consumer, ErrorKind, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result, TopicPartition,
 };
@@ -30,7 +30,8 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
 pub(super) struct Reader {
     context: Arc<PoolContext>,
     consumer: Consumer,
-    /// When the last commit was made, on the store's clock.
+    /// When the pool has started and when the last commit was made, on the store's clock.
+    started_at: Duration,
     committed_at: Duration,
 }
 
@@ -38,7 +39,8 @@ impl Reader {
     pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
         consumer.on_rebalance(Listener(Arc::clone(context)));
         let committed_at = context.clock.monotonic();
-        let mut reader = Reader { context: Arc::clone(context), consumer, committed_at };
+        let mut reader =
+            Reader { context: Arc::clone(context), consumer, started_at: committed_at, committed_at };
         reader.adopt_assignment();
         reader
     }
@@ -195,6 +197,7 @@ impl Reader {
     /// is something to commit again.
     fn commit_if_due(&mut self) -> Result<Duration> {
         let interval = Duration::from_millis(self.context.config.commit_interval_ms);
+        let interval = commit_pause(interval, self.started_at, self.committed_at);
         if !self.context.schedule(|schedule| schedule.has_moved) {
             return Ok(Duration::MAX);
         }
@@ -203,14 +206,16 @@ impl Reader {
         if now < due {
             return Ok(self.context.watch.sleep_time(due - now));
         }
-        self.committed_at = now;
         self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
+        if !matches!(committed, Ok(false)) {
+            self.committed_at = now;
+        }
         if committed.is_ok() {
             return Ok(Duration::MAX);
         }
         self.context.schedule(|schedule| schedule.has_moved = true);
-        self.ignore_recoverable(committed)?;
+        self.ignore_recoverable(committed.map(drop))?;
         Ok(self.context.watch.sleep_time(interval.max(RETRY_PAUSE_MIN)))
     }
 }
@@ -224,8 +229,8 @@ fn is_topic_gone(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::UnknownTopic { .. } | ErrorKind::TopicDeleted { .. })
 }
 
-/// Commits what is done: of the given partitions, or of all if `only` is `None`.
-fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<()> {
+/// Commits what is done: of the given partitions, or of all if `only` is `None`. Returns whether there was any.
+fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<bool> {
     let _turn = context.committing.take();
     let mut offsets = context.schedule(|schedule| match context.exactly_once {
         None => schedule.to_commit(Commit::All),
@@ -234,7 +239,7 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
         Some(_) => schedule.to_commit(Commit::IdleOrLeft),
     });
     offsets.retain(|(name, _)| only.is_none_or(|only| only.contains(name)));
-    commit_offsets(context, consumer, &offsets)
+    commit_offsets(context, consumer, &offsets).map(|()| !offsets.is_empty())
 }
 
 fn commit_offsets(
@@ -268,9 +273,14 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
             CrashNotes::read(metadata, || context.end_of(name).ok())
         });
         let committed = committed.filter(|_| resumes);
-        let is_same = |offset, sum| context.has_batch(name, offset, sum).unwrap_or(false);
+        let is_same = |last: &LastDone| context.has_batch(name, last).unwrap_or(false);
         let ahead = committed.as_ref().and_then(|committed| DoneAhead::read(&committed.metadata, is_same));
-        (name, committed.map(|committed| committed.offset), notes, ahead.unwrap_or_default())
+        (
+            name,
+            committed.map(|committed| committed.offset),
+            notes,
+            ahead.unwrap_or_default().of_topic(context.sum_of_topic(name)),
+        )
     }));
     context.change(|schedule| {
         for (name, offset, notes, ahead) in starts {
@@ -306,7 +316,7 @@ impl RebalanceListener for Listener {
                 self.0.set_last_error(&error);
                 Ok(())
             }
-            other => other,
+            other => other.map(drop),
         }
     }
 

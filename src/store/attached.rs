@@ -3,10 +3,11 @@
 //! The store refers to such a value weakly. The value may keep the store open, and ends with its last handle.
 
 use std::any::{Any, TypeId};
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use super::{Maintenance, MaintenanceReport, Store, StoreOptions};
-use crate::error::Result;
+use super::{FailedPool, Maintenance, MaintenanceReport, Store, StoreOptions};
+use crate::error::{Error, Result};
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, Mutex, Weak};
 
@@ -20,6 +21,8 @@ pub(crate) trait Attachment: Any + Send + Sync {
 
 pub(super) struct Attachments {
     values: Mutex<SortedMap<(TypeId, usize), Weak<dyn Attachment>>>,
+    /// The group of each worker pool, and the place of the error that ends it.
+    pools: Mutex<Vec<(String, std::sync::Arc<OnceLock<Error>>)>>,
     has_threads: bool,
     has_system_clock: bool,
 }
@@ -27,7 +30,14 @@ pub(super) struct Attachments {
 impl Attachments {
     pub(super) fn new(options: &StoreOptions) -> Attachments {
         let has_threads = options.maintenance == Maintenance::Threads;
-        Attachments { values: Mutex::default(), has_threads, has_system_clock: options.has_system_clock }
+        let has_system_clock = options.has_system_clock;
+        Attachments { values: Mutex::default(), pools: Mutex::default(), has_threads, has_system_clock }
+    }
+
+    pub(super) fn failed_pools(&self) -> Vec<FailedPool> {
+        let pools = self.pools.lock();
+        let failed = pools.iter().filter_map(|(group, error)| Some((group.clone(), error.get()?.clone())));
+        failed.map(|(group, failure)| FailedPool { group, failure }).collect()
     }
 
     /// Maintains all values, and then calls `of_store`. Returns the first error.
@@ -66,6 +76,16 @@ impl Store {
         values.retain(|_, value| value.strong_count() > 0);
         values.insert(key, Arc::downgrade(&new) as Weak<dyn Attachment>);
         Ok(new)
+    }
+
+    /// Notes a new worker pool for [`Store::stats`]. It takes the place of the failed pools of its group.
+    pub(crate) fn add_pool(&self, group: &str, error: std::sync::Arc<OnceLock<Error>>) {
+        let mut pools = self.shared().attached.pools.lock();
+        pools.retain(|(other, error)| match error.get() {
+            Some(_) => other != group,
+            None => std::sync::Arc::strong_count(error) > 1,
+        });
+        pools.push((group.to_owned(), error));
     }
 
     /// Tries again now to end the transactions whose commit or abort has failed.

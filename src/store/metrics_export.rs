@@ -9,6 +9,7 @@ use ::metrics::{Label, SharedString, Unit};
 
 use super::StoreInner;
 use super::stats::{PartitionStats, Stats};
+use crate::error::ErrorKind;
 use crate::sync::{Mutex, Rank};
 
 /// How often the metrics are exported.
@@ -43,9 +44,10 @@ const FAILED_PARTITIONS: &str = "logstead_failed_partitions";
 const CLOCK_AHEAD: &str = "logstead_clock_ahead_seconds";
 const ARCHIVE_AGE: &str = "logstead_archive_age_seconds";
 const ARCHIVE_FAILING: &str = "logstead_archive_failing";
+const POOL_FAILED: &str = "logstead_pool_failed";
 
 /// All metrics. `docs/metrics.md` describes them in more detail.
-const DESCRIPTIONS: [(&str, Kind, Unit, &str); 22] = [
+const DESCRIPTIONS: [(&str, Kind, Unit, &str); 23] = [
     (RECORDS_WRITTEN, Kind::Counter, Unit::Count, "records appended"),
     (BYTES_WRITTEN, Kind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
     (RECORDS_READ, Kind::Counter, Unit::Count, "records read"),
@@ -68,6 +70,12 @@ const DESCRIPTIONS: [(&str, Kind, Unit, &str); 22] = [
     (CLOCK_AHEAD, Kind::Gauge, Unit::Seconds, "how far the system clock jumped ahead"),
     (ARCHIVE_AGE, Kind::Gauge, Unit::Seconds, "time since the archive was last known to have everything"),
     (ARCHIVE_FAILING, Kind::Gauge, Unit::Count, "1 while the archiver fails, otherwise 0"),
+    (
+        POOL_FAILED,
+        Kind::Gauge,
+        Unit::Count,
+        "1 after an error has ended a worker pool, until the next one starts",
+    ),
 ];
 
 /// The metrics that were exported last.
@@ -127,6 +135,12 @@ impl MetricsExporter {
             let labels = [root.clone(), Label::new("archive", archive.location.clone())];
             archive.age.into_iter().for_each(|age| set(ARCHIVE_AGE, &labels, age.as_secs_f64()));
             set(ARCHIVE_FAILING, &labels, archive.failure.is_some().into());
+        }
+        let earlier = before.iter().flat_map(|before| &before.failed_pools).map(|pool| (pool, 0.0));
+        for (pool, value) in earlier.chain(now.failed_pools.iter().map(|pool| (pool, 1.0))) {
+            let is_handler = matches!(pool.failure.kind(), ErrorKind::HandlerFailed { .. });
+            let cause = Label::new("cause", if is_handler { "handler" } else { "store" });
+            set(POOL_FAILED, &[root.clone(), Label::new("group", pool.group.clone()), cause], value);
         }
         let labels = [root];
         set(PINNED_BYTES, &labels, now.pinned_bytes as f64);

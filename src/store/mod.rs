@@ -73,7 +73,7 @@ pub use maintenance::retention::RetentionRun;
 pub use options::{Maintenance, StoreOptions};
 pub use producers::ProducerDescription;
 pub(crate) use small_files::{SMALL_FILES, Scope, SmallFile};
-pub use stats::{ArchiveStats, PartitionMetrics, PartitionStats, Stats, TopicStats};
+pub use stats::{ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, TopicStats};
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 

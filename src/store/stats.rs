@@ -54,8 +54,20 @@ pub struct Stats {
     pub oldest_transaction: Option<Duration>,
     /// The archives that this handle of the store writes to: see [`Store::archive_to`](crate::Store::archive_to).
     pub archives: Vec<ArchiveStats>,
+    /// The worker pools that an error has ended. Each is listed until its group starts another pool.
+    pub failed_pools: Vec<FailedPool>,
     /// When the metrics were collected, on the store's monotonic clock.
     taken_at: Duration,
+}
+
+/// A worker pool that an error has ended.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct FailedPool {
+    /// The group of the pool.
+    pub group: String,
+    /// The error.
+    pub failure: Error,
 }
 
 /// The state of an archiver.
@@ -324,6 +336,7 @@ impl StoreInner {
             open_transactions: transactions.len(),
             oldest_transaction: transactions.iter().filter_map(|transaction| transaction.age).max(),
             archives: self.archivers.stats(taken_at),
+            failed_pools: self.attached.failed_pools(),
             taken_at,
         }
     }
@@ -382,6 +395,9 @@ impl fmt::Display for Stats {
                     topic.name, partition.partition
                 )?;
             }
+        }
+        for FailedPool { group, failure } in &self.failed_pools {
+            write!(f, "\na pool of group {group:?} has ENDED: {failure}")?;
         }
         self.archives.iter().try_for_each(|archive| write!(f, "\n{archive}"))
     }

@@ -108,6 +108,11 @@ impl Topic {
 }
 
 impl Partition {
+    /// Whether a compaction or an erasure has ever replaced segments.
+    pub(crate) fn was_rewritten(&self) -> Result<bool> {
+        Ok(self.log()?.compaction.exchanges() > 0)
+    }
+
     /// Returns the log as it is open now. Opens it if necessary.
     pub(crate) fn opened(&self) -> Result<OpenedPartition> {
         self.log().map(OpenedPartition)

@@ -1,6 +1,7 @@
 //! The parts that worker pools, timers and stream applications have in common: their threads, the errors of the user's
 //! functions, and dead letters.
 
+mod commit_pause;
 mod dead_letter;
 mod destination;
 mod handler_error;
@@ -9,6 +10,7 @@ mod owned_headers;
 mod thread_group;
 mod turn;
 
+pub(crate) use commit_pause::commit_pause;
 pub(crate) use dead_letter::{DeadLetters, FailureReport};
 pub(crate) use destination::check_destination;
 pub use handler_error::HandlerError;

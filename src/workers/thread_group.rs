@@ -22,7 +22,7 @@ thread_local! {
 #[derive(Default)]
 pub(crate) struct StopSignal {
     stopping: AtomicBool,
-    error: OnceLock<Error>,
+    error: Arc<OnceLock<Error>>,
 }
 
 impl StopSignal {
@@ -35,6 +35,11 @@ impl StopSignal {
     /// Returns the first error, if there was one.
     pub(crate) fn result(&self) -> Result<()> {
         self.error.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Returns the place of the first error, which outlives the threads.
+    pub(crate) fn error(&self) -> Arc<OnceLock<Error>> {
+        Arc::clone(&self.error)
     }
 
     /// Returns `true` if the calling thread belongs to the group.

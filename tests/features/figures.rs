@@ -358,15 +358,22 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         assert!(topic.last_of("key").unwrap().is_some());
         let place = logstead::archive::Directory::with_options("/archive", Store::options().disk(&disk));
         store.archive_to(place, logstead::archive::ArchiveConfig::default()).unwrap().wait().unwrap();
+        let fails = |_: logstead::RecordRef<'_>| Err(logstead::HandlerError::permanent("bad"));
+        store.group("g").from_beginning().run(["t"], 1, fails).unwrap().join().unwrap_err();
         store.close().unwrap();
     });
     let told = memory.0.lock().unwrap();
+    let failed = told.values.iter().filter(|((name, _), _)| name == "logstead_pool_failed");
+    assert_eq!(
+        Vec::from_iter(failed.map(|((_, labels), value)| (&*labels[2].1, *value))),
+        [("handler", 1.0)]
+    );
     let row = |line: &'static str| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let name = cells.get(1)?.strip_prefix('`')?.strip_suffix('`')?.strip_prefix("logstead_")?;
         let &[kind, unit, labels, meaning] = &cells[2..6] else { return None };
         assert!(meaning.len() > 5, "{name} has no meaning");
-        assert!(["partition", "store", "archive"].contains(&labels), "{name}: {labels}");
+        assert!(["partition", "store", "archive", "pool"].contains(&labels), "{name}: {labels}");
         Some((format!("logstead_{name}"), (kind, unit, labels)))
     };
     let documented: BTreeMap<_, _> = include_str!("../../docs/metrics.md").lines().filter_map(row).collect();
@@ -383,6 +390,7 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         let expected: &[&str] = match documented[name].2 {
             "store" => &["store"],
             "archive" => &["store", "archive"],
+            "pool" => &["store", "group", "cause"],
             _ => &["store", "topic", "partition"],
         };
         assert_eq!(labels, expected, "{name}");

@@ -16,8 +16,10 @@ mod offsets;
 mod take;
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::hash::{DefaultHasher, Hasher};
+use std::hash::Hasher;
 use std::time::Duration;
+
+use siphasher::sip::SipHasher13;
 
 use super::buffer::Share;
 use super::config::{OrderBy, PoolConfig};
@@ -158,13 +160,13 @@ impl Schedule {
         for shared in records {
             let record = shared.record();
             let offset = record.offset();
-            if progress.ahead.contains(offset) {
-                continue;
-            }
             let key = match self.config.order {
                 OrderBy::Partition => 0,
                 OrderBy::Key => record.key().map_or(offset as u64, hash),
             };
+            if progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32) {
+                continue;
+            }
             let id = QueueId { assignment, key, rank };
             let queue = match last {
                 Some((same, queue)) if same == id => queue,
@@ -396,8 +398,9 @@ fn set_aside(item: &mut Item, progress: &mut PartitionState, used: &mut usize, c
     fits
 }
 
+/// The notes of committed offsets have these hashes, so they must not change.
 fn hash(key: &[u8]) -> u64 {
-    let mut hasher = DefaultHasher::new();
+    let mut hasher = SipHasher13::new();
     hasher.write(key);
     hasher.finish()
 }

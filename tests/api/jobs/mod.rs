@@ -4,6 +4,7 @@ mod batches;
 mod crashes;
 mod dead_letters;
 mod pacing;
+mod progress;
 mod promises;
 mod timer_faults;
 mod timers;

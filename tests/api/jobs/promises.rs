@@ -194,6 +194,41 @@ fn the_next_pool_leaves_out_what_is_done_behind_a_waiting_record_unless_other_re
 }
 
 #[test]
+fn the_next_pool_repeats_nothing_behind_thousands_of_waiting_records_or_after_a_compaction() {
+    let world = World::new();
+    world.store.create_topic("c", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    let send = |topic: &str, numbers: std::ops::Range<u32>, key: fn(u32) -> u32| {
+        let texts = Vec::from_iter(numbers.map(|number| (key(number).to_string(), number.to_string())));
+        let records = texts.iter().map(|(key, value)| Record::to(topic).key(key).value(value));
+        world.store.producer().unwrap().send_all(records).unwrap();
+    };
+    // Returns the handled numbers. If `waits`, the records with the key 0 wait.
+    let run = |topic: &str, waits: bool, count: u64| {
+        let ((group, consumer), (sender, handled)) = (world.member(topic, &[topic]), mpsc::channel());
+        let config = PoolConfig::default().threads(1).order_by(OrderBy::Key);
+        let pool = group.run_with(consumer, config, move |record| match record.key() {
+            Some(b"0") if waits => Err(HandlerError::retry_after(PATIENCE, "busy")),
+            _ => Ok(sender.send(number(record))?),
+        });
+        let pool = pool.unwrap();
+        until(|| pool.progress().handled >= count);
+        pool.stop().unwrap();
+        Vec::from_iter(handled.try_iter())
+    };
+    send("t", 0..3_000, |number| number % 2);
+    assert_eq!(run("t", true, 1_500), Vec::from_iter((1..3_000).step_by(2)));
+    send("t", 3_001..3_002, |_| 1);
+    assert_eq!(run("t", true, 1), [3_001]);
+    assert_eq!(run("t", false, 1_500), Vec::from_iter((0..3_000).step_by(2)));
+
+    send("c", 0..4, |number| number);
+    assert_eq!(run("c", true, 3), [1, 2, 3]);
+    send("c", 4..5, |_| 3);
+    world.store.compact_now("c").unwrap();
+    assert_eq!(run("c", false, 2), [0, 4]);
+}
+
+#[test]
 fn a_trial_of_the_circuit_breaker_that_hangs_does_not_stop_the_pool() {
     let world = World::new();
     world.send("t", [0]);

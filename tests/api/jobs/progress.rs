@@ -1,0 +1,62 @@
+//! A pool says what it does, and commits soon after its start.
+
+use std::time::Duration;
+
+use logstead::{PoolConfig, TopicConfig};
+
+use super::{PATIENCE, World, until};
+
+#[test]
+fn a_pool_that_has_ended_says_so_and_names_the_setting_that_waits_out_an_outage() {
+    let world = World::new();
+    world.send("t", [1]);
+    let start = |config: PoolConfig| {
+        let (group, consumer) = world.member("g", &["t"]);
+        let fails_ten_times = |_: logstead::RecordRef<'_>| match logstead::pool::current_attempt() {
+            Some(..=10) => Err("503".into()),
+            _ => Ok(()),
+        };
+        group.run_with(consumer, config, fails_ten_times).unwrap()
+    };
+    let pool = start(PoolConfig::default());
+    world.run_until(|| pool.progress().ended.is_some());
+    let (progress, stats) = (pool.progress().to_string(), world.store.stats());
+    assert!(
+        progress.contains("has ended") && progress.contains("PoolConfig::retries(u32::MAX)"),
+        "{progress}"
+    );
+    assert!(stats.to_string().contains("ENDED") && stats.failed_pools[0].failure.to_string().contains("503"));
+    drop(pool);
+    assert_eq!(world.store.stats().failed_pools[0].group, "g");
+
+    let pool = start(PoolConfig::default().retries(u32::MAX));
+    world.run_until(|| pool.progress().handled == 1);
+    assert_eq!(pool.progress().ended, None);
+    pool.stopper().stop();
+    assert_eq!(pool.progress().ended.as_deref(), Some("it was stopped"));
+    assert!(world.store.stats().failed_pools.is_empty());
+}
+
+#[test]
+fn the_progress_names_a_topic_until_it_exists() {
+    let world = World::new();
+    let pool = world.store.group("g").run(["t", "odrers"], 1, |_| Ok(())).unwrap();
+    assert_eq!(pool.progress().missing_topics, ["odrers"]);
+    assert!(pool.progress().to_string().contains("\"odrers\" does not exist"));
+    world.store.create_topic("odrers", TopicConfig::default()).unwrap();
+    assert!(pool.progress().missing_topics.is_empty());
+}
+
+#[test]
+fn a_pool_that_is_killed_soon_after_each_start_advances() {
+    let mut world = World::new();
+    for round in 0..3 {
+        world.send("t", [round]);
+        let pool = world.store.group("g").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(pool.progress().handled, 1);
+        world.clock.advance(Duration::from_millis(100));
+        until(|| pool.progress().partitions[0].committed == Some(i64::from(round) + 1));
+        world = world.killed();
+    }
+}
