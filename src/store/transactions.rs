@@ -113,6 +113,12 @@ impl Transaction {
         self.session()?.producer().send(record)
     }
 
+    /// Appends the records that were sent so far.
+    #[cfg(feature = "stream")]
+    pub(crate) fn append_sent(&self) -> Result<()> {
+        self.session()?.write()
+    }
+
     /// Returns the deferred records with this key, which `make` creates at the first call. They belong to `store`.
     pub(crate) fn deferred<T: Deferred>(
         &self,

@@ -45,7 +45,7 @@ impl Clock {
     pub(super) fn advance(&mut self, time: i64, wait: i64) -> StepResult<i64> {
         if !(0..=TIME_MAX).contains(&time) {
             let why = format!("windows and joins take timestamps from 0 to {TIME_MAX}, not {time}");
-            return Err(Box::new(Fault::Record(why)));
+            return Err(Box::new(Fault::Record(why.into())));
         }
         if self.closed == NOT_STORED {
             self.closed = (self.now - wait).max(UNKNOWN);

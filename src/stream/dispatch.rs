@@ -12,7 +12,7 @@ impl Graph {
     pub(super) fn process(&self, task: &mut Task, message: &Message<'_>) -> StepResult {
         let Message { topic, key, value, headers, time, erased, .. } = *message;
         if time < 0 {
-            return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative"))));
+            return Err(Box::new(Fault::Record(format!("the timestamp {time} is negative").into())));
         }
         task.set_headers(headers);
         task.guard(|task| {

@@ -210,7 +210,7 @@ impl TestDriver {
     }
 
     fn error(&self, fault: Fault) -> crate::Error {
-        fault.into_error(&self.topology.name, None)
+        fault.into_error(&self.topology.name, None, false)
     }
 
     /// Returns the records that the topology has sent to this topic since the last call.
@@ -253,6 +253,6 @@ impl TestDriver {
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
         let states = self.states.clone();
-        View::find(&self.topology, name, move |state| Ok(vec![Arc::clone(&states[state.0])]))
+        View::find(&self.topology, name, false, move |state| Ok(vec![Arc::clone(&states[state.0])]))
     }
 }

@@ -3,6 +3,7 @@
 use std::any::{Any, type_name};
 use std::fmt::Display;
 
+use crate::codec::reason;
 use crate::{Error, ErrorKind, HandlerError};
 
 /// The result of a step for one record.
@@ -10,13 +11,40 @@ pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;
 
 /// Why a key or a value cannot be written.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Refusal(Box<str>);
+#[error("{}", .0.full)]
+pub struct Refusal(Box<Why>);
 
 impl Refusal {
     #[cold]
     pub(super) fn of<T>(why: &dyn Display) -> Refusal {
-        Refusal(format!("a value of the type {} cannot be stored: {why}", type_name::<T>()).into())
+        let safe = format!("a value of the type {} cannot be stored", type_name::<T>());
+        Refusal(Box::new(Why { full: format!("{safe}: {why}"), safe }))
+    }
+}
+
+/// The text of a fault, and the same without the parts that can quote a value.
+#[derive(Debug)]
+pub(super) struct Why {
+    full: String,
+    safe: String,
+}
+
+impl Why {
+    /// The text for an error of a codec, after the words `what`.
+    #[cold]
+    pub(super) fn of(what: Option<&str>, error: &HandlerError) -> Why {
+        let start = what.map_or_else(String::new, |what| format!("{what}: "));
+        Why { full: format!("{start}{error}"), safe: start + &reason(error.inner(), true) }
+    }
+
+    pub(super) fn text(self, is_encrypted: bool) -> String {
+        if is_encrypted { self.safe } else { self.full }
+    }
+}
+
+impl From<String> for Why {
+    fn from(text: String) -> Why {
+        Why { full: text.clone(), safe: text }
     }
 }
 
@@ -24,26 +52,30 @@ impl Refusal {
 pub(super) enum Fault {
     /// The record cannot be decoded, a value cannot be stored, or a function of the user panicked. The error policy
     /// decides.
-    Record(String),
+    Record(Why),
     /// A topic does not take a result, for example because it is too large. The error policy decides.
     Refused(Error),
     /// The state cannot be read or written. The application stops.
-    State { table: String, why: String },
+    State { table: String, why: Why },
     /// The store returned an error. The application stops.
     Store(Error),
+    /// An encryption key was deleted. The application starts again from its last commit.
+    KeyDeleted,
 }
 
 impl Fault {
     #[cold]
     pub(super) fn record(what: &str, error: &HandlerError) -> Box<Self> {
-        Box::new(Fault::Record(format!("{what}: {error}")))
+        Box::new(Fault::Record(Why::of(Some(what), error)))
     }
 
     #[cold]
     pub(super) fn panicked(payload: &(dyn Any + Send)) -> Box<Self> {
         let text = payload.downcast_ref::<&str>().copied();
         let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-        Box::new(Fault::Record(format!("a function panicked: {}", text.unwrap_or("without a message"))))
+        Box::new(Fault::Record(
+            format!("a function panicked: {}", text.unwrap_or("without a message")).into(),
+        ))
     }
 }
 
@@ -54,11 +86,14 @@ impl Fault {
     }
 
     /// The error for the user. `place` is the record that was being processed, if it is known.
-    pub(super) fn into_error(self, app: &str, place: Option<String>) -> Error {
+    pub(super) fn into_error(self, app: &str, place: Option<String>, is_encrypted: bool) -> Error {
         let why = match self {
             Fault::Store(error) | Fault::Refused(error) => return error,
-            Fault::Record(why) => why,
-            Fault::State { table, why } => format!("the state {table:?} cannot be used: {why}"),
+            Fault::Record(why) => why.text(is_encrypted),
+            Fault::State { table, why } => {
+                format!("the state {table:?} cannot be used: {}", why.text(is_encrypted))
+            }
+            Fault::KeyDeleted => "an encryption key was deleted".to_owned(),
         };
         let place = place.unwrap_or_else(|| "a record".to_owned());
         ErrorKind::StreamFailed { app: app.to_owned(), place, why }.into()
@@ -75,7 +110,7 @@ impl From<Error> for Box<Fault> {
 impl From<Refusal> for Box<Fault> {
     #[cold]
     fn from(refusal: Refusal) -> Self {
-        Box::new(Fault::Record(refusal.0.into()))
+        Box::new(Fault::Record(*refusal.0))
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
 use super::serde::Stored;
-use super::state::{Layout, is_row};
+use super::state::{Layout, RowChange, is_row};
 use super::task::Task;
 use crate::Headers;
 use crate::sorted::sort;
@@ -68,7 +68,15 @@ pub(super) struct StateSpec {
     /// Whether the tasks that have this state share its stream time.
     pub(super) shares_time: bool,
     pub(super) close: Option<Box<Close>>,
+    /// `None` if the state is not that of a table.
+    pub(super) pass_on: Option<Box<PassOn>>,
+    /// Computes all rows from those of `computed_from`.
+    pub(super) compute: Option<Box<Compute>>,
 }
+
+/// Sends the change of a row, which is in the state already, to the steps after its table.
+pub(super) type PassOn = dyn Fn(&mut Task, &RowChange) -> StepResult + Send + Sync;
+pub(super) type Compute = dyn Fn(&mut Task) -> StepResult + Send + Sync;
 
 impl StateSpec {
     /// Returns the key of the records that a row belongs to. An encrypted row is forgotten together with them.
@@ -121,11 +129,13 @@ pub(super) struct Graph {
     pub(super) sources: Vec<Source>,
     /// The sources that read windows, each with a text that identifies their kind. Applications store this text.
     pub(super) window_sources: Vec<(StepId, String)>,
+    /// The sources that decode their keys with the codec of a typed topic.
+    pub(super) typed_sources: Vec<StepId>,
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<Timer>,
     pub(super) releases: Vec<Release>,
-    /// The steps whose inputs have to meet by key, so that their topics need equal numbers of partitions.
+    /// The steps whose inputs have to meet by key.
     pub(super) joins: Vec<StepId>,
     /// The steps with the table and the stream of each join of the two.
     pub(super) lookups: Vec<(StepId, StepId)>,
@@ -199,6 +209,8 @@ impl Graph {
             is_row: is_row::<K, V>,
             shares_time: false,
             close: None,
+            pass_on: None,
+            compute: None,
         });
         StateId(self.states.len() - 1)
     }

@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::fault::StepResult;
-use super::ids::StateId;
 use super::paired_join::Join;
 use super::serde::{Data, Stored};
-use super::state::StateLookup;
 use super::steps::Stream;
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
 use super::task::Task;
@@ -123,11 +121,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let node = TableNode::new();
 
         let (table, apply, get) = (Arc::clone(&node), Arc::clone(&join), Arc::clone(&right));
-        let count_late = other.late_counter();
+        let has_expired = other.has_expired();
         self.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
-            if row.is_none() && change.new.is_some() {
-                count_late(task, key);
+            if row.is_none() && change.new.is_some() && has_expired(task, key) {
+                task.count_late();
             }
             let nothing = change.new.is_none() && change.old.is_none();
             if row.is_none() && (kind == Kind::Inner || nothing) {
@@ -138,11 +136,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         }));
 
         let (table, apply, get) = (Arc::clone(&node), Arc::clone(&join), Arc::clone(&left));
-        let count_late = self.late_counter();
+        let has_expired = self.has_expired();
         other.node.out.add(Box::new(move |task, key, change, time| {
             let (row, row_time) = get(task, key)?.unzip();
-            if row.is_none() && change.new.is_some() {
-                count_late(task, key);
+            if row.is_none() && change.new.is_some() && has_expired(task, key) {
+                task.count_late();
             }
             let nothing = change.new.is_none() && change.old.is_none();
             if row.is_none() && (kind != Kind::Outer || nothing) {
@@ -166,22 +164,6 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         };
         let table = Table::new(self.app, step, node, send_old, getter);
         Table { windows: TableWindows::joined(self.windows, other.windows), ..table }
-    }
-
-    /// Returns a function for a change that has found no partner in this table. It counts the change as late if the
-    /// rows of its window have expired here.
-    fn late_counter(&self) -> impl Fn(&mut Task, &K) + Send + Sync + use<K, V> {
-        let graph = self.app.graph();
-        let before = graph.upstream(self.step, |_| false);
-        let states = (0..).map(StateId).zip(&graph.states).filter(|(_, state)| before.contains(&state.step));
-        let layouts =
-            Vec::from_iter(states.map(|(id, state)| (id, state.layout)).filter(|(_, it)| it.has_windows()));
-        move |task, key| {
-            let Some(window) = key.window_bounds() else { return };
-            if layouts.iter().any(|(id, layout)| task.state(*id).has_expired(*layout, window)) {
-                task.count_late();
-            }
-        }
     }
 }
 

@@ -9,6 +9,7 @@ use crate::Headers;
 #[derive(Clone, Copy)]
 pub(super) struct Message<'a> {
     pub(super) topic: TopicId,
+    /// On the way to a task, the number of that task.
     pub(super) partition: i32,
     /// Messages are processed in the order of these bytes.
     pub(super) order: &'a [u8],

@@ -2,7 +2,7 @@
 //!
 //! Other joins need no state: they look up the row of the other table when one table changes. That is not enough if one
 //! record changes the rows of both before the join gets either change, or if a window can expire in one table
-//! before the other table emits it.
+//! before the other table gets to it.
 
 use std::sync::Arc;
 
@@ -62,7 +62,8 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
         !graph.has_kafkas_faults
-            && (TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
+            && (self.windows.and(other.windows).is_some()
+                || TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
                 || reads_input_of(&graph, self.step, other.step)
                 || reads_input_of(&graph, other.step, self.step))
     }
@@ -78,19 +79,19 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
         let paired = Arc::new(PairedJoin { pairs, join, table: TableNode::new(), expiry });
         // With a lookup, no result has the new row of one table and the old row of the other. But it could find a row
-        // that is about to be held back, or miss a window that has expired.
+        // that is about to be held back.
         let looks_up = |side: StepId, own: Option<TableWindows>| {
             !holds_results(&self.app.graph(), side) && !own.and(windows).is_some_and(TableWindows::are_held)
         };
 
-        let (this, get) = (Arc::clone(&paired), looks_up(other.step, other.windows).then(|| other.getter()));
+        let (this, get) = (Arc::clone(&paired), looks_up(other.step, other.windows).then(|| other.lookup()));
         self.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.first = change.new.as_ref().map(copied).transpose()?;
                 look_up(get.as_ref(), task, key, &mut pair.second)
             })
         }));
-        let (this, get) = (Arc::clone(&paired), looks_up(self.step, self.windows).then(|| self.getter()));
+        let (this, get) = (Arc::clone(&paired), looks_up(self.step, self.windows).then(|| self.lookup()));
         other.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.second = change.new.as_ref().map(copied).transpose()?;
@@ -110,11 +111,31 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         };
         Table { windows, ..Table::new(self.app, step, node, move |_, _| old.send_old(), getter) }
     }
+
+    fn lookup(&self) -> Lookup<K, A> {
+        (self.getter(), Box::new(self.has_expired()))
+    }
+
+    /// Returns a function that tells whether the rows of a key's window have expired in this table.
+    pub(super) fn has_expired(&self) -> impl Fn(&Task, &K) -> bool + Send + Sync + use<K, A> {
+        let graph = self.app.graph();
+        let before = graph.upstream(self.step, |_| false);
+        let states = (0..).map(StateId).zip(&graph.states).filter(|(_, state)| before.contains(&state.step));
+        let layouts =
+            Vec::from_iter(states.map(|(id, state)| (id, state.layout)).filter(|(_, it)| it.has_windows()));
+        move |task, key| {
+            let Some(window) = key.window_bounds() else { return false };
+            layouts.iter().any(|(id, layout)| task.state(*id).has_expired(*layout, window))
+        }
+    }
 }
 
-/// Replaces `row` by the current one, if its table is looked up.
-fn look_up<K, V>(get: Option<&Getter<K, V>>, task: &Task, key: &K, row: &mut Option<V>) -> StepResult {
-    if let Some(get) = get {
+/// The functions that return a row of a table, and whether its window has expired there.
+type Lookup<K, V> = (Getter<K, V>, Box<dyn Fn(&Task, &K) -> bool + Send + Sync>);
+
+/// Replaces `row` by the current one, if its table is looked up and still has the window.
+fn look_up<K, V>(lookup: Option<&Lookup<K, V>>, task: &Task, key: &K, row: &mut Option<V>) -> StepResult {
+    if let Some((get, _)) = lookup.filter(|(_, has_expired)| !has_expired(task, key)) {
         *row = get(task, key)?.map(|(value, _)| value);
     }
     Ok(())

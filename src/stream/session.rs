@@ -146,7 +146,7 @@ where
         let rows = Spans::<K::Inner, R>::new(state, retention);
         let rows = Arc::new(if self.on_close { rows.in_segments() } else { rows });
         let node = TableNode::new();
-        let _ = node.state.set(state);
+        node.set_state(app, state);
         let Session { gap, grace } = self.session;
         let aggregator = Arc::new(SessionAggregator {
             rows: Arc::clone(&rows),

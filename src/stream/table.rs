@@ -144,12 +144,21 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     }
 
     /// Gives the table a state if it has none.
-    pub(super) fn keep_rows(&self, app: &Builder, step: StepId) -> Rows<K, V> {
+    pub(super) fn keep_rows(self: &Arc<Self>, app: &Builder, step: StepId) -> Rows<K, V> {
         *self.rows.get_or_init(|| {
             let state = app.graph().state::<K, V>(Layout::Plain, step);
-            let _ = self.state.set(state);
+            self.set_state(app, state);
             Rows::new(state)
         })
+    }
+
+    pub(super) fn set_state(self: &Arc<Self>, app: &Builder, state: StateId) {
+        let _ = self.state.set(state);
+        let table = Arc::clone(self);
+        app.graph().states[state.0].pass_on = Some(Box::new(move |task, change| {
+            let (new, old) = stored(change.values())?;
+            table.send(task, &stored(K::load(&change.key))?, &new, &old, change.time)
+        }));
     }
 
     /// Replaces the row of a key by the value that a record brings.

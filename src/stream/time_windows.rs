@@ -237,7 +237,7 @@ where
         getter: impl Fn(&Task, &Windowed<K::Inner>) -> StepResult<Option<(R, i64)>> + Send + Sync + 'static,
         windows: TableWindows,
     ) -> Table<'b, Windowed<K::Inner>, R> {
-        let _ = node.state.set(state);
+        node.set_state(self.grouped.stream.app, state);
         let table = Table::aggregated(self.grouped.stream.app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
         Table { windows: Some(windows), ..table }

@@ -113,11 +113,12 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         drop(graph);
 
         let node = TableNode::new();
-        let _ = node.state.set(state);
+        node.set_state(self.app, state);
         let states = [rows, state];
         let (rows, rankings) = (WindowRows::new(rows, retention), WindowRows::new(state, retention));
         let ranker = Arc::new(Ranker { rows, rankings, node: Arc::clone(&node), size, count, rank });
-        let changed = Arc::clone(&ranker);
+        let (changed, all) = (Arc::clone(&ranker), Arc::clone(&ranker));
+        self.app.graph().states[state.0].compute = Some(Box::new(move |task| all.rank_all(task)));
         changes.out.add(Box::new(move |task, (), change, time| {
             // A join after this step removes its old windows by these clocks.
             for state in states {
@@ -149,9 +150,32 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         (Reverse((self.rank)(key, value)), bytes)
     }
 
+    fn best(&self, mut rows: Vec<(K, V)>) -> Option<Ranking<K, V>> {
+        rows.sort_by_cached_key(|(key, value)| self.place(key, value));
+        rows.truncate(self.count);
+        Some(Ranking { rows }).filter(|ranking| !ranking.rows.is_empty())
+    }
+
+    /// Replaces all rankings by those of the rows.
+    fn rank_all(&self, task: &mut Task) -> StepResult {
+        for (start, (), _, time) in self.rankings.between(task, 0, i64::MAX)? {
+            self.rankings.put(task, &(), start, &None, time)?;
+        }
+        let mut all = self.rows.between(task, 0, i64::MAX)?.into_iter().peekable();
+        while let Some(&(start, _, _, mut latest)) = all.peek() {
+            let mut rows = Vec::new();
+            while let Some((_, key, value, time)) = all.next_if(|(other, ..)| *other == start) {
+                rows.push((key, value));
+                latest = latest.max(time);
+            }
+            self.rankings.put(task, &(), start, &self.best(rows), latest)?;
+        }
+        Ok(())
+    }
+
     fn change(&self, task: &mut Task, change: &Pair<K, V>, time: i64) -> StepResult {
         let Pair { mark: start, first: Some(key), second: new } = change else {
-            return Err(Box::new(Fault::Record("the change of a window has no key".to_owned())));
+            return Err(Box::new(Fault::Record("the change of a window has no key".to_owned().into())));
         };
         if self.rows.has_expired(task, *start) {
             task.count_late();
@@ -171,7 +195,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         if !is_ranked(&old_place) && !is_ranked(&new_place) {
             return Ok(());
         }
-        let mut rows: Vec<(K, V)> = match &old {
+        let rows: Vec<(K, V)> = match &old {
             Some(_) if last.is_some() && !is_ranked(&new_place) => {
                 let all = self.rows.between(task, *start, *start)?;
                 all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
@@ -187,9 +211,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
                 rows
             }
         };
-        rows.sort_by_cached_key(|(key, value)| self.place(key, value));
-        rows.truncate(self.count);
-        let new = Some(Ranking { rows }).filter(|ranking| !ranking.rows.is_empty());
+        let new = self.best(rows);
         let time = latest.map_or(time, |latest| time.max(latest));
         self.rankings.put(task, &(), *start, &new, time)?;
         self.node.send(task, &Windowed::new((), *start, start + self.size), &new, &old, time)

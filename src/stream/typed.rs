@@ -29,6 +29,7 @@ impl Builder {
             let value = topic.values.read(value).map_err(fault("the value cannot be decoded"))?;
             next.send(task, &key, &value, time)
         });
+        self.graph().typed_sources.push(step);
         Stream::new(self, step, out, false)
     }
 }

@@ -10,7 +10,7 @@ use super::ids::StateId;
 use super::serde::{Serde, Stored, bytes_of, store_some};
 use super::state::{Layout, SharedState};
 use super::windows::Windowed;
-use crate::{ErrorKind, Result};
+use crate::{Error, ErrorKind, Result};
 
 /// The current rows of a table. It can be read while the application runs, from any thread.
 ///
@@ -21,6 +21,7 @@ pub struct View<K, V> {
     /// Returns the states of all partitions.
     states: Box<dyn Fn() -> Result<Vec<SharedState>> + Send + Sync>,
     layout: Layout,
+    is_encrypted: bool,
     types: PhantomData<fn(K) -> V>,
 }
 
@@ -47,6 +48,7 @@ impl<K: Stored, V: Stored> View<K, V> {
     pub(super) fn find(
         topology: &Topology,
         name: &str,
+        is_encrypted: bool,
         states: impl Fn(StateId) -> Result<Vec<SharedState>> + Send + Sync + 'static,
     ) -> Result<Self> {
         let index = topology.states.iter().position(|state| state.name == name);
@@ -57,7 +59,11 @@ impl<K: Stored, V: Stored> View<K, V> {
         })?;
         let layout = topology.states[index].layout;
         let states = Box::new(move || states(StateId(index)));
-        Ok(View { app: topology.name.clone(), states, layout, types: PhantomData })
+        Ok(View { app: topology.name.clone(), states, layout, is_encrypted, types: PhantomData })
+    }
+
+    fn error(&self, fault: Fault) -> Error {
+        fault.into_error(&self.app, None, self.is_encrypted)
     }
 
     /// Returns the value of a key, or `None`.
@@ -67,7 +73,7 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// - [`ErrorKind::AppStopped`] if the application was stopped, or the error that has ended it
     /// - [`ErrorKind::WouldWaitForItself`] if a function of the application calls this while tables are rebuilt
     pub fn get(&self, key: &K) -> Result<Option<V>> {
-        self.find_row(key).map_err(|fault| fault.into_error(&self.app, None))
+        self.find_row(key).map_err(|fault| self.error(*fault))
     }
 
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
@@ -123,7 +129,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         };
         let (is_sorted, mut from) = (self.layout == Layout::Plain && K::is_sorted_from(start), Vec::new());
         store_some(start.filter(|_| is_sorted), &mut from)
-            .map_err(|why| Box::<Fault>::from(why).into_error(&self.app, None))?;
+            .map_err(|why| self.error(*Box::<Fault>::from(why)))?;
         let keep_first = |rows: &mut Vec<Row<K, V>>| {
             rows.sort_by(|a, b| a.key.cmp(&b.key));
             rows.truncate(limit);
@@ -156,7 +162,7 @@ impl<K: Stored, V: Stored> View<K, V> {
                 None => Ok(true),
             }
         });
-        read.map_err(|fault| fault.into_error(&self.app, None))
+        read.map_err(|fault| self.error(*fault))
     }
 }
 

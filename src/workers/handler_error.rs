@@ -85,6 +85,11 @@ impl HandlerError {
     pub(crate) fn causes(&self) -> impl Iterator<Item = &(dyn Error + 'static)> {
         std::iter::successors(self.error.source(), |&error| error.source())
     }
+
+    #[cfg(feature = "stream")]
+    pub(crate) fn inner(&self) -> &(dyn Error + 'static) {
+        &*self.error
+    }
 }
 
 const PANIC: &str = "panic";

@@ -4,10 +4,12 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::config::AppConfig;
-use super::plan::numbers;
+use super::plan::Plan;
+use super::topics::numbers;
+use crate::cipher::SharedKeyring;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
@@ -35,12 +37,25 @@ pub struct DroppedRecords {
 
 pub(super) struct AppContext {
     pub(super) topology: Topology,
+    /// Whether it reads an encrypted topic.
+    pub(super) is_encrypted: bool,
     pub(super) config: AppConfig,
     pub(super) store: Store,
     pub(super) clock: Arc<dyn Clock>,
     pub(super) watch: ClockWatch,
     pub(super) dead_letters: Option<DeadLetters>,
     pub(super) status: Arc<Status>,
+}
+
+/// The keyring and its count of deletions before anything was decrypted. Empty if there is nothing to watch.
+#[derive(Clone, Default)]
+pub(super) struct KeyState(Option<(SharedKeyring, u64)>);
+
+impl KeyState {
+    /// Whether a key was deleted since, so that rows in memory can belong to a forgotten subject.
+    pub(super) fn is_outdated(&self) -> Result<bool> {
+        self.0.as_ref().map_or(Ok(false), |(keyring, known)| Ok(keyring.deletions()? != Some(*known)))
+    }
 }
 
 /// The tables and the progress of an application. Views keep it, so it does not hold the store.
@@ -55,6 +70,8 @@ pub(super) struct Status {
 struct StatusInner {
     /// The states, by their index and their partition. `None` while they are restored, and after the end.
     tables: Option<Arc<[Vec<SharedState>]>>,
+    /// The keys with which the tables were read.
+    keys: KeyState,
     /// How far the application was when it last had nothing to do and had written all results.
     idle: Option<IdlePoint>,
     waker: Option<Waker>,
@@ -76,7 +93,22 @@ impl Status {
         let mut inner = self.inner.lock();
         loop {
             match &inner.tables {
-                Some(tables) => return Ok(tables[id.0].clone()),
+                Some(tables) => {
+                    let (states, keys) = (tables[id.0].clone(), inner.keys.clone());
+                    // The keyring can be the program's code.
+                    let is_outdated = MutexGuard::unlocked(&mut inner, move || keys.is_outdated())?;
+                    if !is_outdated || self.signal.is_own_thread() {
+                        return Ok(states);
+                    }
+                    if inner.has_ended {
+                        return Err(ErrorKind::AppStopped { app: app.to_owned() }.into());
+                    }
+                    MutexGuard::unlocked(&mut inner, move || {
+                        drop(states);
+                        self.wake();
+                    });
+                    self.changed.wait_for(&mut inner, CHECK_INTERVAL);
+                }
                 None if inner.has_ended => {
                     let stopped = ErrorKind::AppStopped { app: app.to_owned() };
                     return self.signal.result().and(Err(stopped.into()));
@@ -112,7 +144,7 @@ impl Stoppable for AppContext {
 
 impl AppContext {
     pub(super) fn new(
-        topology: Topology,
+        plan: &Plan,
         config: AppConfig,
         store: &Store,
         dead_letters: Option<DeadLetters>,
@@ -120,7 +152,8 @@ impl AppContext {
         let (clock, store) = (store.clock(), store.clone());
         let (watch, status) = (ClockWatch::default(), Arc::default());
         watch.start(&*clock, &status, Status::wake);
-        AppContext { topology, config, store, clock, watch, dead_letters, status }
+        let (topology, is_encrypted) = (Arc::clone(&plan.topology), plan.is_encrypted());
+        AppContext { topology, is_encrypted, config, store, clock, watch, dead_letters, status }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -144,13 +177,23 @@ impl AppContext {
 
     // ───────── tables and counts
 
-    pub(super) fn show_tables(&self, tables: Arc<[Vec<SharedState>]>) {
-        self.status.change(|inner| inner.tables = Some(tables));
+    /// To be called before anything is decrypted.
+    pub(super) fn note_keys(&self) -> Result<KeyState> {
+        let keyring = self.store.keyring();
+        let deletions = if self.is_encrypted { keyring.deletions()? } else { None };
+        Ok(KeyState(deletions.map(|count| (keyring.clone(), count))))
+    }
+
+    pub(super) fn show_tables(&self, tables: Arc<[Vec<SharedState>]>, keys: KeyState) {
+        self.status.change(|inner| (inner.tables, inner.keys) = (Some(tables), keys));
     }
 
     pub(super) fn hide_tables(&self) {
         // The stores of the rows are the program's, so they are dropped without the lock.
-        drop(self.status.change(|inner| (inner.tables.take(), inner.idle.take())));
+        drop(
+            self.status
+                .change(|inner| (inner.tables.take(), inner.idle.take(), std::mem::take(&mut inner.keys))),
+        );
     }
 
     pub(super) fn count(&self, count: impl FnOnce(&mut DroppedRecords)) {
@@ -214,7 +257,7 @@ impl AppContext {
             {
                 woken_at = Some(Instant::now());
                 let waker = inner.waker.clone();
-                parking_lot::MutexGuard::unlocked(&mut inner, || waker.iter().for_each(Waker::wake));
+                MutexGuard::unlocked(&mut inner, || waker.iter().for_each(Waker::wake));
             }
             let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
             self.status.changed.wait_for(&mut inner, left.min(CHECK_INTERVAL));

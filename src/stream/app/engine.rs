@@ -119,6 +119,12 @@ impl<'a> Engine<'a> {
         self.finish_round()
     }
 
+    /// Processes what the tasks have sent outside of a round.
+    pub(super) fn finish_acts(&mut self) -> Result<()> {
+        self.units.iter_mut().for_each(|unit| unit.act(self.routes, |_| Ok(())));
+        self.finish_round()
+    }
+
     /// Sends the partial counts of all tasks to their tables, and processes the results.
     pub(super) fn release(&mut self) -> Result<()> {
         let topology = &self.routes.plan.topology;
@@ -174,7 +180,7 @@ impl<'a> Engine<'a> {
                 self.failures.push(Failure {
                     input,
                     is_of_timer: false,
-                    fault: Box::new(Fault::Record(why)),
+                    fault: Box::new(Fault::Record(why.into())),
                 });
                 continue;
             }
@@ -274,12 +280,14 @@ impl<'a> Engine<'a> {
         let other = "a timer, a result that was held back, or a count of count_by";
         let place = origin.map_or_else(|| other.to_owned(), |origin| origin.place(plan));
         let fault = match *failure.fault {
-            Fault::Record(why) => Fault::Record(format!(
-                "{why} (an OnError can skip such records or send them to a dead-letter topic)"
-            )),
+            Fault::Record(why) => {
+                let why = why.text(self.context.is_encrypted);
+                let advice = "an OnError can skip such records or send them to a dead-letter topic";
+                Fault::Record(format!("{why} ({advice})").into())
+            }
             fault => fault,
         };
-        Err(fault.into_error(plan.name(), Some(place)))
+        Err(fault.into_error(plan.name(), Some(place), self.context.is_encrypted))
     }
 
     fn send_results(&mut self) -> Result<()> {
@@ -320,8 +328,10 @@ impl<'a> Engine<'a> {
                 && let Some(record) = origin.and_then(|origin| origin.record(self.routes.plan))
             {
                 let error = HandlerError::permanent(match *fault {
-                    Fault::Record(why) => why,
-                    other => other.into_error(self.routes.plan.name(), None).to_string(),
+                    Fault::Record(why) => why.text(self.context.is_encrypted),
+                    other => {
+                        other.into_error(self.context.name(), None, self.context.is_encrypted).to_string()
+                    }
                 });
                 dead_letters.send(
                     record,

@@ -10,8 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::context::AppContext;
-use super::plan::{Plan, numbers};
+use super::plan::Plan;
 use super::resume::{Offsets, Resume};
+use super::topics::numbers;
 use crate::stream::clock::TIME_MAX;
 use crate::stream::ids::TopicId;
 use crate::stream::messages::{Message, Messages};
@@ -327,15 +328,15 @@ impl<'a> Inputs<'a> {
             let index =
                 index.ok_or_else(|| ErrorKind::NotAssigned { topic: topic.to_owned(), partition: number })?;
             let input = &mut self.inputs[index];
-            let is_passed_on = self.plan.topics[input.id.0].is_passed_on;
+            let planned = &self.plan.topics[input.id.0];
             for record in records {
                 input.read_to = Some(record.offset() + 1);
-                let is_own =
-                    is_passed_on && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
+                let is_own = planned.is_passed_on
+                    && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
                 if !is_own && record.offset() < input.until {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {
-                        partition: number,
+                        partition: planned.task_of(record.key(), number),
                         headers: self.plan.topology.passed_headers(record.headers(), &mut headers),
                         erased: record.is_erased(),
                         ..message

@@ -1,8 +1,8 @@
 //! Running applications: threads that process the topics of a store.
 //!
-//! A start makes a `plan` of the tasks and compares it with what is stored (`resume`, `progress`). Then the main
-//! thread (`run`) restores the `states`, merges the `inputs`, and has the `engine` pass their records through the
-//! tasks (`routes`, `unit`) into the `outbox`.
+//! A start makes a `plan` of the tasks and compares it with what is stored (`resume`, `progress`). Then the
+//! main thread (`run`) restores the `states` or has to `rebuild` them, merges the `inputs`, and has the `engine` pass
+//! their records through the tasks (`routes`, `unit`) into the `outbox`.
 
 mod config;
 mod context;
@@ -11,11 +11,13 @@ mod inputs;
 mod outbox;
 mod plan;
 mod progress;
+mod rebuild;
 mod reset;
 mod resume;
 mod routes;
 mod run;
 mod states;
+mod topics;
 mod unit;
 
 use std::fmt;
@@ -31,6 +33,7 @@ use crate::workers::{DeadLetters, ThreadGroup};
 use crate::{ErrorKind, Group, OnError, Result, Store};
 use context::AppContext;
 use plan::Plan;
+use progress::Progress;
 use run::PreparedRun;
 
 pub use config::AppConfig;
@@ -69,7 +72,6 @@ impl Builder {
     ///
     /// - [`ErrorKind::InvalidTopology`] if the topology contains a mistake
     /// - [`ErrorKind::UnknownTopic`] if a topic that the application reads or writes does not exist
-    /// - [`ErrorKind::PartitionsDiffer`] if it joins topics with different numbers of partitions
     /// - [`ErrorKind::AppRuns`] if an application with this name already runs on this store
     /// - [`ErrorKind::AppChanged`] if it cannot continue with the state that it has stored
     /// - [`ErrorKind::InvalidTopic`] if one of its changelogs exists and is not encrypted, but a topic that it reads is
@@ -87,10 +89,11 @@ impl Builder {
         config.validate()?;
         let topology = self.build()?;
         let name = NameGuard::take(store, &topology.name)?;
-        let plan = Plan::new(&topology, store)?;
+        let stored = Progress::read(store, &topology.name)?;
+        let plan = Plan::new(&topology, stored.description.as_ref(), store)?;
         let dead_letters = dead_letters(&plan, &name.0, &config)?;
-        let context = Arc::new(AppContext::new(topology, config, store, dead_letters));
-        let prepared = PreparedRun::new(&context, plan)?;
+        let context = Arc::new(AppContext::new(&plan, config, store, dead_letters));
+        let prepared = PreparedRun::new(&context, plan, stored)?;
         let mut threads = ThreadGroup::new(&context, "RunningApp::join");
         threads.spawn("logstead-stream-0", move |context| {
             // The name stays taken until the last commit, also if nobody waits for this thread.
@@ -139,8 +142,9 @@ impl Drop for NameGuard {
 
 /// An application that runs: see [`Builder::start`].
 ///
-/// **Tasks.** There is a task for each partition of the topics that the application reads. Each task has its
-/// own part of the tables. The results do not depend on the number of threads that run the tasks.
+/// **Tasks.** The first start makes a task for each partition of the topics that the application reads. Each task
+/// has the rows of some keys, and gets all records of these keys. The results do not depend on the number of
+/// threads that run the tasks.
 ///
 /// **State.** The changes of a table go to the topic `<application>-<table>-changelog` when the application
 /// commits. When it starts again, it reads its tables from there.
@@ -179,7 +183,6 @@ impl RunningApp {
     /// # Errors
     /// - [`ErrorKind::StreamFailed`] if a record could not be processed and the application uses
     ///   [`OnError::Stop`]
-    /// - [`ErrorKind::AppChanged`] if an input got more partitions, and a table depends on their number
     /// - any error of reading, writing or committing. If the error may pass, such as a full disk, the application has
     ///   first started again from its last commit three times.
     pub fn join(mut self) -> Result<()> {
@@ -202,7 +205,8 @@ impl RunningApp {
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
     pub fn table<K: Stored, V: Stored>(&self, name: &str) -> Result<View<K, V>> {
         let (status, app) = (Arc::clone(&self.context.status), self.context.name().to_owned());
-        View::find(&self.context.topology, name, move |state| status.states(&app, state))
+        let states = move |state| status.states(&app, state);
+        View::find(&self.context.topology, name, self.context.is_encrypted, states)
     }
 
     /// Returns how many records are missing in the results since this start: the sum of [`RunningApp::dropped`].

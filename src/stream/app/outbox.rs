@@ -47,6 +47,11 @@ impl Outbox {
         self.producer.flush()
     }
 
+    /// Appends the records of the transaction.
+    pub(super) fn write(&self) -> Result<()> {
+        self.transaction.as_ref().map_or(Ok(()), Transaction::append_sent)
+    }
+
     /// Commits the transaction and these offsets together, after the results outside of it. Returns `false` if there
     /// was nothing to commit.
     pub(super) fn commit(

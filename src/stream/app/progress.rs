@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::plan::find_topic;
+use super::topics::find_topic;
 use crate::stream::clock::Clock;
 use crate::{
     Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, Result, Store, Topic,
@@ -37,6 +37,8 @@ pub(super) struct StateDescription {
     /// `Stored::encodings` of the keys and values. Earlier versions of this crate have stored none.
     pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
+    /// Whether each row is in the task of its key. Otherwise it is in that of the partition of its records.
+    pub(super) by_key: bool,
     /// The topics from which the rows follow, each with the number of partitions that have a committed offset.
     pub(super) sources: BTreeMap<String, u32>,
     pub(super) derived: Derived,
@@ -97,7 +99,7 @@ pub(super) fn compacted(config: TopicConfig) -> TopicConfig {
 /// Takes back a policy by which retention deletes records. Other settings may have been changed by hand.
 pub(super) fn keep_compacted(store: &Store, topic: Topic) -> Result<Topic> {
     if topic.config().cleanup.delete {
-        store.alter_topic(topic.name(), compacted(topic.config()))?;
+        store.update_topic(topic.name(), compacted(topic.config()))?;
     }
     Ok(topic)
 }
@@ -188,11 +190,12 @@ impl Description {
 
     pub(super) fn encode(&self) -> String {
         let state = |state: &StateDescription| {
-            let StateDescription { name, meaning, inputs, encodings, partitions, sources, derived } = state;
+            let StateDescription { name, meaning, inputs, encodings, partitions, by_key, sources, derived } =
+                state;
             let derived = Derived::NAMES.iter().find(|(known, _)| known == derived).map(|(_, name)| name);
             json!({
                 "name": name, "meaning": meaning, "inputs": inputs, "encodings": encodings,
-                "partitions": partitions, "sources": sources, "derived": derived,
+                "partitions": partitions, "by_key": by_key, "sources": sources, "derived": derived,
             })
         };
         let states: Vec<Value> = self.states.iter().map(state).collect();
@@ -207,6 +210,7 @@ impl Description {
                 inputs: field(state, "inputs"),
                 encodings: field(state, "encodings").unwrap_or_default(),
                 partitions: field(state, "partitions")?,
+                by_key: field(state, "by_key").unwrap_or(false),
                 sources: field(state, "sources")?,
                 derived: Derived::NAMES.iter().find(|(_, name)| state["derived"] == *name)?.0,
             })

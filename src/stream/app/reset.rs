@@ -1,8 +1,8 @@
 //! Deletes what an application has stored.
 
 use super::NameGuard;
-use super::plan::{changelog_name, find_topic};
 use super::progress::{self, Description, Progress};
+use super::topics::{changelog_name, find_topic};
 use crate::{ErrorKind, Result, Store, Topic};
 
 /// Deletes the tables, clocks, timers and committed offsets of an application. At its next start it processes its

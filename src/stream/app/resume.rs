@@ -8,8 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::plan::{Plan, changelog_name, find_topic, is_used, numbers};
+use super::plan::{Plan, PlannedTopic};
 use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
+use super::topics::{changelog_name, find_topic, is_used, numbers};
 use crate::sorted::sort;
 use crate::stream::graph::{Graph, StateSpec, StepKind};
 use crate::stream::ids::{StateId, StepId, TopicId};
@@ -25,6 +26,7 @@ pub(super) enum Start {
     Changelog,
     /// From the records that the application has processed before.
     Rebuilt,
+    /// Only from the stored tables before it.
     Empty,
 }
 
@@ -51,12 +53,11 @@ struct Comparison<'a> {
 
 impl Resume {
     /// Checks that the application can continue, and prepares its internal topics.
-    pub(super) fn new(plan: &Plan, store: &Store) -> Result<Resume> {
+    pub(super) fn new(plan: &Plan, stored: Progress, store: &Store) -> Result<Resume> {
         let app = plan.name();
         let offsets = store.group(app).committed()?.into_iter();
         let offsets = offsets.map(|(at, told)| ((at.topic.to_string(), at.partition), told.offset)).collect();
-        let comparison = Comparison { plan, store, offsets, stored: Progress::read(store, app)? };
-        let encrypted = plan.inputs().any(|(_, topic)| topic.config().get_encrypted());
+        let comparison = Comparison { plan, store, offsets, stored };
         let (leftovers, drained) = comparison.leftovers()?;
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
@@ -107,7 +108,7 @@ impl Resume {
         let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
         let for_now = Description { states: kept, unfinished, leftovers: names.clone() };
         let is_needed = !states.is_empty() || stored.description.is_some();
-        let progress = is_needed.then(|| progress::open(store, app, encrypted)).transpose()?;
+        let progress = is_needed.then(|| progress::open(store, app, plan.is_encrypted())).transpose()?;
         if let Some(topic) = &progress
             && stored.description.as_ref() != Some(&for_now)
         {
@@ -211,7 +212,8 @@ impl Comparison<'_> {
                 return Err(self.offsets_lost(state));
             }
             let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
-            adopted.push(StateDescription { partitions: changelog.partitions(), sources, ..state.clone() });
+            let partitions = changelog.partitions();
+            adopted.push(StateDescription { partitions, by_key: false, sources, ..state.clone() });
         }
         Ok(adopted)
     }
@@ -261,18 +263,16 @@ impl Comparison<'_> {
             is_whole &= partition.try_log_end_offset()? > written;
             same = same.filter(|_| has_same_types(old, state) || can_read(state, partition, written));
         }
-        let same = same.map(|id| &states[id]);
+        // A state that follows from misplaced rows is as wrong as these.
+        let has_moved = |id: usize| {
+            let (before, all) = (steps_before(self.plan, StateId(id)), &self.plan.topology.states);
+            states[id].partitions != old.partitions
+                || self.plan.misplaced.iter().any(|other| before.contains(&all[other.0].step))
+        };
         match same {
-            Some(new) if is_whole && new.partitions == old.partitions => return Ok(true),
-            Some(new) if had_rows && is_whole => {
-                return Err(self.refusal(format!(
-                    "the state {name:?} has {} partitions, and its input now has {}, so the records of a key are no \
-                     longer where its row is; call Stream::repartition before this step, also if you reset",
-                    old.partitions, new.partitions
-                )));
-            }
+            Some(id) if is_whole && !has_moved(id) => return Ok(true),
             // Whoever deletes the changelog of a state that is no longer used gives up its rows.
-            None if !has_rows => return Ok(false),
+            _ if !has_rows && same.is_none_or(has_moved) => return Ok(false),
             _ if !had_rows => return Ok(false),
             _ => {}
         }
@@ -289,6 +289,10 @@ impl Comparison<'_> {
         }
         let topic = changelog_name(self.plan.name(), name);
         Err(self.refusal(match same {
+            Some(_) if is_whole => format!(
+                "the rows of the state {name:?} are not in the tasks that get the records of their keys, and cannot be \
+                 computed again from the input; delete the topic {topic:?} to give them up"
+            ),
             Some(_) => format!("{topic:?} has lost records, and its rows cannot be computed again from the input"),
             None => format!(
                 "the topology no longer has the state {name:?} with the steps and types that it was stored with, and \
@@ -370,7 +374,8 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         meaning.push("repartitioned");
     }
-    if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && topic.partitions > 1) {
+    let is_spread = |topic: &PlannedTopic| topic.tasks.unwrap_or(topic.partitions) > 1;
+    if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
         meaning.push("with the windows of a key in one task");
     }
     let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
@@ -396,10 +401,20 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
         TABLE_OF_TOPIC => Derived::FromLastRecords,
         _ => Derived::FromAllRecords,
     };
-    let (name, meaning, partitions) = (state.name.clone(), meaning.join(" "), plan.partitions_of(id));
+    let (name, meaning, part) = (state.name.clone(), meaning.join(" "), plan.part_of(id));
+    let (partitions, by_key) = (part.partitions, part.by_key);
     let encodings = state.encodings.iter().map(|name| (*name).to_owned()).collect();
     let inputs = Some(inputs_of(topology, state.step, &steps));
-    StateDescription { name, meaning, inputs, encodings, partitions, sources: sources.collect(), derived }
+    StateDescription {
+        name,
+        meaning,
+        inputs,
+        encodings,
+        partitions,
+        by_key,
+        sources: sources.collect(),
+        derived,
+    }
 }
 
 /// Describes the steps before a state that its rows must agree with. If a window changed, the rows of the old windows

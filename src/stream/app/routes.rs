@@ -1,6 +1,7 @@
 //! Which tasks can run at the same time, and which have to share a unit.
 
-use super::plan::{Plan, SubTopology, numbers};
+use super::plan::{Plan, SubTopology};
+use super::topics::numbers;
 use crate::stream::fault::Fault;
 use crate::stream::graph::StepKind;
 use crate::stream::ids::TopicId;

@@ -3,29 +3,27 @@
 //! Invariants:
 //! - One commit has the positions of all inputs, and the rows, clocks and timers of all tasks.
 //! - After an error nothing more is committed. Everything in memory is dropped, and a new run starts from the last
-//!   commit.
+//!   commit. The same happens when an encryption key was deleted, so that no forgotten row is stored again.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
-
-use super::context::{AppContext, DroppedRecords};
+use super::context::{AppContext, DroppedRecords, KeyState};
 use super::engine::Engine;
 use super::inputs::{self, Inputs};
 use super::outbox::Outbox;
 use super::plan::Plan;
-use super::resume::{Resume, Start, steps_before};
+use super::progress::Progress;
+use super::rebuild;
+use super::resume::Resume;
 use super::routes::Routes;
 use super::states::States;
 use super::unit::Unit;
-use crate::stream::fault::StepResult;
+use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::TimerClock;
-use crate::stream::ids::{StateId, TopicId};
-use crate::stream::state::{Builtin, LocalState, SharedState};
-use crate::stream::task::Task;
+use crate::stream::ids::StateId;
 use crate::time::WALL_CLOCK_SLEEP;
-use crate::workers::Stoppable;
+use crate::workers::{Stoppable, commit_pause};
 use crate::{Consumer, Error, ErrorKind, Result};
 
 /// How long tasks hold partial counts while there are records to process.
@@ -44,19 +42,20 @@ pub(super) struct PreparedRun {
     resume: Resume,
     consumer: Consumer,
     outbox: Outbox,
+    keys: KeyState,
 }
 
 impl PreparedRun {
-    pub(super) fn new(context: &AppContext, plan: Plan) -> Result<Self> {
-        if !plan.topology.states.is_empty() && plan.inputs().any(|(_, topic)| topic.config().get_encrypted())
-        {
+    pub(super) fn new(context: &AppContext, plan: Plan, stored: Progress) -> Result<Self> {
+        let keys = context.note_keys()?;
+        if !plan.topology.states.is_empty() && plan.is_encrypted() {
             context.config.storage.check_plain_values()?;
         }
         let outbox = Outbox::new(&context.store, context.config.exactly_once)?;
-        let resume = Resume::new(&plan, &context.store)?;
+        let resume = Resume::new(&plan, stored, &context.store)?;
         let consumer = inputs::subscribe(context, &plan, &resume)?;
         context.wake_with(consumer.waker());
-        Ok(PreparedRun { plan, resume, consumer, outbox })
+        Ok(PreparedRun { plan, resume, consumer, outbox, keys })
     }
 }
 
@@ -74,14 +73,22 @@ pub(super) fn run(context: &AppContext, first: PreparedRun) {
     let _ends = EndGuard(context);
     let (mut first, mut committed) = (Some(first), Committed::default());
     while !context.is_stopping() {
-        let again = || PreparedRun::new(context, Plan::new(&context.topology, &context.store)?);
-        let ran = first.take().map_or_else(again, Ok).and_then(|prepared| {
+        let again = || {
+            let stored = Progress::read(&context.store, context.name())?;
+            let plan = Plan::new(&context.topology, stored.description.as_ref(), &context.store)?;
+            PreparedRun::new(context, plan, stored)
+        };
+        let ran = first.take().map_or_else(again, Ok).map_err(Box::from).and_then(|prepared| {
             context.hide_tables();
-            let ran = run_once(context, prepared, &mut committed);
-            ran.map_err(|fault| fault.into_error(context.name(), Some("its state".to_owned())))
-                .inspect_err(|_| context.hide_tables())
+            run_once(context, prepared, &mut committed)
         });
-        let Err(error) = ran else { continue };
+        let Err(fault) = ran else { continue };
+        context.hide_tables();
+        if matches!(*fault, Fault::KeyDeleted) {
+            context.count(|dropped| *dropped = committed.dropped);
+            continue;
+        }
+        let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
         match PAUSES.get(committed.failures).filter(|_| is_transient(&error)) {
             Some(pause) if context.pause(*pause) => committed.failures += 1,
             _ => return context.fail(error),
@@ -102,22 +109,23 @@ fn is_transient(error: &Error) -> bool {
 
 /// Runs from the last commit until the application is stopped, or until it needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committed) -> StepResult {
-    let PreparedRun { plan, resume, consumer, outbox } = prepared;
+    let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
     let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
-    if resume.starts.contains(&Start::Rebuilt) && !rebuild(context, &plan, &resume, &mut states)? {
+    states.compute_unstored()?;
+    if !rebuild::fill(context, &plan, &resume, &mut states)? {
         return Ok(());
     }
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
     let units = Unit::all(&routes, |part, partition| {
         let entry = |id: StateId| &states.entries[id.0][partition.unsigned_abs() as usize];
-        let mut task = new_task(&plan, part, |id| Arc::clone(&entry(id).state));
+        let mut task = plan.new_task(part, |id| Arc::clone(&entry(id).state));
         plan.parts[part].states.iter().for_each(|id| *task.clock(*id) = entry(*id).clock);
         plan.topology.start_timers(&mut task, now);
         task
     });
     let tables = states.entries.iter().map(|all| all.iter().map(|entry| Arc::clone(&entry.state)).collect());
-    context.show_tables(tables.collect());
+    context.show_tables(tables.collect(), keys.clone());
     let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
     std::thread::scope(|scope| {
         let engine = Engine::new(context, &routes, units, Some(outbox));
@@ -129,7 +137,9 @@ fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committ
             inputs,
             states,
             committed,
+            keys,
             committed_at,
+            started_at: committed_at,
             started_ms: now,
             has_worked: false,
         };
@@ -141,50 +151,15 @@ fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committ
     })
 }
 
-fn new_task(plan: &Plan, part: usize, mut state: impl FnMut(StateId) -> SharedState) -> Task {
-    let ids = (0..plan.topology.states.len()).map(StateId);
-    Task::new(
-        plan.topology.memories,
-        ids.map(|id| plan.parts[part].states.contains(&id).then(|| state(id))).collect(),
-    )
-}
-
-/// Fills new states from the records that were processed before. The other states are computed too, because the new
-/// ones can depend on them, but only in memory. Returns `false` if the application is stopped meanwhile.
-fn rebuild(context: &AppContext, plan: &Plan, resume: &Resume, states: &mut States<'_>) -> Result<bool> {
-    let is_rebuilt = |id: &StateId| resume.starts[id.0] == Start::Rebuilt;
-    let routes = Routes::new(plan, 1, context.config.skips());
-    let units = Unit::all(&routes, |part, partition| {
-        let task = new_task(plan, part, |id| match is_rebuilt(&id) {
-            true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
-            false => {
-                let name = &plan.topology.states[id.0].name;
-                Arc::new(Mutex::new(LocalState::new(name, Builtin::in_memory(), false)))
-            }
-        });
-        task.rebuilding()
-    });
-    let rebuilt = (0..resume.starts.len()).map(StateId).filter(is_rebuilt);
-    let topics: Vec<TopicId> =
-        rebuilt.flat_map(|id| plan.topology.sources_of(&steps_before(plan, id))).collect();
-    let (mut inputs, gone) = Inputs::again(context, plan, resume, &topics)?;
-    context.count(|dropped| dropped.missed += gone);
-    let mut engine = Engine::new(context, &routes, units, None);
-    while !context.is_stopping() && engine.work(&mut inputs)? {}
-    engine.release()?;
-    for entry in states.entries.iter_mut().flatten().filter(|entry| is_rebuilt(&entry.id)) {
-        entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
-    }
-    Ok(!context.is_stopping() && !inputs.have_grown)
-}
-
 struct Run<'a> {
     context: &'a AppContext,
     engine: Engine<'a>,
     inputs: Inputs<'a>,
     states: States<'a>,
     committed: &'a mut Committed,
+    keys: KeyState,
     committed_at: Duration,
+    started_at: Duration,
     started_ms: i64,
     /// Whether records were processed or timers were called since the last commit.
     has_worked: bool,
@@ -198,6 +173,7 @@ impl Run<'_> {
         self.commit()?;
         let mut released_at = self.committed_at;
         while !context.is_stopping() && !self.inputs.have_grown {
+            self.check_keys()?;
             let now = context.clock.now_ms();
             let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
             self.has_worked |= is_due;
@@ -212,7 +188,7 @@ impl Run<'_> {
                 self.engine.release()?;
                 released_at = time;
             }
-            let is_due = time.saturating_sub(self.committed_at) >= context.config.get_commit_interval();
+            let is_due = time >= self.commit_at();
             // The results of a transaction need a commit to become visible.
             if is_due || !is_busy && context.config.exactly_once || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
@@ -232,12 +208,11 @@ impl Run<'_> {
 
     /// Makes the results visible, and waits for records, the next commit or the next timer.
     fn wait_for_records(&mut self) -> Result<()> {
-        let AppContext { clock, config, watch, .. } = self.context;
+        let AppContext { clock, watch, .. } = self.context;
         self.engine.outbox.as_ref().map_or(Ok(()), Outbox::flush)?;
         self.inputs.update_positions()?;
-        let commit_at = self.committed_at.saturating_add(config.get_commit_interval());
         let commit = (self.has_worked || self.inputs.have_moved())
-            .then(|| commit_at.saturating_sub(clock.monotonic()));
+            .then(|| self.commit_at().saturating_sub(clock.monotonic()));
         let timer = self.next_due().map(|due| {
             Duration::from_millis(due.saturating_sub(clock.now_ms()).max(0).unsigned_abs())
                 .min(WALL_CLOCK_SLEEP)
@@ -251,9 +226,24 @@ impl Run<'_> {
         Ok(())
     }
 
+    fn commit_at(&self) -> Duration {
+        let interval = self.context.config.get_commit_interval();
+        self.committed_at.saturating_add(commit_pause(interval, self.started_at, self.committed_at))
+    }
+
+    fn check_keys(&self) -> StepResult {
+        if self.keys.is_outdated()? { Err(Box::new(Fault::KeyDeleted)) } else { Ok(()) }
+    }
+
     fn commit(&mut self) -> StepResult {
         self.engine.release()?;
+        self.check_keys()?;
         self.states.write(&mut self.engine)?;
+        if self.context.is_encrypted {
+            // The rows get their keys when they are written.
+            self.engine.outbox.as_ref().map_or(Ok(()), Outbox::write)?;
+            self.check_keys()?;
+        }
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
         if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {
             self.committed_at = self.context.clock.monotonic();

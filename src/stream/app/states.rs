@@ -7,9 +7,10 @@ use parking_lot::Mutex;
 
 use super::context::AppContext;
 use super::engine::Engine;
-use super::plan::{Plan, numbers};
+use super::plan::Plan;
 use super::progress::{self, DESCRIPTION, RECORD_OVERHEAD, StateMetadata, metadata_key};
 use super::resume::{Resume, Start};
+use super::topics::numbers;
 use crate::cipher::SUBJECT;
 use crate::state::Usage;
 use crate::stream::clock::Clock;
@@ -89,6 +90,21 @@ impl<'a> States<'a> {
         Ok(Some(States { context, plan, progress: resume.progress.clone(), entries, first_changes }))
     }
 
+    /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
+    pub(super) fn compute_unstored(&self) -> StepResult {
+        for entry in self.entries.iter().flatten() {
+            let spec = &self.plan.topology.states[entry.id.0];
+            if let Some(compute) =
+                spec.compute.as_ref().filter(|_| entry.changelog.topic().config().get_encrypted())
+            {
+                let state =
+                    |id: StateId| &self.entries[id.0][entry.changelog.number().unsigned_abs() as usize].state;
+                self.plan.new_task(entry.part, |id| Arc::clone(state(id))).guard(compute)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The number of rows that have changed since the last commit.
     pub(super) fn changed(&self) -> usize {
         self.entries.iter().flatten().map(|entry| entry.state.lock().changed()).sum()
@@ -126,6 +142,7 @@ impl<'a> States<'a> {
                 let encrypted =
                     Some(&self.plan.topology.states[entry.id.0]).filter(|_| topic.config().get_encrypted());
                 state.take_changes(|key, row| {
+                    let row = row.filter(|_| encrypted.is_none_or(|spec| spec.compute.is_none()));
                     let subject =
                         encrypted.and_then(|spec| spec.record_key(key)).filter(|subject| *subject != key);
                     let header = subject.map(|subject| header(SUBJECT, subject));
@@ -192,8 +209,9 @@ fn open_store(
     shares: usize,
 ) -> StepResult<Box<dyn StateStore>> {
     if let Some(open) = &context.config.open_state {
-        let failed =
-            |error: HandlerError| Box::new(Fault::State { table: name.to_owned(), why: error.to_string() });
+        let failed = |error: HandlerError| {
+            Box::new(Fault::State { table: name.to_owned(), why: error.to_string().into() })
+        };
         return open(name, changelog.number()).map_err(failed);
     }
     let is_temporary = changelog.topic().config().get_encrypted();

@@ -261,10 +261,13 @@ impl Unit {
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
             if topic.is_passed_on {
-                let keyless = || from.unsigned_abs() % topic.partitions;
-                message.partition = message.key.map_or_else(keyless, |key| topic.partition_of(key)) as i32;
-                let is_own = routes.reader(message.topic, message.partition).0 == self.index;
-                if is_own { self.own.push(&message) } else { self.passed_on.push(&message) }
+                message.partition = topic.partition_of(message.key, *from);
+                let mut passed = message;
+                if topic.stored.is_some() {
+                    passed.partition = topic.task_of(message.key, message.partition);
+                }
+                let is_own = routes.reader(passed.topic, passed.partition).0 == self.index;
+                if is_own { self.own.push(&passed) } else { self.passed_on.push(&passed) }
             }
             if topic.stored.is_some() {
                 self.results.push(&message);

@@ -5,6 +5,7 @@
 
 mod builtin;
 mod changes;
+mod difference;
 mod layout;
 mod rows;
 mod spans;
@@ -17,7 +18,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::clock::UNKNOWN;
-use super::fault::{Fault, Refusal, StepResult};
+use super::fault::{Fault, Refusal, StepResult, Why};
 use super::ids::StateId;
 use super::serde::{Stored, bytes_of, store_row};
 use crate::{Error, HandlerError, Offset};
@@ -26,6 +27,7 @@ use undo::Undo;
 
 pub(super) use builtin::Builtin;
 pub(super) use changes::KeyHasher;
+pub(super) use difference::RowChange;
 pub(super) use layout::{Layout, SpansOf};
 pub(super) use rows::Rows;
 pub(super) use spans::{Span, Spans};
@@ -337,7 +339,7 @@ fn fault(state: &str, error: &HandlerError) -> Box<Fault> {
     Box::new(match error.cause::<Error>() {
         // The application starts again, as it does when a topic has no space.
         Some(full) if full.is_full() => Fault::Store(full.clone()),
-        _ => Fault::State { table: state.to_owned(), why: error.to_string() },
+        _ => Fault::State { table: state.to_owned(), why: Why::of(None, error) },
     })
 }
 

@@ -267,7 +267,7 @@ impl Model {
 
     /// Forgets customers with one call each, and checks that nothing of them can be read and that all readers go on.
     fn forget(&mut self, customers: &[usize]) {
-        let app = (APPS_FOLLOW && self.random.one_in(2)).then(|| self.shop.start_app().unwrap());
+        let app = self.random.one_in(2).then(|| self.shop.start_app().unwrap());
         app.iter().for_each(|app| self.catch_up(app));
         self.shop.commit_outbox().unwrap();
         let keys = self.shop.vault.as_ref().unwrap().0.clone();
@@ -326,13 +326,11 @@ impl Model {
         for store in self.backups().iter().chain([store]) {
             read.extend(readable(store, |_| true).unwrap());
         }
-        read.retain(|text| !is_gone(text) && (APPS_FOLLOW || !text.contains("longest")));
+        read.retain(|text| !is_gone(text));
         assert_eq!(read, [""; 0]);
         assert!(customers.iter().all(|customer| self.key_id(*customer).is_none()), "a key was made again");
     }
 }
-
-const APPS_FOLLOW: bool = false;
 
 #[test]
 fn nothing_of_a_forgotten_customer_can_be_decrypted_and_all_readers_go_on() {

@@ -168,12 +168,6 @@ fn mistakes_are_reported_before_anything_runs() {
     assert!(matches!(error(app).kind(), ErrorKind::UnknownTopic { topic } if topic == "nowhere"));
 
     let app = Builder::new("a");
-    let three = app.table::<String, String>("three");
-    app.stream::<String, String>("two").join_table(&three, |a, _| a.clone()).to("two");
-    let error_text = error(app).to_string();
-    assert!(error_text.contains("two: 2") && error_text.contains("three: 3"), "{error_text}");
-
-    let app = Builder::new("a");
     app.stream::<String, String>("two").group_by_key().windowed_by(Tumbling::of_ms(0)).count().named("n");
     assert!(matches!(error(app).kind(), ErrorKind::InvalidTopology { .. }));
 
@@ -190,20 +184,21 @@ fn mistakes_are_reported_before_anything_runs() {
 }
 
 #[test]
-fn a_stream_with_other_partitions_can_be_joined_after_a_repartition() {
+fn a_stream_with_other_partitions_can_be_joined_with_and_without_a_repartition() {
     let store = store(&[("two", 2), ("three", 3), ("out", 1)]);
     let app = Builder::new("a");
     let three = app.table::<String, String>("three");
     let joined =
         app.stream::<String, String>("two").repartition().join_table(&three, |a, b| format!("{a}{b}"));
     joined.to("out");
+    app.stream::<String, String>("two").join_table(&three, |a, b| format!("{b}{a}")).to("out");
     send(&store, "three", &[("k", "3", 1), ("l", "3", 1), ("m", "3", 1)]);
     let running = app.start(&store).unwrap();
     caught_up(&running);
     send(&store, "two", &[("k", "2", 1), ("l", "2", 1), ("m", "2", 1)]);
     caught_up(&running);
     running.stop().unwrap();
-    assert_eq!(values(&store, "out").len(), 3);
+    assert_eq!(Vec::from_iter(values(&store, "out").into_values()), [["32", "23"]; 3]);
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use logstead::stream::{self, AppConfig, Builder, Session, Sliding, StateStore, Stored, Tumbling, Windowed};
 use logstead::{CleanupPolicy, ErrorKind, HandlerError, Offset, SimDisk, Store};
 
-use super::{DIR, PATIENCE, caught_up, count, counter, once, run, send, store, values, with_topics};
+use super::{DIR, caught_up, count, counter, once, run, send, store, values, with_topics};
 use crate::common::{cases, seed};
 
 /// Returns the message with which a start is refused, and checks that no topic was deleted.
@@ -209,7 +209,7 @@ fn a_table_with_other_types_is_rebuilt_or_refused_unless_they_read_its_rows() {
 }
 
 #[test]
-fn after_more_partitions_a_repartitioned_table_continues_and_another_one_says_what_to_do() {
+fn after_more_partitions_a_table_continues() {
     let keys: Vec<String> = (0..10).map(|n| n.to_string()).collect();
     let records: Vec<_> = keys.iter().map(|key| (&**key, "v", 1)).collect();
     let repartitioned = || {
@@ -217,22 +217,16 @@ fn after_more_partitions_a_repartitioned_table_continues_and_another_one_says_wh
         app.stream::<String, String>("in").repartition().group_by_key().count().named("counts");
         app
     };
-    for goes_on in [true, false] {
+    for is_repartitioned in [true, false] {
         let store = store(&[("in", 2)]);
         send(&store, "in", &records);
-        let running = run(if goes_on { repartitioned() } else { counter() }, &store, AppConfig::default());
-        store.alter_topic("in", store.topic("in").unwrap().config().partitions(5)).unwrap();
+        let running =
+            run(if is_repartitioned { repartitioned() } else { counter() }, &store, AppConfig::default());
+        store.update_topic("in", store.topic("in").unwrap().config().partitions(5)).unwrap();
         send(&store, "in", &records);
-        if goes_on {
-            caught_up(&running);
-            assert!(keys.iter().all(|key| count(&running, "counts", key) == Some(2)));
-            running.stop().unwrap();
-        } else {
-            let error = running.wait_caught_up(PATIENCE).unwrap_err();
-            assert!(matches!(error.kind(), ErrorKind::AppChanged { .. }), "{error}");
-            drop(running);
-            assert!(refusal(counter(), &store).contains("Stream::repartition"));
-        }
+        caught_up(&running);
+        assert!(keys.iter().all(|key| count(&running, "counts", key) == Some(2)));
+        running.stop().unwrap();
         let running = run(repartitioned(), &store, AppConfig::default());
         let rows = running.table::<String, u64>("counts").unwrap().rows().unwrap();
         assert_eq!(rows.iter().map(|row| row.value).collect::<Vec<_>>(), [2; 10]);

@@ -8,6 +8,7 @@ mod counts;
 mod database;
 mod failures;
 mod headers;
+mod layout_model;
 mod nexmark;
 mod old;
 mod ranges;
@@ -16,6 +17,7 @@ mod resume;
 mod space;
 mod stopping;
 mod top;
+mod upgrade;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

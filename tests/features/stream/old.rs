@@ -24,6 +24,11 @@ fn counting(is_partial: bool) -> Builder {
 }
 
 fn stored() -> Store {
+    load(include_str!("old.txt"))
+}
+
+/// Returns a store with the topics, records and offsets of this text. Its first line is a comment.
+pub(super) fn load(text: &str) -> Store {
     let store = Store::in_memory().unwrap();
     let bytes = |hex: &str| -> Vec<u8> {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
@@ -32,7 +37,7 @@ fn stored() -> Store {
         let partition = store.topic(topic).unwrap().partition(number.parse().unwrap()).unwrap();
         partition.append([record], None, Acks::All).unwrap();
     };
-    for line in include_str!("old.txt").lines().skip(1) {
+    for line in text.lines().skip(1) {
         match line.split(' ').collect::<Vec<_>>()[..] {
             ["topic", name, partitions, cleanup, ms] => {
                 let config =
@@ -47,9 +52,9 @@ fn stored() -> Store {
                 let record = Record::to(topic).timestamp_ms(time.parse().unwrap());
                 append(topic, number, record.key(&bytes(key)).value(&bytes(value)));
             }
-            ["offset", topic, number, offset] => {
+            ["offset", topic, number, offset, ref group @ ..] => {
                 let offset = (topic, number.parse().unwrap(), offset.parse::<i64>().unwrap());
-                store.group("old").commit_offsets([offset]).unwrap();
+                store.group(group.first().unwrap_or(&"old")).commit_offsets([offset]).unwrap();
             }
             _ => panic!("{line}"),
         }

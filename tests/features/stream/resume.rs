@@ -335,14 +335,15 @@ fn a_shorter_interval_of_a_timer_counts_from_the_start() {
 }
 
 #[test]
-fn a_change_counts_as_late_if_its_window_has_expired_in_the_table_that_it_is_joined_with() {
-    for (retention, joined, late) in [(10, 1, 2), (200, 3, 0)] {
+fn a_join_of_windows_waits_for_the_side_that_lags_and_a_table_without_a_clock_is_late() {
+    for (has_clock, retention, joined, late) in [(true, 10, 3, 0), (false, 10, 1, 2), (false, 200, 3, 0)] {
         let store = store(&[("x", 1), ("y", 1)]);
         let app = Builder::new("app");
         let [x, y] = ["x", "y"].map(|topic| {
             let groups = app.stream::<String, String>(topic).group_by_key();
             groups.windowed_by(Tumbling::of_ms(10)).retention_ms(retention).count()
         });
+        let y = if has_clock { y } else { y.to_stream().repartition().to_table() };
         x.join(&y, |x, y| x + y).named("both");
         let records = [("a", "v", 3), ("a", "v", 12), ("a", "v", 102)];
         send(&store, "x", &records);

@@ -54,3 +54,18 @@ fn records_of_aborted_transactions_are_read_only_if_the_program_asks_for_them() 
         assert_eq!(calls.load(SeqCst), expected);
     }
 }
+
+#[test]
+fn an_application_commits_soon_after_its_start() {
+    let clock = logstead::ManualClock::new(1_000);
+    let store = crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).open(super::DIR).unwrap();
+    let store = super::with_topics(store, &[("in", 1)]);
+    super::send(&store, "in", &[("a", "v", 1)]);
+    let _running = super::run(super::counter(), &store, AppConfig::default());
+    clock.advance(std::time::Duration::from_millis(100));
+    let deadline = std::time::Instant::now() + super::PATIENCE;
+    while store.group("app").lag().unwrap().total > 0 {
+        assert!(std::time::Instant::now() < deadline, "nothing was committed");
+        std::thread::yield_now();
+    }
+}

@@ -1,17 +1,22 @@
-//! How a topology runs on the topics of a store: its tasks, with equal numbers of partitions where records have to
-//! meet, and the ways that records take from one task to another.
+//! How a topology runs on the topics of a store: its tasks, and the ways that records take from one task to another.
+
+mod placement;
 
 use std::sync::Arc;
 
+use super::progress::Description;
 use crate::sorted::SortedSet;
 use crate::stream::graph::{Graph, Topology};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::stream::serde::Stored;
+use crate::stream::state::SharedState;
+use crate::stream::task::Task;
 use crate::stream::windows::Windowed;
 use crate::topic::partitioner::partition_of;
 use crate::{ErrorKind, Result, Store, TimestampType, Topic};
+use placement::{count_partitions, place};
 
-/// The steps that run together, and what they use. There is a task for each partition.
+/// The steps that run together, and what they use. There is a task for each of its `partitions`.
 pub(super) struct SubTopology {
     pub(super) steps: Vec<StepId>,
     pub(super) inputs: Vec<TopicId>,
@@ -19,6 +24,8 @@ pub(super) struct SubTopology {
     /// The states whose stream time several tasks share, in the order of their steps.
     pub(super) shared_clocks: Vec<StateId>,
     pub(super) partitions: u32,
+    /// Whether a record goes to the task of its key, and not to that of its partition.
+    pub(super) by_key: bool,
 }
 
 /// A topic of the topology.
@@ -28,6 +35,8 @@ pub(super) struct PlannedTopic {
     pub(super) partitions: u32,
     /// The part that reads it.
     pub(super) reader: Option<usize>,
+    /// The number of tasks of that part, if it gets its records [by key](SubTopology::by_key).
+    pub(super) tasks: Option<u32>,
     /// Whether the records that the application sends there are passed to that part in memory.
     pub(super) is_passed_on: bool,
     /// Its keys are windows, and meet those of an aggregation in that part. An aggregation has all windows of a key in
@@ -36,10 +45,24 @@ pub(super) struct PlannedTopic {
 }
 
 impl PlannedTopic {
+    /// The partition for a record that the task `from` sends to this topic.
     #[inline]
-    pub(super) fn partition_of(&self, key: &[u8]) -> u32 {
+    pub(super) fn partition_of(&self, key: Option<&[u8]>, from: i32) -> i32 {
+        let count = self.tasks.filter(|_| self.stored.is_none()).unwrap_or(self.partitions);
+        self.choose(key, from, count)
+    }
+
+    /// The task that gets a record of this partition of a stored topic.
+    #[inline]
+    pub(super) fn task_of(&self, key: Option<&[u8]>, partition: i32) -> i32 {
+        self.tasks.map_or(partition, |tasks| self.choose(key, partition, tasks))
+    }
+
+    #[inline]
+    fn choose(&self, key: Option<&[u8]>, keyless: i32, count: u32) -> i32 {
+        let Some(key) = key.filter(|_| count > 1) else { return (keyless.unsigned_abs() % count) as i32 };
         let without_times = Windowed::<()>::record_key(key).filter(|_| self.meets_windows);
-        partition_of(without_times.unwrap_or(key), self.partitions)
+        partition_of(without_times.unwrap_or(key), count) as i32
     }
 }
 
@@ -48,11 +71,13 @@ pub(super) struct Plan {
     pub(super) parts: Vec<SubTopology>,
     /// In the order of [`Graph::topics`].
     pub(super) topics: Vec<PlannedTopic>,
+    /// The stored states whose rows are in other tasks than their records will be.
+    pub(super) misplaced: Vec<StateId>,
 }
 
 impl Plan {
     /// Checks the topics of the user. This changes nothing in the store.
-    pub(super) fn new(topology: &Topology, store: &Store) -> Result<Plan> {
+    pub(super) fn new(topology: &Topology, stored: Option<&Description>, store: &Store) -> Result<Plan> {
         let mut names = SortedSet::new();
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
@@ -72,24 +97,31 @@ impl Plan {
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
                 reader,
+                tasks: None,
                 stored,
             });
         }
-        count_partitions(topology, &mut topics)?;
+        count_partitions(topology, &mut topics);
+        let mut misplaced = Vec::new();
         for part in &mut parts {
-            // Tables that only get repartitioned records do not depend on the partitions of any input.
-            if part.inputs.iter().all(|topic| topics[topic.0].stored.is_none())
-                && let Some(count) = stored_partitions(topology, part, store)?
-                && part.inputs.iter().map(|topic| topics[topic.0].partitions).max() != Some(count)
-            {
-                part.inputs.iter().for_each(|topic| topics[topic.0].partitions = count);
-            }
-            part.partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+            misplaced.extend(place(topology, part, &mut topics, stored, store)?);
             if part.partitions > 1 {
                 part.shared_clocks.extend(part.states.iter().filter(|id| topology.states[id.0].shares_time));
             }
         }
-        Ok(Plan { topology: Arc::clone(topology), parts, topics })
+        Ok(Plan { topology: Arc::clone(topology), parts, topics, misplaced })
+    }
+
+    /// Returns a task of a part. `state` returns each of its states.
+    pub(super) fn new_task(&self, part: usize, mut state: impl FnMut(StateId) -> SharedState) -> Task {
+        let ids = (0..self.topology.states.len()).map(StateId);
+        let states = ids.map(|id| self.parts[part].states.contains(&id).then(|| state(id)));
+        Task::new(self.topology.memories, states.collect())
+    }
+
+    /// Whether the application reads an encrypted topic.
+    pub(super) fn is_encrypted(&self) -> bool {
+        self.inputs().any(|(_, topic)| topic.config().get_encrypted())
     }
 
     pub(super) fn name(&self) -> &str {
@@ -123,37 +155,10 @@ impl Plan {
         places
     }
 
-    /// The number of tasks that have this state.
-    pub(super) fn partitions_of(&self, state: StateId) -> u32 {
-        self.parts.iter().find(|part| part.states.contains(&state)).map_or(1, |part| part.partitions)
+    /// The part that has this state.
+    pub(super) fn part_of(&self, state: StateId) -> &SubTopology {
+        self.parts.iter().find(|part| part.states.contains(&state)).expect("each step is in a part")
     }
-}
-
-pub(super) fn changelog_name(app: &str, state: &str) -> String {
-    format!("{app}-{state}-changelog")
-}
-
-/// Returns a topic, or `None` if it does not exist.
-pub(super) fn find_topic(store: &Store, name: &str) -> Result<Option<Topic>> {
-    match store.topic(name) {
-        Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
-        found => found.map(Some),
-    }
-}
-
-/// The numbers of this many partitions.
-pub(super) fn numbers(partitions: u32) -> std::ops::Range<i32> {
-    0..i32::try_from(partitions).unwrap_or(i32::MAX)
-}
-
-/// Whether anything was ever written to a topic.
-pub(super) fn is_used(topic: &Topic) -> Result<bool> {
-    for number in numbers(topic.partitions()) {
-        if topic.partition(number)?.try_log_end_offset()? > 0 {
-            return Ok(true);
-        }
-    }
-    Ok(false)
 }
 
 fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
@@ -165,6 +170,7 @@ fn part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
         states,
         shared_clocks: Vec::new(),
         partitions: 0,
+        by_key: false,
     }
 }
 
@@ -176,45 +182,4 @@ fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool
     topology.sinks(topic).next().is_some()
         && !topology.sinks(topic).any(is_loop)
         && stored.config().get_timestamp_type() == TimestampType::CreateTime
-}
-
-/// The number of partitions with which the states of a part were stored.
-fn stored_partitions(topology: &Graph, part: &SubTopology, store: &Store) -> Result<Option<u32>> {
-    for state in &part.states {
-        let name = changelog_name(&topology.name, &topology.states[state.0].name);
-        if let Some(changelog) = find_topic(store, &name)?
-            && is_used(&changelog)?
-        {
-            return Ok(Some(changelog.partitions()));
-        }
-    }
-    Ok(None)
-}
-
-/// Gives each internal topic as many partitions as the topics whose records it takes, but topics that are joined
-/// must have the same number.
-fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) -> Result<()> {
-    let sources_before = |step| topology.sources_of(&topology.upstream(step, |_| false));
-    let internal: Vec<TopicId> =
-        (0..topology.topics.len()).map(TopicId).filter(|topic| topology.topics[topic.0].internal).collect();
-    // Each pass decides at least one topic, or repeats the result of the last one.
-    for _ in 0..=internal.len() {
-        for topic in &internal {
-            let sources = topology.sinks(*topic).flat_map(sources_before);
-            topics[topic.0].partitions = sources.map(|source| topics[source.0].partitions).max().unwrap_or(1);
-        }
-        for join in &topology.joins {
-            let (made, given): (Vec<TopicId>, Vec<TopicId>) =
-                sources_before(*join).into_iter().partition(|topic| topology.topics[topic.0].internal);
-            let counts: Vec<u32> = given.iter().map(|topic| topics[topic.0].partitions).collect();
-            if counts.windows(2).any(|two| two[0] != two[1]) {
-                let topics = given.iter().map(|topic| topology.topic_name(*topic)).zip(counts).collect();
-                return Err(ErrorKind::PartitionsDiffer { app: topology.name.clone(), topics }.into());
-            }
-            let most = made.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
-            let count = counts.first().copied().unwrap_or(most);
-            made.iter().for_each(|topic| topics[topic.0].partitions = count);
-        }
-    }
-    Ok(())
 }

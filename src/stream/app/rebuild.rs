@@ -1,0 +1,92 @@
+//! Fills the new states of an application that has run before.
+//!
+//! The old records are processed again, with copies of the other states in memory. The input may have lost records, so
+//! the copy of a stored table is then corrected to the stored rows, and passes these changes on. So a state after a
+//! table agrees with that table.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::context::AppContext;
+use super::engine::Engine;
+use super::inputs::Inputs;
+use super::plan::Plan;
+use super::resume::{Resume, Start, steps_before};
+use super::routes::Routes;
+use super::states::States;
+use super::unit::Unit;
+use crate::stream::fault::StepResult;
+use crate::stream::ids::StateId;
+use crate::stream::state::{Builtin, LocalState, StateLookup};
+use crate::workers::Stoppable;
+
+/// Returns `false` if the application is stopped meanwhile, or needs a new plan.
+pub(super) fn fill(
+    context: &AppContext,
+    plan: &Plan,
+    resume: &Resume,
+    states: &mut States<'_>,
+) -> StepResult<bool> {
+    Ok(fill_all(Start::Rebuilt, context, plan, resume, states)?
+        && fill_all(Start::Empty, context, plan, resume, states)?)
+}
+
+/// Fills the states that have this start.
+fn fill_all(
+    start: Start,
+    context: &AppContext,
+    plan: &Plan,
+    resume: &Resume,
+    states: &mut States<'_>,
+) -> StepResult<bool> {
+    let topology = &plan.topology;
+    let (all, is_new) = ((0..resume.starts.len()).map(StateId), |id: &StateId| resume.starts[id.0] == start);
+    let before = Vec::from_iter(all.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
+    let topics = if start == Start::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
+    // The rows of a step that holds results back are not those that the later steps know.
+    let mut tables = Vec::from_iter(all.filter(|id| {
+        let state = &topology.states[id.0];
+        resume.starts[id.0] == Start::Changelog && state.close.is_none() && before.contains(&state.step)
+    }));
+    tables.sort_by_key(|id| topology.states[id.0].step);
+    if topics.is_empty() && tables.is_empty() {
+        return Ok(true);
+    }
+
+    let routes = Routes::new(plan, 1, context.config.skips());
+    let units = Unit::all(&routes, |part, partition| {
+        let task = plan.new_task(part, |id| match is_new(&id) {
+            true => Arc::clone(&states.entries[id.0][partition.unsigned_abs() as usize].state),
+            false => Arc::new(Mutex::new(LocalState::new(
+                &topology.states[id.0].name,
+                Builtin::in_memory(),
+                false,
+            ))),
+        });
+        task.rebuilding()
+    });
+    let (mut inputs, gone) = Inputs::again(context, plan, resume, &topics)?;
+    context.count(|dropped| dropped.missed += gone);
+    let mut engine = Engine::new(context, &routes, units, None);
+    while !topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
+    engine.release()?;
+
+    for entry in tables.iter().flat_map(|id| &states.entries[id.0]) {
+        let (state, number) = (&topology.states[entry.id.0], entry.changelog.number());
+        let Some(pass_on) = &state.pass_on else { continue };
+        let copy = engine.task(entry.part, number);
+        let changes = copy.state(entry.id).changes_to(&entry.state.lock(), state.layout)?;
+        for change in changes.iter().take_while(|_| !context.is_stopping()) {
+            let task = engine.task(entry.part, number);
+            task.state(entry.id).restore(state.layout, &change.row, change.new.as_deref())?;
+            task.detached(|task| pass_on(task, change))?;
+            engine.finish_acts()?;
+        }
+    }
+    engine.release()?;
+    for entry in states.entries.iter_mut().flatten().filter(|entry| is_new(&entry.id)) {
+        entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
+    }
+    Ok(!context.is_stopping() && !inputs.have_grown)
+}

@@ -1,0 +1,63 @@
+//! Finds the changes that turn the rows of one state of a table into those of another.
+
+use std::collections::BTreeMap;
+
+use super::{Layout, LocalState, read_time};
+use crate::HandlerError;
+use crate::stream::fault::StepResult;
+use crate::stream::serde::Stored;
+
+pub(in crate::stream) struct RowChange {
+    /// The key in the table, and in the state.
+    pub(in crate::stream) key: Vec<u8>,
+    pub(in crate::stream) row: Vec<u8>,
+    /// The bytes of the row, with its timestamp.
+    pub(in crate::stream) new: Option<Vec<u8>>,
+    old: Option<Vec<u8>>,
+    pub(in crate::stream) time: i64,
+}
+
+impl RowChange {
+    /// Returns the new and the old value.
+    pub(in crate::stream) fn values<V: Stored>(&self) -> Result<(Option<V>, Option<V>), HandlerError> {
+        let value = |row: &Option<Vec<u8>>| row.as_deref().map(|row| V::load(read_time(row)?.1)).transpose();
+        Ok((value(&self.new)?, value(&self.old)?))
+    }
+}
+
+impl LocalState {
+    /// Returns the changes after which this state has the values of `target`, in the order of their timestamps. Windows
+    /// that have expired there are left as they are.
+    pub(in crate::stream) fn changes_to(
+        &self,
+        target: &LocalState,
+        layout: Layout,
+    ) -> StepResult<Vec<RowChange>> {
+        let mut own = BTreeMap::new();
+        self.scan_from(&[], |row, bytes| {
+            own.insert(row.to_vec(), bytes.to_vec());
+            Ok(true)
+        })?;
+        let mut changes = Vec::new();
+        let mut add = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
+            let Some((key, expires)) = layout.key_of_table(row) else { return Ok(true) };
+            let read = |bytes| read_time(bytes).map_err(|error| target.fault(&error));
+            let (after, before) = (new.map(read).transpose()?, old.as_deref().map(read).transpose()?);
+            let has_expired =
+                layout.retention().is_some_and(|retention| expires <= target.expired(retention));
+            if let Some((time, _)) = after.or(before)
+                && !has_expired
+                && after.map(|(_, value)| value) != before.map(|(_, value)| value)
+            {
+                changes.push(RowChange { key, row: row.to_vec(), new: new.map(<[u8]>::to_vec), old, time });
+            }
+            Ok(true)
+        };
+        target.scan_from(&[], |row, bytes| add(row, Some(bytes), own.remove(row)))?;
+        for (row, bytes) in own {
+            add(&row, None, Some(bytes))?;
+        }
+        changes.sort_by_key(|change| change.time);
+        Ok(changes)
+    }
+}
