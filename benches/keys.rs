@@ -192,7 +192,7 @@ fn first_search() {
             producer.send(Record::to(&topic).key(&key(random.below(records))).value(&VALUE)).unwrap();
         }
         producer.flush().unwrap();
-        store.alter_topic(TOPIC, config()).unwrap();
+        store.update_topic(TOPIC, config()).unwrap();
         let start = Instant::now();
         assert!(topic.last_of("none").unwrap().is_none());
         let took = micros(start.elapsed()) / 1e3;

@@ -140,6 +140,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the errors of [`Store::update_topic`].
+    #[deprecated(note = "it resets the settings that are not named; use `update_topic`")]
     pub fn alter_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         config.validate()?;
         self.change_topic("Store::alter_topic", name, &|_| Ok(config.clone()))

@@ -404,9 +404,12 @@ fn a_writer_stores_what_it_has_accepted_or_its_flush_fails() {
     }
 
     let mut writer = partition.writer(ProducerConfig::default()).unwrap();
+    let before = partition.try_high_watermark().unwrap();
     writer.send(Record::to("t").value(&value(0, 2_000))).unwrap();
     store.alter_topic("t", topic.config().max_message_bytes(1_000)).unwrap();
-    // So many that the first batch is discarded during one of these calls.
+    // So many that the first batch is appended during one of these calls.
     (0..1_000).for_each(|n| writer.send(Record::to("t").value(&value(n, 200))).unwrap());
-    assert!(matches!(writer.flush().unwrap_err().kind(), ErrorKind::RecordTooLarge { .. }));
+    assert_eq!(writer.flush().unwrap(), before + 1_001);
+    let refused = writer.send(Record::to("t").value(&value(0, 2_000))).and_then(|()| writer.flush());
+    assert!(matches!(refused.unwrap_err().kind(), ErrorKind::RecordTooLarge { .. }));
 }

@@ -201,7 +201,7 @@ fn open_topic(store: &Store, name: &str, partitions: u32, config: TopicConfig) -
     }
     let topic = store.topic(name)?;
     if topic.partitions() < partitions {
-        store.alter_topic(name, topic.config().partitions(partitions))?;
+        store.update_topic(name, topic.config().partitions(partitions))?;
     }
     Ok(topic)
 }

@@ -290,7 +290,7 @@ fn add_partitions(store: &Store, subject: &Subject, validates_only: bool) -> Res
     check_placement(subject, wanted - now)?;
     config(&BTreeMap::new(), wanted)?;
     if !validates_only {
-        store.alter_topic(&subject.name, topic.config().partitions(wanted))?;
+        store.update_topic(&subject.name, topic.config().partitions(wanted))?;
     }
     Ok(())
 }
@@ -312,9 +312,12 @@ fn alter_settings(
     // A program for Kafka does not know the store's own settings, so it must not reset them by leaving them out.
     settings.retain(|name, _| is_incremental || name.starts_with("logstead."));
     edit(&mut settings, subject);
-    let config = config(&settings, topic.partitions())?;
+    let mut config = config(&settings, topic.partitions())?;
+    for name in own_settings(&topic.config()).keys().filter(|name| !settings.contains_key(*name)) {
+        config = config.unset(name)?;
+    }
     if !validates_only {
-        store.alter_topic(&subject.name, config)?;
+        store.update_topic(&subject.name, config)?;
     }
     Ok(())
 }

@@ -108,7 +108,7 @@ impl Registry {
         let config = self.log.topic().config();
         let keeping = config.clone().max_compaction_lag_ms(NEVER).min_compaction_lag_ms(NEVER);
         if keeping.properties() != config.properties() {
-            self.store.alter_topic(TOPIC, keeping)?;
+            self.store.update_topic(TOPIC, keeping)?;
         }
         Ok(())
     }

@@ -156,7 +156,7 @@ fn new_partitions_and_compaction_do_not_disturb_a_bridge_that_runs() {
     let both = broker.bridge(&store, "grows").to_kafka("grows").from_kafka("grows-in");
     let mut running = both.start().unwrap();
     until(&mut running, |progress| progress.records == 1);
-    store.alter_topic("grows", topic.config().partitions(2)).unwrap();
+    store.update_topic("grows", topic.config().partitions(2)).unwrap();
     broker.add_partitions("grows-in", 2);
     write(&store, "grows", 1, "k=b");
     broker.write("grows-in", 1, "2");

@@ -33,7 +33,7 @@ fn without_a_store_messages_time_out_and_the_first_error_says_why() {
 fn a_full_store_fails_messages_with_its_reason_and_takes_them_again_later() {
     let dir = tempfile::tempdir().unwrap();
     let bench = Bench::on(Store::options().max_store_bytes(4 << 20).open(dir.path()).unwrap(), 1);
-    bench.store.alter_topic("t", TopicConfig::keep_all()).unwrap();
+    bench.store.update_topic("t", TopicConfig::keep_all()).unwrap();
     let client = bench.producer(&[("enable.idempotence", "true"), ("linger.ms", "0")]);
     let send = || {
         client.send(&vec![0; 500_000]).unwrap();

@@ -51,7 +51,7 @@ fn a_directory_that_is_no_store_is_refused_and_left_alone() {
 fn replacing_the_settings_of_a_topic_keeps_those_that_kafka_does_not_have() {
     let bench = Bench::new(2);
     let own = TopicConfig::default().partitions(2).durability(Durability::PageCache).index_keys(true);
-    bench.store.alter_topic("t", own.clone().segment_ms(5)).unwrap();
+    bench.store.update_topic("t", own.clone().segment_ms(5)).unwrap();
     let client = bench.producer(&[]);
     let alter = |resource, name: &str, value: &str| {
         let settings = vec![(name.to_owned(), Edit::Set, Some(value.to_owned()))];
