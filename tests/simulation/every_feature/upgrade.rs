@@ -1,5 +1,5 @@
-//! The stores that the commits 0cedbfd and 54085a6 have left of [`program`](super::program), and the answers that they
-//! gave about them. The archives are never replaced: if a format changes, another one is added.
+//! The stores that the commits 0cedbfd, 54085a6 and 6b012e2 have left of [`program`](super::program), and the answers
+//! that they gave about them. The archives are never replaced: if a format changes, another one is added.
 
 use std::io::Read;
 use std::time::Duration;
@@ -12,6 +12,8 @@ use super::questions::ask;
 
 const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
 const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.tar.zst");
+/// Its stores have a journal.
+const OF_6B012E2: &[u8] = include_bytes!("../../fixtures/every-feature-6b012e2.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -35,6 +37,27 @@ fn stores_of_0cedbfd_give_the_same_answers() {
 #[test]
 fn stores_of_54085a6_give_the_same_answers() {
     check_answers(OF_54085A6);
+}
+
+#[test]
+fn stores_of_6b012e2_give_the_same_answers() {
+    check_answers(OF_6B012E2);
+}
+
+/// Each of four partitions has got the values 0 to 9. After a power cut, only the journal has the later ones.
+#[test]
+fn the_journal_of_6b012e2_is_replayed() {
+    let disk = disk_of(&unpacked(OF_6B012E2, "cut/"));
+    for store in [options(&disk).open_read_only("/home/data"), options(&disk.kill()).open("/home/data")] {
+        let topic = store.as_ref().unwrap().topic("t").unwrap();
+        for number in 0..4 {
+            let records = topic.partition(number).unwrap().last(20).unwrap();
+            assert_eq!(
+                Vec::from_iter(records.iter().map(|record| record.value().unwrap()[0])),
+                b"0123456789"
+            );
+        }
+    }
 }
 
 fn check_answers(archive: &[u8]) {
