@@ -61,6 +61,14 @@ fn within_limits(config: &TopicConfig, max_store_bytes: Option<u64>, closed_byte
         .fold(config.segment_bytes, u64::min)
 }
 
+/// Returns the size that no segment with several batches exceeds under these settings, whatever the log holds.
+pub(super) fn largest_bytes(config: &TopicConfig) -> u64 {
+    match config.segment_bytes {
+        TopicConfig::SEGMENT_BYTES => within_limits(config, None, u64::MAX),
+        chosen => chosen,
+    }
+}
+
 /// Returns the size at which the active segment is closed. `closed_bytes` is the size of the other segments.
 fn roll_bytes(config: &TopicConfig, max_store_bytes: Option<u64>, closed_bytes: u64) -> u64 {
     let of_state = if config.cleanup.compact { (closed_bytes / PARTS).max(WORTH_CLOSING) } else { u64::MAX };

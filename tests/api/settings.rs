@@ -185,6 +185,59 @@ fn a_lowered_retention_deletes_nothing_that_is_held() {
     }
 }
 
+/// Appends `count` batches of 1 KiB.
+fn append_kib(store: &Store, count: u64) {
+    let partition = store.topic("t").unwrap().partition(0).unwrap();
+    for _ in 0..count {
+        partition.append([Record::to("t").value(&[7; 954])], None, Acks::All).unwrap();
+    }
+}
+
+#[test]
+fn a_lowered_size_limit_is_reached_within_two_segments_and_the_space_follows() {
+    let mut random = Random(seed());
+    for case in 0..cases(4, 200) {
+        let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+        let mut store = open(&disk, &clock);
+        let before = [TopicConfig::keep_all(), TopicConfig::default().retention_bytes(1 << 30)];
+        store.create_topic("t", before[case % 2].clone()).unwrap();
+        let (mut end, kib) = (200 + random.below(50), 64 + random.below(32));
+        append_kib(&store, end);
+        store.update_topic("t", TopicConfig::default().retention_bytes(kib << 10)).unwrap();
+        let (old, mut added) = ("/s/t-0/00000000000000000000.log", 0);
+        while added < 2 * kib {
+            if case % 4 < 2 {
+                store.close().unwrap();
+                store = open(&disk, &clock);
+            }
+            store.maintain().unwrap();
+            // Another store looks, so that this one does not open the partition for it.
+            let kept = end - start(&manual(&clock).disk(&disk).open_read_only("/s").unwrap()) as u64;
+            assert!((kib..=kib + kib / 2).contains(&kept), "case {case}: {kept} of {kib} after {added}");
+            assert!(added < kib + kib / 4 || disk.read_file(old).is_err(), "case {case}: {added}");
+            let count = 1 + random.below(40);
+            append_kib(&store, count);
+            (end, added) = (end + count, added + count);
+        }
+    }
+}
+
+#[test]
+fn a_lowered_size_limit_deletes_nothing_that_is_held() {
+    let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+    let store = open(&disk, &clock);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    append_kib(&store, 100);
+    let lowered = TopicConfig::default().retention_bytes(20 << 10).hold_for(["g"]).hold_max_bytes(90 << 10);
+    store.update_topic("t", lowered).unwrap();
+    for (position, expected) in [(0, 10), (30, 30), (100, 80)] {
+        store.group("g").commit_offsets([("t", 0, position)]).unwrap();
+        clock.advance(Duration::from_secs(16));
+        store.maintain().unwrap();
+        assert_eq!(start(&store), expected);
+    }
+}
+
 #[test]
 fn records_that_were_accepted_are_stored_although_a_size_limit_is_lowered() {
     let lowered = [TopicConfig::default().max_message_bytes(200), TopicConfig::default().segment_bytes(200)];

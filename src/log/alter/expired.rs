@@ -1,10 +1,10 @@
-//! Finds the expired records at the start of a segment that retention keeps for its newest one.
+//! Finds the records to delete at the start of a segment that retention keeps for its newest ones.
 //!
-//! A segment is written for a quarter of `retention.ms`. One that began before the limit was lowered can span much
-//! more. Then the start of the log moves through it, and its file is removed when all its records have expired.
+//! A segment takes a quarter of `retention.ms` or `retention.bytes`. One that began before a limit was lowered can have
+//! much more. Then the start of the log moves through it, and its file is removed when none of its records is left.
 //!
 //! Invariants:
-//! - Only records that are older than `retention.ms` and that no hold keeps are passed.
+//! - Only records that are beyond `retention.ms` or `retention.bytes` and that no hold keeps are passed.
 //! - Other segments are deleted whole, as in Kafka. That includes those whose records were old when they arrived.
 
 use std::ops::Range;
@@ -15,7 +15,7 @@ use crate::log::Log;
 use crate::log::age::{AgeBasis, is_believed};
 use crate::log::retention::RetentionDecision;
 use crate::log::retention::log_start::{LogStartMove, RetentionInput};
-use crate::log::sizes::span_ms;
+use crate::log::sizes::{largest_bytes, span_ms};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -30,15 +30,50 @@ impl Log {
         (is_long && written <= times.end.saturating_add_unsigned(span)).then_some(span / 2)
     }
 
-    /// Plans what retention removes now: whole segments, and the expired records of the next one.
+    /// Returns true if a segment of this size is larger than these settings make one.
+    pub(crate) fn is_oversized(config: &TopicConfig, segment_bytes: u64) -> bool {
+        segment_bytes > largest_bytes(config)
+    }
+
+    /// Plans what retention removes now: whole segments, and the first records of the next one.
     pub(crate) fn plan_retention(self: &Arc<Self>, input: &RetentionInput) -> Result<Option<LogStartMove>> {
         let whole = self.retention().plan(input)?;
-        match self.expired_inside(input) {
-            Some((to, _)) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
+        match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
+            Some(to) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
                 self.retention().plan_to(to).map(Some)
             }
             _ => Ok(whole),
         }
+    }
+
+    /// Returns the first record that `retention.bytes` or a hold keeps in the oldest segment that stays. `None` if that
+    /// segment is only deleted whole, which is also so if it cannot be read.
+    pub(crate) fn excess_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<Offset> {
+        let rules = &input.rules;
+        let limit = rules.retention_bytes.filter(|_| rules.delete)?;
+        let at = self.retention().decide(input, false).ok()?.len().checked_sub(1)?;
+        let (segment, view) = (input.segments.get(at)?, input.views.get(at)?);
+        if !Log::is_oversized(&self.config(), view.bytes) || rules.high_watermark < view.end {
+            return None;
+        }
+        let total: u64 = input.views.iter().skip(at).map(|view| view.bytes).sum();
+        // Searches for the first batch without which less than `bytes` would remain.
+        let first_within = |bytes: u64| {
+            let (excess, mut low, mut high) = (total.saturating_sub(bytes), view.base, view.end);
+            while low < high {
+                let middle = low + (high - low) / 2;
+                match segment.find(middle).ok()? {
+                    Some(batch) if batch.position + batch.header.size() as u64 <= excess => low = middle + 1,
+                    _ => high = middle,
+                }
+            }
+            Some(low)
+        };
+        let mut to = first_within(limit)?;
+        if let Some(held) = &rules.held {
+            to = to.min(held.position.max(held.max_bytes.map_or(Some(-1), first_within)?));
+        }
+        Some(if (view.base + 1..view.end).contains(&to) { to } else { -1 })
     }
 
     /// Returns the first record to keep in the oldest segment that stays, and when to look again. `None` if that

@@ -161,7 +161,8 @@ impl Checker {
             else {
                 continue;
             };
-            if matches!(oldest.fate, RetentionDecision::Held { .. }) {
+            let is_held_inside = || input.rules.held.is_some() && log.excess_inside(&input).is_some();
+            if matches!(oldest.fate, RetentionDecision::Held { .. }) || is_held_inside() {
                 // Positions can come from the program, which does not say when they move.
                 self.check_after(check, Some(CHECK_PAUSE));
             }

@@ -354,7 +354,8 @@ impl Cleaner {
         let logs: Vec<_> = logs.collect();
         let total: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
         let (base, oldest) = logs.iter().min_by_key(|(base, _)| *base)?;
-        let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= oldest.len);
+        let least = if Log::is_oversized(config, oldest.len) { 1 } else { oldest.len };
+        let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= least);
         if limits.bytes.is_some_and(over) {
             return Some(time.now_ms);
         }
