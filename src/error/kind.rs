@@ -636,7 +636,7 @@ pub enum ErrorKind {
     /// The consumer did not poll in time, or has left, and is no longer a member of its group. Other members may read
     /// its partitions.
     #[error(
-        "{member} is no longer a member of group {group:?}: it was closed, has unsubscribed, or did not poll for max.poll.interval.ms; poll again to join the group and continue at the committed offsets"
+        "{member} is no longer a member of group {group:?}: it was closed, has unsubscribed, or did not poll for max.poll.interval.ms; poll again, or subscribe again if it has left, to join the group and continue at the committed offsets"
     )]
     RemovedFromGroup {
         /// The group.
@@ -926,7 +926,7 @@ pub enum ErrorKind {
     // ───────── Any call
     /// The timeout of a call has passed.
     #[error(
-        "the call timed out after {waited:?}, but the operation continues; wait for it with flush, or call Delivery::wait_timeout again"
+        "the call timed out after {waited:?}, but the records are still being written, so do not send them again; wait for them with Producer::flush, or with Store::close if the producer is closed"
     )]
     TimedOut {
         /// How long the call waited.

@@ -100,7 +100,7 @@ impl Site {
 
 /// Returns the error of a call, whose text must have this advice.
 #[track_caller]
-fn told<T>(result: Result<T>, advice: &str) -> Error {
+pub(crate) fn told<T>(result: Result<T>, advice: &str) -> Error {
     let error = result.err().expect("the call succeeded");
     assert!(error.to_string().contains(advice), "no {advice:?} in: {error}");
     error

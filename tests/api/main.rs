@@ -13,6 +13,7 @@
 mod common;
 
 mod advice;
+mod advice_of_features;
 mod archive;
 mod awaited;
 mod backup;
