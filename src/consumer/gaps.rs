@@ -52,8 +52,8 @@ impl Gaps {
 
 impl Consumer {
     /// Returns the gaps that [`Consumer::poll`] has skipped since the last call, the oldest first. There is one
-    /// whenever retention or [`Store::delete_records`](crate::Store::delete_records) has passed the position in a
-    /// partition.
+    /// whenever retention or [`Store::delete_records`](crate::Store::delete_records) has deleted records that were not
+    /// read.
     ///
     /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::PartitionMetrics::missed)
     /// counts all of them.

@@ -17,7 +17,7 @@ use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{
     AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
-    MemberHandle, Moment, NamedAssignor, Signal,
+    MemberHandle, Moment, NamedAssignor, OFFSETS_TOPIC, Route, Signal,
 };
 use crate::log::Records;
 use crate::sorted::sort;
@@ -111,6 +111,26 @@ impl Membership {
 
     pub(super) fn is_subscribed(&self) -> bool {
         !matches!(self.wanted, Subscription::Nothing)
+    }
+
+    /// Returns how a member that has joined gets its partitions.
+    pub(super) fn route(&self) -> Option<Route> {
+        let by_pattern = matches!(self.wanted, Subscription::Matching(_));
+        self.handle.as_ref().map(|_| if by_pattern { Route::Pattern } else { Route::Names })
+    }
+
+    /// Returns the topics that a member waits for. The topic of offsets stands for a pattern.
+    pub(super) fn awaited(&self, topics: &Topics) -> Vec<Arc<str>> {
+        match self.route() {
+            Some(Route::Pattern) => vec![OFFSETS_TOPIC.into()],
+            Some(_) => self
+                .list
+                .iter()
+                .filter(|name| !topics.contains(name) && !name.starts_with("__"))
+                .cloned()
+                .collect(),
+            None => Vec::new(),
+        }
     }
 
     /// Returns the right with which the consumer commits now.
@@ -252,7 +272,7 @@ impl Group {
 
 impl Consumer {
     /// Subscribes to these topics and shares their partitions with the other members of the group. The next
-    /// `poll` joins the group. Topics that do not exist yet are included once they are created, and until then
+    /// `poll` or seek joins the group. Topics that do not exist yet are included once they are created, and until then
     /// `poll` ignores them, as in Kafka. [`Consumer::is_caught_up`] returns an error that names such a topic.
     /// Partitions that were assigned with [`Consumer::assign`] are removed.
     ///
@@ -405,13 +425,13 @@ impl Consumer {
     /// Returns the partitions of the chosen topics that have records to read, also if they are paused.
     pub(crate) fn partitions_with_more(&self, is_chosen: impl Fn(&str) -> bool) -> Vec<TopicPartition> {
         let has_more = |a: &&Assigned| is_chosen(a.topic.name.as_str()) && a.is_behind(&self.config);
-        self.assigned.iter().filter(has_more).map(name_of).collect()
+        self.assigned.iter().filter(has_more).map(Assigned::name).collect()
     }
 
     /// Returns the positions that have changed since the last call.
     pub(crate) fn take_moved_positions(&mut self) -> Vec<(TopicPartition, Offset)> {
         let moved =
-            |assigned: &mut Assigned| assigned.take_moved().map(|position| (name_of(assigned), position));
+            |assigned: &mut Assigned| assigned.take_moved().map(|position| (assigned.name(), position));
         self.assigned.iter_mut().filter_map(moved).collect()
     }
 
@@ -428,10 +448,27 @@ impl Consumer {
 
     /// Brings the partitions up to date before records are read, and does what the group requires of this member.
     pub(super) fn reconcile(&mut self) -> Result<()> {
+        self.follow_group()?;
+        self.follow_topics_if_due()?;
+        self.start()
+    }
+
+    /// Gets the partitions of a new subscription now, so that a seek applies to them.
+    pub(super) fn join_for_seek(&mut self) -> Result<()> {
+        if !self.member.as_ref().is_some_and(|member| member.list_changed && !member.listening) {
+            return Ok(());
+        }
+        let joined = self.follow_group();
+        self.end_poll(false);
+        joined
+    }
+
+    fn follow_group(&mut self) -> Result<()> {
         while let Some(member) = &mut self.member
             && member.is_subscribed()
         {
             member.look_at_topics(&self.topics);
+            self.has_unstarted |= member.list_changed;
             let handle = match &member.handle {
                 Some(handle) => handle.clone(),
                 None => member.join(&self.config)?,
@@ -449,8 +486,7 @@ impl Consumer {
                 Err(error) => return Err(self.lose(error)),
             }
         }
-        self.follow_topics_if_due()?;
-        self.start()
+        Ok(())
     }
 
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
@@ -480,7 +516,7 @@ impl Consumer {
                 continue;
             }
             topic.waiters(one.partition)?.add(&self.notify);
-            self.assigned.push(Assigned::new(topic, one.partition, true));
+            self.assigned.push(Assigned::new(topic, one.partition));
             self.has_unstarted = true;
         }
         if let Some(member) = &mut self.member {
@@ -543,7 +579,7 @@ impl Consumer {
     }
 
     fn owned(&self) -> Vec<TopicPartition> {
-        self.assigned.iter().map(name_of).collect()
+        self.assigned.iter().map(Assigned::name).collect()
     }
 
     /// Calls the listener, if there is one and `partitions` is not empty. The listener is kept even if it
@@ -634,10 +670,6 @@ impl Consumer {
         let topics = Arc::clone(&self.topics);
         self.unassign(|assigned| !assigned.is_in(&topics))
     }
-}
-
-fn name_of(assigned: &Assigned) -> TopicPartition {
-    TopicPartition { topic: assigned.topic.name.shared(), partition: assigned.partition }
 }
 
 fn names(assigned: &[AssignedPartition]) -> Vec<TopicPartition> {

@@ -151,7 +151,6 @@ impl Consumer {
         self.unsubscribe()?;
         self.forget_whole_topics();
         self.unregister_waiter();
-        let in_group = self.member.is_some();
         let key = |assigned: &Assigned| (assigned.topic.index, assigned.partition);
         let next = self.assigned.get(self.turn).or(self.assigned.first()).map(key);
         let mut before: HashMap<_, _> =
@@ -159,7 +158,7 @@ impl Consumer {
         for (topic, partition) in wanted {
             topic.waiters(partition)?.add(&self.notify);
             let same = before.remove(&(topic.index, partition));
-            self.assigned.push(same.unwrap_or_else(|| Assigned::new(topic, partition, in_group)));
+            self.assigned.push(same.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
         // The turns continue, also if the program assigns the same partitions before each poll.
@@ -206,6 +205,7 @@ impl Consumer {
     /// Returns an error if the partition is not assigned, and [`ErrorKind::OffsetOutOfRange`] if the offset
     /// is negative.
     pub fn seek(&mut self, topic: &str, partition: i32, offset: Offset) -> Result<()> {
+        self.join_for_seek()?;
         let assigned = self.find(topic, partition)?;
         if offset < 0 {
             let log = assigned.log()?;
@@ -243,7 +243,7 @@ impl Consumer {
 
     /// Sets the position to the committed offset of the group, in every assigned partition. The next `poll` returns
     /// everything again that was read and not committed, for example because a transaction was aborted. In a partition
-    /// without a committed offset, it continues where this consumer began or was set to.
+    /// without a committed offset, it continues at the start of the group.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -264,16 +264,12 @@ impl Consumer {
     /// Returns the errors of [`Consumer::committed`]. The next `poll` then tries again, and returns no records until
     /// it has the committed offsets.
     pub fn seek_to_committed(&mut self) -> Result<()> {
-        let committed = self.start().and_then(|()| self.committed(self.assignment()));
-        if committed.is_err() && self.member.is_some() {
-            self.assigned.iter_mut().for_each(Assigned::await_committed);
-            self.has_unstarted = true;
-        }
-        let committed = committed?;
-        for (assigned, committed) in self.assigned.iter_mut().zip(committed) {
-            assigned.seek_back(committed.map(|committed| committed.offset));
-        }
-        Ok(())
+        self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        // A seek before the first poll has chosen the start.
+        let started = self.start();
+        self.assigned.iter_mut().for_each(Assigned::await_committed);
+        self.has_unstarted = true;
+        started.and_then(|()| self.start())
     }
 
     /// Returns the offset at which `poll` continues in a partition.
@@ -432,55 +428,12 @@ impl Consumer {
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this and records have to be committed
     ///   first
     pub fn poll(&mut self, timeout: Duration) -> Result<Records> {
-        self.begin_poll()?;
-        let polled = self.poll_until(timeout);
-        self.end_poll(false);
-        polled.inspect(|records| self.note_returned(records))
-    }
-
-    fn poll_until(&mut self, timeout: Duration) -> Result<Records> {
         let start = Instant::now();
         let deadline = start.checked_add(timeout).unwrap_or(start + AGES);
         let full_by = deadline.min(start + Duration::from_millis(self.config.fetch_max_wait_ms));
-        self.disarm();
-        let mut records = Records::default();
-        let (mut driven, partitions) = (false, self.assigned.len());
-        loop {
-            if records.is_empty() {
-                if self.woken.swap(false, Ordering::SeqCst) {
-                    return Err(ErrorKind::Woken.into());
-                }
-                self.reconcile()?;
-            }
-            let before = self.is_driven.then(|| self.sum_of_positions());
-            let found = self.gather(&mut records)?;
-            let until = if records.is_empty() { deadline } else { full_by };
-            let has_skipped = records.is_empty() && before.is_some_and(|sum| sum != self.sum_of_positions());
-            if self.is_enough(&records) || has_skipped || found == Found::Error {
-                return Ok(records);
-            }
-            // Commit once even if the time is up. Only once, because others may write faster than this
-            // commits.
-            let in_time =
-                found != Found::Nothing && (!std::mem::replace(&mut driven, true) || Instant::now() < until);
-            let waited = match if in_time { self.commit_pending(until) } else { Ok(false) } {
-                Ok(true) => continue,
-                Ok(false) if Instant::now() >= until => return Ok(records),
-                // The library polls without a timeout, and must learn that its partitions have changed.
-                Ok(false) if self.is_driven && self.assigned.len() != partitions => return Ok(records),
-                Ok(false) => match self.until_auto_commit().filter(|_| records.is_empty()) {
-                    Some(Duration::ZERO) => self.auto_commit(true),
-                    Some(left) => self.sleep(until.min(Instant::now() + sleep_for(left.min(AGES))), true),
-                    None => self.sleep(until, records.is_empty()),
-                },
-                Err(error) => Err(error),
-            };
-            match waited {
-                // The positions have already moved past these records, so they have to be returned.
-                Err(_) if !records.is_empty() => return Ok(records),
-                other => other?,
-            }
-        }
+        let partitions = self.assigned.len();
+        let polled = self.poll_for(Caller::Thread { deadline, full_by, partitions, has_committed: false });
+        polled.map(Option::unwrap_or_default)
     }
 
     /// Polls from a task of an async runtime, like [`Consumer::poll`]. It never waits for records, but wakes
@@ -492,46 +445,92 @@ impl Consumer {
     /// # Errors
     /// Returns the errors of [`Consumer::poll`].
     pub fn poll_ready(&mut self, cx: &mut task::Context<'_>) -> task::Poll<Result<Records>> {
-        if let Err(error) = self.begin_poll() {
-            return task::Poll::Ready(Err(error));
-        }
-        let polled = self.poll_task(cx);
-        self.end_poll(polled.is_pending());
-        polled
+        self.poll_for(Caller::Task(cx.waker())).transpose().map_or(task::Poll::Pending, task::Poll::Ready)
     }
 
-    fn poll_task(&mut self, cx: &mut task::Context<'_>) -> task::Poll<Result<Records>> {
-        self.disarm();
+    /// Returns `None` if a task has to wait.
+    fn poll_for(&mut self, mut caller: Caller<'_>) -> Result<Option<Records>> {
+        self.begin_poll()?;
         let mut records = Records::default();
-        loop {
-            if self.woken.swap(false, Ordering::SeqCst) {
-                return task::Poll::Ready(Err(ErrorKind::Woken.into()));
-            }
-            if let Err(error) = self.reconcile().and_then(|()| self.gather(&mut records).map(drop)) {
-                return task::Poll::Ready(Err(error));
-            }
-            if !records.is_empty() {
-                self.note_returned(&records);
-                return task::Poll::Ready(Ok(records));
-            }
-            // Nothing would wake the task when the commit is due.
-            if self.until_auto_commit().is_some()
-                && let Err(error) = self.auto_commit(true)
-            {
-                return task::Poll::Ready(Err(error));
-            }
-            self.notify.wake_task(cx.waker());
-            if let Err(error) = self.arm() {
-                return task::Poll::Ready(Err(error));
-            }
-            if !self.has_news() && !self.whole.have_grown() {
-                if let (Some(watcher), Some(_)) = (self.topics.env.watcher(), self.whole.look_at) {
-                    watcher.remind(&self.notify);
-                }
-                return task::Poll::Pending;
-            }
-            self.disarm();
+        let mut next = Ok(Next::Step);
+        while matches!(next, Ok(Next::Step)) {
+            next = self.step(&mut records, &mut caller);
         }
+        self.end_poll(matches!(next, Ok(Next::Park)));
+        // The positions have moved past these records, so they are returned even after an error.
+        if records.is_empty() && next? == Next::Park {
+            return Ok(None);
+        }
+        self.note_returned(&records);
+        Ok(Some(records))
+    }
+
+    /// Adds the records that can be read now. If these are not enough, waits or prepares the wait for more.
+    fn step(&mut self, records: &mut Records, caller: &mut Caller<'_>) -> Result<Next> {
+        self.disarm();
+        if records.is_empty() {
+            if self.woken.swap(false, Ordering::SeqCst) {
+                return Err(ErrorKind::Woken.into());
+            }
+            self.reconcile()?;
+        }
+        let before = self.is_driven.then(|| self.sum_of_positions());
+        let found = self.gather(records)?;
+        let is_empty = records.is_empty();
+        let until = match caller {
+            Caller::Task(_) if !is_empty => return Ok(Next::Return),
+            Caller::Task(task) => {
+                self.notify.wake_task(task);
+                None
+            }
+            Caller::Thread { deadline, full_by, partitions, has_committed } => {
+                let until = if is_empty { *deadline } else { *full_by };
+                let has_skipped = is_empty && before.is_some_and(|sum| sum != self.sum_of_positions());
+                if self.is_enough(records) || has_skipped || found == Found::Error {
+                    return Ok(Next::Return);
+                }
+                // Commit once even if the time is up. Only once, because others may write faster than this commits.
+                let in_time = found != Found::Nothing
+                    && (!std::mem::replace(has_committed, true) || Instant::now() < until);
+                if in_time && self.commit_pending(until)? {
+                    return Ok(Next::Step);
+                }
+                // The library polls without a timeout, and must learn that its partitions have changed.
+                if Instant::now() >= until || self.is_driven && self.assigned.len() != *partitions {
+                    return Ok(Next::Return);
+                }
+                Some(until)
+            }
+        };
+        let commit_in = self.until_auto_commit().filter(|_| is_empty);
+        // Nothing would wake a task when the commit is due.
+        if commit_in.is_some_and(|left| left.is_zero() || until.is_none()) {
+            return self.auto_commit(true).map(|()| Next::Step);
+        }
+        self.arm()?;
+        // A poll that has records does not assign new partitions.
+        let look_at = self.whole.look_at.filter(|_| is_empty);
+        match until {
+            _ if self.has_news() || is_empty && self.whole.have_grown() => {}
+            Some(_) if self.has_pending() => {}
+            Some(until) => {
+                let by_hand = self.assigned.iter().any(|assigned| assigned.topic.needs_regular_checks());
+                let look_in = self.member.as_ref().and_then(|member| member.next_look());
+                let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
+                let commit_in = commit_in.map(|left| sleep_for(left.min(AGES)));
+                let waits =
+                    look_in.map(|left| left.max(Duration::from_millis(1))).into_iter().chain(commit_in);
+                self.notify.wait_until(
+                    waits.map(|left| Instant::now() + left).chain(look_at).fold(until, Instant::min),
+                );
+            }
+            None => {
+                look_at.and(self.topics.env.watcher()).inspect(|watcher| watcher.remind(&self.notify));
+                return Ok(Next::Park);
+            }
+        }
+        self.disarm();
+        if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(Next::Step) }
     }
 
     /// Returns a number that changes when a position moves forward.
@@ -668,21 +667,6 @@ impl Consumer {
         Ok(false)
     }
 
-    /// With `may_assign`, new partitions end the sleep. A poll that has records does not assign them.
-    fn sleep(&mut self, deadline: Instant, may_assign: bool) -> Result<()> {
-        self.arm()?;
-        if !(self.has_news() || may_assign && self.whole.have_grown() || self.has_pending()) {
-            let by_hand = self.assigned.iter().any(|assigned| assigned.topic.needs_regular_checks());
-            let look_in = self.member.as_ref().and_then(|member| member.next_look());
-            let look_in = if by_hand { Some(FOLLOW_INTERVAL) } else { look_in };
-            let look_by = look_in.map(|left| Instant::now() + left.max(Duration::from_millis(1)));
-            let looks = look_by.into_iter().chain(self.whole.look_at.filter(|_| may_assign));
-            self.notify.wait_until(looks.fold(deadline, Instant::min));
-        }
-        self.disarm();
-        if self.topics.is_closed() { Err(ErrorKind::Closed.into()) } else { Ok(()) }
-    }
-
     /// Tells every partition that this consumer sleeps. If a writer does not see that, it has already stored
     /// its new high watermark, and the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
@@ -735,6 +719,7 @@ impl Consumer {
         &mut self,
         positions: impl FnOnce(&Self, Vec<Arc<Log>>) -> Result<Vec<Offset>>,
     ) -> Result<()> {
+        self.join_for_seek()?;
         self.follow_topics()?;
         let positions = positions(self, self.assigned.iter().map(Assigned::log).collect::<Result<_>>()?)?;
         for (assigned, position) in self.assigned.iter_mut().zip(positions) {
@@ -785,6 +770,27 @@ impl fmt::Debug for Consumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Consumer").field("assigned", &self.assigned).finish_non_exhaustive()
     }
+}
+
+/// Who polls.
+enum Caller<'t> {
+    /// It waits until `deadline` for the first record, and until `full_by` for more. `partitions` is how many it had.
+    Thread {
+        deadline: Instant,
+        full_by: Instant,
+        partitions: usize,
+        has_committed: bool,
+    },
+    Task(&'t task::Waker),
+}
+
+/// What a poll does after a step.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    Step,
+    Return,
+    /// The task is woken when there is news.
+    Park,
 }
 
 /// What a pass over the partitions has found.

@@ -6,28 +6,19 @@ use super::gaps::{Gap, Gaps};
 use crate::config::{AutoOffsetReset, ConsumerConfig};
 use crate::error::{ErrorKind, Result};
 use crate::group::LostPartition;
-use crate::log::{Log, ReadCursor, ReadOptions, Records};
+use crate::log::{Log, ReadCursor, ReadOptions, Records, read_up_to};
 use crate::sync::{Arc, AtomicI64, Ordering};
 use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
-
-/// What is left to do before a partition is read: see `start.rs`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Start {
-    /// The position is the group's committed offset, which has not been read yet.
-    AtCommitted,
-    /// No committed offset applies. The position has to be chosen, or the group has to be told the one of a seek.
-    ToChoose,
-    Done,
-}
 
 #[derive(Debug)]
 pub(super) struct Assigned {
     pub(super) topic: Arc<TopicInner>,
     pub(super) partition: i32,
     pub(super) paused: bool,
-    pub(super) start: Start,
-    /// The partition was added to a topic that the consumer was reading as a whole, or in which its group has offsets.
+    /// See `start.rs`.
+    pub(super) is_started: bool,
+    /// The partition was added to a topic that the consumer was reading as a whole.
     pub(super) was_added: bool,
     /// The offset of the next record. `None` if `auto.offset.reset` decides.
     position: Option<Offset>,
@@ -43,20 +34,19 @@ pub(super) struct Assigned {
     shown: Option<Arc<AtomicI64>>,
     /// The log to which the position refers. `None` in a read-only store, where every read may find new records.
     read_from: Option<Arc<Log>>,
-    /// Where reading began, or was told to continue. `None`: at the committed offset.
+    /// The start of the group, if it had no committed offset.
     pub(super) began_at: Option<Offset>,
     /// Where the current poll stops, so that it reads all partitions up to one moment.
     pub(super) up_to: Option<Offset>,
 }
 
 impl Assigned {
-    /// With `in_group`, the partition starts at the committed offset of the group.
-    pub(super) fn new(topic: Arc<TopicInner>, partition: i32, in_group: bool) -> Self {
+    pub(super) fn new(topic: Arc<TopicInner>, partition: i32) -> Self {
         Assigned {
             topic,
             partition,
             paused: false,
-            start: if in_group { Start::AtCommitted } else { Start::ToChoose },
+            is_started: false,
             was_added: false,
             position: None,
             returned_to: None,
@@ -70,10 +60,31 @@ impl Assigned {
         }
     }
 
-    /// Sets the position to the committed offset.
-    pub(super) fn start_at(&mut self, committed: Offset) {
-        self.move_to(committed);
-        self.start = Start::Done;
+    pub(super) fn start_at(&mut self, offset: Offset) {
+        if self.position != Some(offset) {
+            self.seek(offset);
+        }
+        self.is_started = true;
+    }
+
+    /// Returns the position for a reader that wants the oldest record, and is owed all from `owed` on. It gets a gap if
+    /// some of those were deleted.
+    pub(super) fn first_from(
+        &self,
+        owed: Offset,
+        log: &Log,
+        config: &ConsumerConfig,
+        gaps: &mut Gaps,
+    ) -> Offset {
+        let start = log.log_start();
+        if config.auto_offset_reset.is_none() {
+            // The next read finds the gap, also that of a later run.
+            return owed;
+        }
+        if owed < start && read_up_to(log, owed, config.get_isolation_level()) < start {
+            self.record_gap(log, owed..start, gaps);
+        }
+        start
     }
 
     /// Returns a value that has the position after each poll, for the lag of the group.
@@ -92,8 +103,9 @@ impl Assigned {
 
     /// Returns whether there is no readable record from the position on.
     pub(super) fn is_caught_up(&mut self, config: &ConsumerConfig) -> Result<bool> {
-        let log = self.log()?;
-        Ok(log.read_end(config.get_isolation_level())? <= self.position(&log, config)?)
+        let (log, level) = (self.log()?, config.get_isolation_level());
+        let (end, position) = (log.read_end(level)?, self.position(&log, config)?);
+        Ok(self.fetched.is_empty() && read_up_to(&log, position, level) >= end)
     }
 
     pub(super) fn known_position(&self) -> Option<Offset> {
@@ -120,43 +132,35 @@ impl Assigned {
         !self.topic.env.is_read_only()
     }
 
+    pub(super) fn name(&self) -> TopicPartition {
+        TopicPartition { topic: self.topic.name.shared(), partition: self.partition }
+    }
+
     pub(super) fn is(&self, topic: &str, partition: i32) -> bool {
         self.partition == partition && self.topic.name.as_str() == topic
     }
 
     /// Sets the position and discards what was fetched.
     pub(super) fn seek(&mut self, offset: Offset) {
-        self.move_to(offset);
-        self.began_at = Some(offset);
-        if self.start == Start::AtCommitted {
-            self.start = Start::ToChoose;
-        }
-    }
-
-    fn move_to(&mut self, offset: Offset) {
         self.position = Some(offset);
         self.fetched = Records::default();
         self.read_from = self.topic.opened_log(self.partition).filter(|_| self.is_written_here());
     }
 
-    /// Sets the position to the committed offset. Without one, the position is where reading began.
-    pub(super) fn seek_back(&mut self, committed: Option<Offset>) {
-        if let Some(offset) = committed.or(self.began_at) {
-            self.seek(offset);
-        }
-    }
-
     /// Discards the position. Nothing is read or committed until the committed offset is known.
     pub(super) fn await_committed(&mut self) {
-        (self.position, self.start) = (None, Start::AtCommitted);
+        (self.position, self.is_started) = (None, false);
         self.discard_fetched();
     }
 
     /// Describes the partition for the group, which takes it away.
     pub(super) fn as_lost(&self) -> LostPartition {
-        let at = TopicPartition { topic: self.topic.name.shared(), partition: self.partition };
         // After a seek back, the records from the position on count as not returned.
-        LostPartition { at, returned_to: self.returned_to.min(self.position), began_at: self.began_at }
+        LostPartition {
+            at: self.name(),
+            returned_to: self.returned_to.min(self.position),
+            began_at: self.began_at,
+        }
     }
 
     /// Returns `true` if everything that was written to the partition has been returned. Every poll calls
@@ -191,7 +195,7 @@ impl Assigned {
             return;
         }
         if let Some(end) = self.moved_back_in(log) {
-            self.move_to(end);
+            self.seek(end);
             self.began_at = self.began_at.map(|began_at| began_at.min(end));
         }
         self.read_from = self.is_written_here().then(|| Arc::clone(log));
@@ -267,39 +271,48 @@ impl Assigned {
             counts_unpacked: config.counts_unpacked,
         };
         loop {
-            let records = match log.read_on(&mut self.place, position, options) {
-                Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
-                    let is_deleted = position < log.log_start();
-                    let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
-                    match self.reset_offset(&log, reset.unwrap_or_default(), config) {
-                        Ok(again) if again != position => {
-                            if is_deleted {
-                                self.record_gap(&log, position..again, gaps);
-                            }
-                            (position, self.position) = (again, Some(again));
-                            self.began_at.get_or_insert(again);
-                            continue;
-                        }
-                        _ => return Err(error),
-                    }
+            let next = match log.read_on(&mut self.place, position, options) {
+                Ok(records) if !records.is_empty() => {
+                    self.fetched = records;
+                    return Ok(());
                 }
-                other => other?,
+                // There were only markers, aborted records and compacted offsets, or nothing at all.
+                Ok(records) => records
+                    .next_offset()
+                    .unwrap_or_else(|| read_up_to(&log, position, options.isolation_level)),
+                Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
+                    self.reset(&log, position, config, gaps).ok_or(error)?
+                }
+                Err(error) => return Err(error),
             };
-            let Some(next) = records.next_offset() else { return Ok(()) };
-            if !records.is_empty() {
-                self.fetched = records;
+            if next == position {
                 return Ok(());
             }
-            // Only transaction markers and aborted records were read. Continue after them.
-            position = next;
-            self.position = Some(position);
+            (position, self.position) = (next, Some(next));
         }
     }
 
+    /// Returns where reading continues if the position does not exist.
     #[cold]
+    fn reset(&self, log: &Log, position: Offset, config: &ConsumerConfig, gaps: &mut Gaps) -> Option<Offset> {
+        let start = log.log_start();
+        let is_deleted = position < start;
+        if is_deleted && read_up_to(log, position, config.get_isolation_level()) >= start {
+            return Some(start);
+        }
+        let reset = config.auto_offset_reset.or(is_deleted.then_some(AutoOffsetReset::Earliest));
+        let next = self
+            .reset_offset(log, reset.unwrap_or_default(), config)
+            .ok()
+            .filter(|next| *next != position)?;
+        if is_deleted {
+            self.record_gap(log, position..next, gaps);
+        }
+        Some(next)
+    }
+
     fn record_gap(&self, log: &Log, offsets: Range<Offset>, gaps: &mut Gaps) {
-        let partition = TopicPartition { topic: self.topic.name.shared(), partition: self.partition };
-        let gap = Gap { partition, offsets };
+        let gap = Gap { partition: self.name(), offsets };
         log.record_missed(gap.count());
         gaps.push(gap);
     }
@@ -311,8 +324,7 @@ impl Assigned {
             return Ok(position);
         }
         let position = self.reset_offset(log, config.auto_offset_reset.unwrap_or_default(), config)?;
-        (self.position, self.began_at) = (Some(position), Some(position));
-        Ok(position)
+        Ok(*self.position.insert(position))
     }
 
     /// Returns the offset that a value of `auto.offset.reset` stands for now.

@@ -4,19 +4,20 @@
 //! The file is text, is replaced as a whole, and ends with a CRC-32 of the lines before:
 //! ```text
 //! logstead-positions 1
-//! orders S44MOp8dTieKVhwtPk9aaw 0 1500
+//! orders S44MOp8dTieKVhwtPk9aaw 0 1500 1499 3c2e09af
 //! crc32 0a1b2c3d
 //! ```
 //! A line has the name and the id of a topic, a partition, and the offset of the next record to read. The id shows
-//! whether a topic was deleted and created again. It is `-` if the topic has none.
+//! whether a topic was deleted and created again. It is `-` if the topic has none. The offset and the checksum of the
+//! last record before the position follow, if it can be read. They show whether the log was restored from a copy.
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use super::Consumer;
+use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
-use crate::log::LogEnv;
+use crate::log::{LogEnv, record_sum, records_end, still_has, sync_below};
 use crate::storage::{check_sum, read_small, replace_summed};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
@@ -27,8 +28,8 @@ const VERSION_LINE: &str = "logstead-positions 1";
 
 impl Consumer {
     /// Saves the positions of all assigned partitions in a file, so that [`Consumer::load_positions`] can continue
-    /// there in another run of the program. When this returns, the file is durable. A crash leaves either the old or
-    /// the new positions.
+    /// there in another run of the program. When this returns, the file is durable, and so are the records before the
+    /// positions, also in a `PageCache` topic. A crash leaves either the old or the new positions.
     ///
     /// This is for consumers of a read-only store, which cannot commit offsets for a group. Like
     /// [`Consumer::commit`], it counts all records that `poll` has returned as handled. Use a different file for each
@@ -74,13 +75,16 @@ impl Consumer {
         for assigned in &mut self.assigned {
             let log = assigned.log()?;
             let position = assigned.position(&log, &self.config)?;
-            // Writing to a String cannot fail.
-            let _ = writeln!(
-                text,
-                "{} {} {} {position}",
-                assigned.topic.name,
-                id_of(&assigned.topic),
-                assigned.partition
+            sync_below(&log, position)?;
+            let last = records_end(&log, position, IsolationLevel::ReadUncommitted) - 1;
+            let sum = log.get(last, IsolationLevel::ReadUncommitted).ok().flatten();
+            let last = sum.map(|found| format!(" {last} {:08x}", record_sum(&found.record())));
+            let (topic, partition) = (&assigned.topic, assigned.partition);
+            text += &format!(
+                "{} {} {partition} {position}{}\n",
+                topic.name,
+                id_of(topic),
+                last.unwrap_or_default()
             );
         }
         replace_summed(storage, &path, text)
@@ -95,8 +99,8 @@ impl Consumer {
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if no partition is assigned, or if the file is in the store's directory or
-    /// in one that does not exist, [`ErrorKind::BadFile`] if the file is damaged or contains something else, and the
-    /// errors of the disk. No position is changed then.
+    /// in one that does not exist, [`ErrorKind::BadFile`] if the file is damaged, contains something else, or has a
+    /// position after records that the store has lost, and the errors of the disk. No position is changed then.
     pub fn load_positions(&mut self, file: impl AsRef<Path>) -> Result<bool> {
         let (env, path) = self.positions_file(file.as_ref())?;
         let Some(bytes) = read_small(env.storage.as_ref(), &path)? else { return Ok(false) };
@@ -109,20 +113,31 @@ impl Consumer {
                 "the positions in it are damaged: restore or delete it, and seek to where to continue",
             )
         })?;
-        let saved = parse(text).ok_or_else(|| bad(path, "it contains no positions of a known version"))?;
+        let saved =
+            parse(text).ok_or_else(|| bad(path.clone(), "it contains no positions of a known version"))?;
         self.follow_topics()?;
-        let position = |topic: &Arc<TopicInner>, partition| {
-            let Some((id, offsets)) = saved.get(topic.name.as_str()) else { return Ok(None) };
-            let offset = offsets.get(&partition).filter(|_| *id == id_of(topic));
-            match offset {
-                Some(offset) => Ok(Some(*offset)),
-                None => topic.log(partition).map(|log| Some(log.log_start())),
+        let mut positions = Vec::new();
+        for assigned in &mut self.assigned {
+            let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
+            let position = of_topic.get(&assigned.partition).filter(|_| *id == id_of(&assigned.topic));
+            let log = assigned.log()?;
+            if let Some((_, Some((last, sum)))) = position
+                // A reader must be able to continue after damage, and after a key was lost.
+                && still_has(&log, *last, &|record| record_sum(record) == *sum).is_ok_and(|has| !has)
+            {
+                let at = assigned.name();
+                let why = format!(
+                    "{at} no longer has the record that was read at offset {last}, so the store was restored or has \
+                     lost records: delete the file, and seek to where to continue"
+                );
+                return Err(bad(path, &why));
             }
-        };
-        let positions = self.assigned.iter().map(|assigned| position(&assigned.topic, assigned.partition));
-        let positions = positions.collect::<Result<Vec<Option<Offset>>>>()?;
-        for (assigned, position) in self.assigned.iter_mut().zip(positions) {
-            position.into_iter().for_each(|position| assigned.seek(position));
+            positions.push((assigned, log, position));
+        }
+        for (assigned, log, position) in positions {
+            let first = || assigned.first_from(0, &log, &self.config, &mut self.gaps);
+            let position = position.map_or_else(first, |(position, _)| *position);
+            assigned.seek(position);
         }
         Ok(true)
     }
@@ -159,8 +174,8 @@ fn id_of(topic: &TopicInner) -> String {
     topic.id().map_or_else(|| "-".to_owned(), |id| id.to_string())
 }
 
-/// For each topic its id, and the offset of each partition.
-type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, Offset>)>;
+/// For each topic its id, and for each partition the position, and the offset and the checksum of the last record.
+type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, (Offset, Option<(Offset, u32)>)>)>;
 
 fn parse(text: &str) -> Option<Saved<'_>> {
     let mut lines = text.lines();
@@ -173,7 +188,8 @@ fn parse(text: &str) -> Option<Saved<'_>> {
         let (topic, id) = (words.next()?, words.next()?);
         let (partition, offset) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
         let (_, offsets) = saved.entry(topic).or_insert_with(|| (id, HashMap::new()));
-        offsets.insert(partition, Some(offset).filter(|offset| *offset >= 0)?);
+        let mut last = || Some((words.next()?.parse().ok()?, u32::from_str_radix(words.next()?, 16).ok()?));
+        offsets.insert(partition, (Some(offset).filter(|offset| *offset >= 0)?, last()));
     }
     Some(saved)
 }

@@ -1,135 +1,102 @@
 //! Where a consumer begins to read a partition.
 //!
-//! In this order, the start is the offset of a seek, the group's committed offset, the start of an earlier member, or
-//! what `auto.offset.reset` says. If that is not set, a group begins at the end only in a topic that is new to it.
+//! The group's start is its committed offset, or else where an earlier consumer began, or else the first position of
+//! this one: that of a seek, or what `auto.offset.reset` says. If that is not set, a group begins at the end only in a
+//! topic that it has neither read nor waited for. With `earliest`, the start is always the first record.
 //!
 //! Invariants:
 //! - All new partitions get their start together, including paused ones. It does not depend on when their turn comes.
-//! - A member tells its group where it begins. If a later run of the program would choose a later offset, it also
-//!   writes the start to the log of offsets.
+//! - The start is stored, however the partition was assigned. So a later run gets what was sent in between, or a gap.
 
 use super::Consumer;
-use super::position::{Assigned, Start};
 use crate::config::{AutoOffsetReset, IsolationLevel};
 use crate::error::Result;
-use crate::group::{GroupStart, NewOffset};
+use crate::group::{GroupStart, Route};
 use crate::log::{Log, stable_ends};
-use crate::sorted::SortedSet;
 use crate::sync::Arc;
-use crate::topic::TopicInner;
 use crate::types::Offset;
 
 impl Consumer {
-    /// Gives new partitions their positions. Returns an error if committed offsets cannot be read.
+    /// Gives new partitions their positions. Returns an error if committed offsets cannot be read. If no start can be
+    /// chosen, the next read returns the reason. In both cases the next call tries again.
     #[inline]
     pub(super) fn start(&mut self) -> Result<()> {
-        if !self.has_unstarted {
-            return Ok(());
-        }
-        let read = self.start_at_committed();
-        self.choose_starts();
-        self.has_unstarted = self.assigned.iter().any(|assigned| assigned.start != Start::Done);
-        read
+        if self.has_unstarted { self.choose_starts() } else { Ok(()) }
     }
 
-    fn start_at_committed(&mut self) -> Result<()> {
-        let Some(member) = &self.member else { return Ok(()) };
-        let awaited = self.assigned.iter().filter(|assigned| assigned.start == Start::AtCommitted);
-        let partitions: Vec<_> = awaited.map(|assigned| (&*assigned.topic, assigned.partition)).collect();
-        let committed = match &member.handle {
-            _ if partitions.is_empty() => return Ok(()),
-            Some(handle) => member.groups.stored_for_owner(handle, &partitions)?,
-            None => {
-                let names = partitions.iter().map(|(topic, partition)| (topic.name.as_str(), *partition));
-                member.groups.stored(&member.cell, &names.collect::<Vec<_>>())?
-            }
-        };
-        let mut read_before = SortedSet::new();
-        if self.config.auto_offset_reset.is_none() {
-            let open = partitions.iter().zip(&committed).filter(|(_, stored)| matches!(stored, Ok(None)));
-            let mut topics: Vec<&TopicInner> = open.map(|((topic, _), _)| *topic).collect();
-            topics.dedup_by_key(|topic| topic.index);
-            for topic in topics {
-                if member.groups.has_read_before(&member.cell, member.handle.is_some(), topic)? {
-                    read_before.insert(topic.index);
-                }
-            }
-        }
-        let wants_all = self.config.auto_offset_reset == Some(AutoOffsetReset::Earliest);
-        let mut outcome = Ok(());
-        let awaited = self.assigned.iter_mut().filter(|assigned| assigned.start == Start::AtCommitted);
-        for (assigned, committed) in awaited.zip(committed) {
-            match committed {
-                Ok(Some(committed)) if !committed.is_start() => assigned.start_at(committed.offset),
-                Ok(start) => {
-                    if member.handle.is_some() {
-                        let at = (assigned.topic.index, assigned.partition);
-                        member.signal.positions.lock().insert(at, assigned.show());
-                    }
-                    assigned.start = Start::ToChoose;
-                    assigned.was_added |= read_before.contains(&assigned.topic.index);
-                    // A program that is changed to read from the beginning gets the older records, too.
-                    let start = start.filter(|_| !wants_all).map(|start| start.offset);
-                    if let Some(start) = assigned.began_at.or(start) {
-                        assigned.seek(start);
-                    }
-                }
-                Err(error) => outcome = outcome.and(Err(error)),
-            }
-        }
-        outcome
-    }
-
-    /// Chooses the starts of partitions without a committed offset. Where that fails, the next read returns the error,
-    /// and the next call tries again.
-    fn choose_starts(&mut self) {
-        let reset = self.config.auto_offset_reset.unwrap_or_default();
-        let member = self.member.as_ref().and_then(|member| Some((member, member.handle.as_ref()?)));
-        let is_open = |assigned: &Assigned| assigned.start == Start::ToChoose;
-        let needs_end =
-            |assigned: &Assigned| reset == AutoOffsetReset::Latest && assigned.known_position().is_none();
-        let open = self.assigned.iter().filter(|assigned| is_open(assigned));
-        let logs: Vec<_> = open.map(|assigned| needs_end(assigned).then(|| assigned.log().ok())?).collect();
-        let ends = self.ends_at_one_moment(&logs);
-        let mut to_write = Vec::new();
-        for (assigned, end) in self.assigned.iter_mut().filter(|assigned| is_open(assigned)).zip(ends) {
-            let (topic, partition) = (Arc::clone(&assigned.topic), assigned.partition);
-            if assigned.known_position().is_none() {
-                let known = member.map(|(member, handle)| member.groups.start_of(handle, &topic, partition));
-                let known = match known.unwrap_or(GroupStart::Open) {
-                    GroupStart::Open if assigned.was_added => GroupStart::New,
-                    known => known,
-                };
-                let start = match (known, reset) {
-                    (GroupStart::At(start), _) => Some(start),
-                    (GroupStart::New, AutoOffsetReset::Latest) => {
-                        assigned.log().ok().map(|log| log.log_start())
-                    }
-                    (GroupStart::Open, AutoOffsetReset::Latest) => end,
-                    _ => assigned.log().and_then(|log| assigned.reset_offset(&log, reset, &self.config)).ok(),
-                };
-                let Some(start) = start else {
-                    if reset == AutoOffsetReset::None && self.member.is_some() {
-                        // Somebody may commit an offset for it.
-                        assigned.start = Start::AtCommitted;
-                    }
+    fn choose_starts(&mut self) -> Result<()> {
+        use AutoOffsetReset::{Earliest, Latest};
+        use GroupStart::{Added, Committed, New, Noted, Open, Stored};
+        let (config, member) = (&self.config, self.member.as_deref());
+        let reset = config.auto_offset_reset.unwrap_or_default();
+        let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
+        let by_hand = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
+        let route = member.and_then(|member| member.route()).unwrap_or(by_hand);
+        let open = || self.assigned.iter().filter(|assigned| !assigned.is_started);
+        let partitions: Vec<_> = open().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
+        let known = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
+        let awaited = member.filter(|_| wants_added && matches!(known, Some(Ok(_))));
+        let awaited = awaited.map(|member| member.awaited(&self.topics)).unwrap_or_default();
+        let known = known.unwrap_or_else(|| Ok(vec![Ok(Open); partitions.len()]));
+        let known = known.unwrap_or_else(|error| vec![Err(error); partitions.len()]);
+        let needs_end = |known: &Result<_>| reset == Latest && matches!(known, Ok(Open | Added));
+        let logs =
+            open().zip(&known).map(|(assigned, known)| needs_end(known).then(|| assigned.log().ok())?);
+        let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
+        let (mut outcome, mut to_store) = (Ok(()), Vec::new());
+        let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
+        for ((assigned, known), end) in open.zip(known).zip(ends) {
+            let sought = assigned.known_position();
+            let (known, log) = match (known, assigned.log()) {
+                (Ok(Committed(_)) | Err(_), _) if sought.is_some() => {
+                    assigned.is_started = true;
                     continue;
-                };
-                assigned.seek(start);
-                if matches!(reset, AutoOffsetReset::Latest | AutoOffsetReset::ByDuration(_)) {
-                    to_write.push(NewOffset::start(&topic, partition, start));
                 }
-            }
-            if let (Some((member, handle)), Some(start)) = (member, assigned.began_at) {
+                (Ok(Committed(offset)), _) => {
+                    assigned.start_at(offset);
+                    continue;
+                }
+                (Err(error), _) => {
+                    outcome = outcome.and(Err(error));
+                    continue;
+                }
+                (_, Err(_)) => continue,
+                (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
+                (Ok(Added), Ok(log)) if wants_added => (New, log),
+                (Ok(known), Ok(log)) => (known, log),
+            };
+            let start = match (assigned.began_at.map_or(known, Noted), reset) {
+                (Stored(at) | Noted(at), Earliest) if sought.is_none() => {
+                    Some(assigned.first_from(at, &log, config, &mut self.gaps))
+                }
+                (New, Earliest | Latest) if sought.is_none() => {
+                    Some(assigned.first_from(0, &log, config, &mut self.gaps))
+                }
+                (_, Earliest) => Some(log.log_start()),
+                (Stored(at) | Noted(at), _) => Some(at),
+                _ if sought.is_some() => sought,
+                (_, Latest) => end,
+                _ => assigned.reset_offset(&log, reset, config).ok(),
+            };
+            let Some(start) = start else { continue };
+            assigned.start_at(sought.unwrap_or(start));
+            assigned.began_at = Some(start);
+            let (topic, partition) = (Arc::clone(&assigned.topic), assigned.partition);
+            if let Some((member, handle)) = member.and_then(|member| Some((member, member.handle.as_ref()?)))
+            {
+                member.signal.positions.lock().insert((topic.index, partition), assigned.show());
                 member.groups.note_start(handle, &topic, partition, start);
             }
-            assigned.start = Start::Done;
+            if !matches!(known, Stored(_)) && start <= log.high_watermark() {
+                to_store.push((topic, partition, start));
+            }
         }
-        if member.is_some() && !to_write.is_empty() {
-            // Reading must be possible on a full disk. The group has the starts in memory, and the next commit of the
-            // program writes the positions or returns the error.
-            let _ = self.commit_all(&to_write, true);
+        if let Some(member) = member.filter(|_| !to_store.is_empty() || !awaited.is_empty()) {
+            // Reading must be possible on a full disk. The next commit writes the positions or returns the error.
+            let _ = member.groups.store_starts(&member.cell, route, &to_store, &awaited);
         }
+        self.has_unstarted = self.assigned.iter().any(|assigned| !assigned.is_started);
+        outcome
     }
 
     /// Returns where this consumer has to stop in each log. A transaction is below all these ends or below none.

@@ -100,7 +100,7 @@ impl Consumer {
             while *count < topic.partitions() {
                 let partition = *count as i32;
                 topic.waiters(partition)?.add(&self.notify);
-                let mut added = Assigned::new(Arc::clone(topic), partition, self.member.is_some());
+                let mut added = Assigned::new(Arc::clone(topic), partition);
                 added.was_added = true;
                 self.assigned.push(added);
                 self.has_unstarted = true;

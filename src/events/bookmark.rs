@@ -58,12 +58,8 @@ impl Bookmark {
     }
 
     pub(super) fn check(&self, events: &Events) -> Result<()> {
-        let (partition, position) = (&events.inner.partition, self.position);
-        let is_known = position < partition.try_high_watermark()?
-            && partition
-                .get(position)?
-                .is_none_or(|found| found.record().is_erased() || Bookmark::of(&found.record()) == *self);
-        match is_known {
+        let position = self.position;
+        match events.inner.partition.still_has(position, &|record| Bookmark::of(record) == *self)? {
             true => Ok(()),
             false => Err(ErrorKind::UnknownBookmark { store: events.name().to_owned(), position }.into()),
         }

@@ -72,6 +72,13 @@ pub(crate) struct OffsetValue {
 /// offsets and a comma follow.
 pub(crate) const DONE_AHEAD: &str = "logstead-done=";
 
+/// The metadata of an offset at which a group began.
+pub(super) const START: &str = "logstead:start";
+
+/// The same for offset 0 of a topic that did not exist yet. In the topic of offsets, it stands for all topics that are
+/// going to match a pattern.
+pub(super) const AWAITED: &str = "logstead:start-of-new";
+
 impl OffsetValue {
     /// Returns the offset after the last record that the group has done.
     pub(super) fn done_to(&self) -> i64 {

@@ -109,18 +109,6 @@ impl NewOffset {
         let at = TopicPartition { topic: topic.name.shared(), partition };
         NewOffset { at, instance: Some(topic.index), offset: offset.into(), is_position: true, added: None }
     }
-
-    /// The offset at which a group begins.
-    pub(crate) fn start(topic: &TopicInner, partition: i32, offset: Offset) -> Self {
-        let at = TopicPartition { topic: topic.name.shared(), partition };
-        NewOffset {
-            at,
-            instance: Some(topic.index),
-            offset: OffsetAndMetadata::start(offset),
-            is_position: false,
-            added: None,
-        }
-    }
 }
 
 /// The transaction of which offsets become a part.
@@ -175,7 +163,7 @@ impl Groups {
         if sync {
             callback::check_outside("committing offsets")?;
         }
-        let commit = || {
+        self.making_room(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = end {
                 if sync {
@@ -184,12 +172,16 @@ impl Groups {
                 log.bound_unsynced()?;
             }
             refused
-        };
+        })
+    }
+
+    /// Repeats a write as long as the disk is full and the store frees space.
+    pub(super) fn making_room(&self, write: impl Fn() -> Result<()>) -> Result<()> {
         let mut asked = false;
         loop {
-            match commit() {
+            match write() {
                 Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
-                committed => return committed,
+                written => return written,
             }
         }
     }
@@ -223,7 +215,12 @@ impl Groups {
                 enlist(&log)?;
                 Ok((*identity, log.producers.next_sequence(identity.id, identity.epoch)?))
             });
-            let changes: Vec<Change> = accepted.iter().map(|one| one.change(cell, commit_ms)).collect();
+            let change = |Accepted { new: NewOffset { at, offset, .. }, .. }: &Accepted<'_>| Change::Offset {
+                topic: Arc::clone(&at.topic),
+                partition: at.partition,
+                value: Some(cell.value(offset, commit_ms)),
+            };
+            let changes: Vec<Change> = accepted.iter().map(change).collect();
             let mut batches = encode(&cell.id, &changes, commit_ms, sequence.transpose()?)?;
             let (time, mut wakeups) = (self.time(), Wakeups::default());
             let end = writing(cell, &log, |written| {
@@ -361,11 +358,9 @@ impl GroupCell {
     pub(super) fn not_owner(&self, topic: &str, partition: i32) -> Error {
         ErrorKind::NotOwner { group: self.id.to_string(), topic: topic.to_owned(), partition }.into()
     }
-}
 
-impl Accepted<'_> {
-    fn change(&self, cell: &GroupCell, commit_ms: i64) -> Change {
-        let NewOffset { at, offset, .. } = self.new;
+    /// Returns the record for an offset of this group.
+    pub(super) fn value(&self, offset: &OffsetAndMetadata, commit_ms: i64) -> OffsetValue {
         let value = OffsetValue {
             offset: offset.offset,
             leader_epoch: offset.leader_epoch.unwrap_or(-1),
@@ -373,7 +368,6 @@ impl Accepted<'_> {
             commit_ms,
             expire_ms: None,
         };
-        let value = Some(if cell.keeps_offsets() { value.kept() } else { value });
-        Change::Offset { topic: Arc::clone(&at.topic), partition: at.partition, value }
+        if self.keeps_offsets() { value.kept() } else { value }
     }
 }

@@ -5,10 +5,12 @@ use std::fmt;
 use super::codec::{GroupValue, MemberValue, assignment, subscription};
 use super::coordinator::{Coordinator, Member};
 use super::slots::PartitionRef;
-use super::{GroupCell, Groups};
+use super::{GroupCell, Groups, OFFSETS_TOPIC};
 use crate::config::IsolationLevel;
 use crate::error::Result;
+use crate::log::{Log, read_up_to};
 use crate::sorted::{SortedMap, SortedSet, sort};
+use crate::storage::LOCK_FILE;
 use crate::sync::{Arc, Ordering};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
@@ -25,6 +27,8 @@ pub enum GroupState {
     Reconciling,
     /// Every member has the partitions assigned to it.
     Stable,
+    /// The store is read-only, and only the program that writes it knows the members.
+    Unknown,
 }
 
 impl fmt::Display for GroupState {
@@ -97,9 +101,9 @@ pub struct PartitionLag {
     /// The number of offsets from the committed one to the end, without those that were deleted. If no offset
     /// was committed, this counts the offsets that the partition's member has not read yet. Without a member it
     /// counts those that a new member would read: see [`Group::lag_of`](crate::Group::lag_of). It is 0 if only
-    /// markers of transactions are left.
+    /// markers of transactions, aborted records and compacted offsets are left.
     pub lag: u64,
-    /// The id of the member that reads the partition.
+    /// The id of the member that reads the partition. A read-only store does not know it.
     pub owner: Option<String>,
     /// Why the partition could not be opened. In that case both offsets are -1 and `lag` is 0, although the
     /// group may not have read everything.
@@ -204,12 +208,16 @@ impl Groups {
 
     pub(super) fn describe(&self, cell: &GroupCell) -> Result<GroupDescription> {
         let version = self.topics.version();
-        let described = self.with_state(cell, |state, _, _| {
+        let mut described = self.with_state(cell, |state, _, _| {
             state.refresh(version, &|name| self.look(name));
             state.describe(&cell.id)
         });
         if described.members.is_empty() {
             self.with_replay(cell, |replay| replay.check_anything_of(&cell.id))?.transpose()?;
+        }
+        let has_writer = || self.env.storage.may_be_locked(&self.env.root.join(LOCK_FILE));
+        if self.env.is_read_only() && has_writer() {
+            described.state = GroupState::Unknown;
         }
         Ok(described)
     }
@@ -241,6 +249,10 @@ impl Groups {
         };
         let stored = self.all_stored(cell, owners.keys().cloned())?;
         let with_offsets = stored.iter().filter(|(_, stored)| stored.is_some());
+        // A member that subscribes by a pattern reads a new topic from its first record.
+        let has_pattern = self.with_replay(cell, |replay| {
+            replay.groups.get(&cell.id).is_some_and(|group| group.awaits(OFFSETS_TOPIC))
+        })?;
         let read: SortedSet<Arc<str>> = with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
         let whole = match topics {
             Some(topics) => topics.to_vec(),
@@ -258,25 +270,18 @@ impl Groups {
             }
             // A deleted topic has no lag.
             let Ok(inner) = self.topics.known(&at.topic) else { continue };
-            let bounds = || {
-                let log = inner.log(at.partition)?;
-                Ok((log.log_start(), log.read_end(IsolationLevel::ReadUncommitted)?))
-            };
-            let bounds: Result<(Offset, Offset)> = bounds();
-            let unavailable = bounds.as_ref().err().map(|error| error.to_string());
-            let (start, end) = bounds.unwrap_or((-1, -1));
+            let log = inner.log(at.partition);
+            let unavailable = log.as_ref().err().map(|error| error.to_string());
+            let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
-            let is_read_whole = read.contains(&at.topic) || owner.is_some() || from_beginning;
+            let is_read_whole =
+                read.contains(&at.topic) || owner.is_some() || from_beginning || has_pattern == Some(true);
             let stored = stored.filter(|_| !from_beginning);
             let first = stored.map_or(if is_read_whole { start } else { end }, |stored| stored.offset);
             let next = committed.or(owner.and_then(|owner| owner.position)).unwrap_or(first).max(start);
-            let behind = u64::try_from(end.saturating_sub(next)).unwrap_or(0);
-            let has_only_markers = behind > 0
-                && inner
-                    .log(at.partition)
-                    .is_ok_and(|log| (next..end).all(|offset| log.has_marker_at(offset)));
-            let behind = if has_only_markers { 0 } else { behind };
+            let is_read = |log: Arc<Log>| read_up_to(&log, next, IsolationLevel::ReadCommitted) >= end;
+            let behind = if next >= end || log.is_ok_and(is_read) { 0 } else { end.abs_diff(next) };
             lag.total += behind;
             lag.partitions.push(PartitionLag {
                 owner: owner.map(|owner| owner.id.to_string()),

@@ -115,7 +115,8 @@ impl Group {
     }
 
     /// Returns the members, their partitions, and the state of the group. An unknown group is returned as
-    /// empty.
+    /// empty. A read-only store beside a writer lists no members, and returns
+    /// [`GroupState::Unknown`](crate::groups::GroupState::Unknown).
     ///
     /// # Errors
     /// Returns [`ErrorKind::OffsetsDamaged`] if the group has no members and the records about it may be

@@ -1,7 +1,8 @@
 //! The maintenance of groups: expired members, expired offsets, and offsets of deleted topics.
 //!
 //! Invariants:
-//! - A new topic never finds committed offsets of an older topic with the same name.
+//! - A new topic never finds committed offsets of an older topic with the same name. It does find the start of a
+//!   group that has waited for it.
 
 use std::time::Duration;
 
@@ -158,7 +159,7 @@ impl Groups {
         }
         let decide = |group: &GroupOffsets| {
             let state = cell.state.lock();
-            let wants = |topic: &str| state.wants(topic);
+            let wants = |topic: &str| state.wants(topic) || topic == OFFSETS_TOPIC && group.awaits(topic);
             let wants: Option<&dyn Fn(&str) -> bool> = if state.is_empty() { None } else { Some(&wants) };
             let keeps = |topic: &str| cell.keeps_offsets() || keeps(topic);
             let expired = expired(group, wants, &keeps, now, retention_ms);
@@ -221,8 +222,11 @@ impl Groups {
             with.map(|(id, _)| id).chain(cells.iter().map(|cell| Arc::clone(&cell.id))).collect();
         let name: Arc<str> = topic.into();
         let all = |group: &GroupOffsets, written: &Written| {
-            let partitions: SortedSet<i32> =
+            let mut partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
+            if written.undecided == 0 && group.awaits(topic) {
+                partitions.remove(&0);
+            }
             Ok(tombstones(partitions.into_iter().map(|partition| (Arc::clone(&name), partition)).collect()))
         };
         each(ids.iter().map(|id| {

@@ -61,7 +61,7 @@ pub(crate) use losses::{Losses, LostPartition, Moment};
 pub use offsets::OffsetAndMetadata;
 pub(crate) use offsets::Positions;
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
-pub(crate) use starts::GroupStart;
+pub(crate) use starts::{GroupStart, Route};
 pub(crate) use transaction::TxnOffsets;
 
 pub(crate) use crate::topic::checks::OFFSETS_TOPIC;

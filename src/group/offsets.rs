@@ -18,7 +18,7 @@ use crate::record::fields::partition_of;
 use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, Mutex, Rank, Weak, callback};
-use crate::topic::TopicInner;
+use crate::topic::{TopicInner, Topics};
 use crate::types::{Offset, TopicPartition};
 
 /// A position of a group in a partition: the offset of the next record to read, and optional metadata.
@@ -34,7 +34,7 @@ use crate::types::{Offset, TopicPartition};
 pub struct OffsetAndMetadata {
     /// The offset of the next record to read.
     pub offset: Offset,
-    /// Any text of up to 4096 bytes, except `logstead:start`, which marks where a group began.
+    /// Any text of up to 4096 bytes, unless it begins with `logstead:start`, which marks where a group began.
     pub metadata: String,
     /// The Kafka leader epoch of the last record read, if known.
     pub leader_epoch: Option<i32>,
@@ -182,11 +182,7 @@ impl Written {
 impl Groups {
     /// Returns the offsets topic, or `None` if no offset was ever committed.
     pub(super) fn offsets_topic(&self) -> Result<Option<Arc<TopicInner>>> {
-        match self.topics.get(OFFSETS_TOPIC) {
-            Ok(topic) => Ok(Some(topic)),
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
+        self.topics.find(OFFSETS_TOPIC)
     }
 
     /// Returns the log that stores a group's records.
@@ -346,7 +342,7 @@ impl Groups {
     }
 
     /// Returns the group's committed offset of each partition, or else its start if that was written.
-    pub(crate) fn stored(
+    pub(super) fn stored(
         &self,
         cell: &GroupCell,
         partitions: &[(&str, i32)],
@@ -380,7 +376,11 @@ impl Groups {
     ) -> Result<Vec<(TopicPartition, Option<OffsetAndMetadata>)>> {
         let known: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
-            let topics = replay.groups.get(&cell.id).into_iter().flat_map(|group| &group.topics);
+            let group = replay.groups.get(&cell.id);
+            let is_note =
+                |topic: &str| topic == OFFSETS_TOPIC && group.is_some_and(|group| group.awaits(topic));
+            let topics =
+                group.into_iter().flat_map(|group| &group.topics).filter(|(topic, _)| !is_note(topic));
             let known = topics.flat_map(|(topic, partitions)| {
                 partitions.keys().map(|partition| (Arc::clone(topic), *partition))
             });
@@ -398,15 +398,8 @@ impl Groups {
     /// Returns every group that has records in the offsets topic.
     pub(super) fn written_groups(&self) -> Result<SortedMap<Arc<str>, GroupOffsets>> {
         let mut groups = SortedMap::new();
-        let Some(topic) = self.offsets_topic()? else { return Ok(groups) };
-        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
-            let log = match topic.log_as_it_is(partition) {
-                Ok(log) => log,
-                // A broker's directory may contain only some of the partitions.
-                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
-                Err(error) => return Err(error),
-            };
-            let replay = self.replay(&log)?;
+        for log in Topics::internal_logs(self.offsets_topic()?) {
+            let replay = self.replay(&log?)?;
             let replay = replay.lock();
             groups.extend(replay.groups.iter().map(|(id, group)| (Arc::clone(id), group.clone())));
         }

@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::codec::{GroupValue, Key, OffsetValue};
+use super::codec::{AWAITED, GroupValue, Key, OffsetValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Cursor, Found, Log, ReadOptions, Records, RecoveryEvent};
 use crate::record::ControlType;
@@ -68,6 +68,11 @@ impl GroupOffsets {
     /// Returns the committed offset of a partition, if it can be read.
     pub(super) fn offset(&self, topic: &str, partition: i32) -> Option<&OffsetValue> {
         self.topics.get(topic)?.get(&partition)?.value.as_ref().ok()
+    }
+
+    /// Returns `true` if the group has waited for a topic, and has committed nothing in its first partition since.
+    pub(super) fn awaits(&self, topic: &str) -> bool {
+        self.offset(topic, 0).is_some_and(|value| value.metadata == AWAITED)
     }
 
     /// Returns the partitions of a topic for which the group committed offsets, readable or not.

@@ -36,7 +36,7 @@ pub(super) struct TopicSlot {
     /// Whether the group had offsets in the topic before its present members began to read. `None` until one asks.
     pub(super) was_read: Option<bool>,
     /// Where the first owner of each partition began, if the group had no committed offset.
-    starts: Vec<Option<Offset>>,
+    pub(super) starts: HashMap<i32, Offset>,
     owners: Vec<Option<MemberNo>>,
     heirs: Vec<Option<MemberNo>>,
 }
@@ -44,7 +44,6 @@ pub(super) struct TopicSlot {
 impl TopicSlot {
     fn grow(&mut self, partitions: u32) {
         self.partitions = partitions;
-        self.starts.resize(self.starts.len().max(partitions as usize), None);
         self.owners.resize(self.owners.len().max(partitions as usize), None);
         self.heirs.resize(self.heirs.len().max(partitions as usize), None);
     }
@@ -54,6 +53,8 @@ impl TopicSlot {
 pub(super) struct Slots {
     topics: Vec<TopicSlot>,
     by_name: HashMap<Arc<str>, usize>,
+    /// Whether the group had subscribed by a pattern before its present members. `None` until one asks.
+    pub(super) had_pattern: Option<bool>,
 }
 
 impl Slots {
@@ -84,7 +85,7 @@ impl Slots {
                     partitions,
                     first_new: partitions,
                     was_read: None,
-                    starts: Vec::new(),
+                    starts: HashMap::new(),
                     owners: Vec::new(),
                     heirs: Vec::new(),
                 };
@@ -133,16 +134,6 @@ impl Slots {
     /// The topics from this index on.
     pub(super) fn topics_from(&mut self, first: usize) -> impl Iterator<Item = &mut TopicSlot> {
         self.topics.iter_mut().skip(first)
-    }
-
-    /// Where the first owner of the partition began.
-    pub(super) fn start(&mut self, place: PartitionRef) -> &mut Option<Offset> {
-        &mut self.topics[place.topic].starts[place.partition as usize]
-    }
-
-    /// Returns `true` if the partition was created after a member had subscribed to its topic.
-    pub(super) fn is_new(&self, place: PartitionRef) -> bool {
-        place.partition as u32 >= self.topics[place.topic].first_new
     }
 
     /// The member whose target contains the partition.

@@ -1,114 +1,144 @@
-//! Where a group begins to read a partition in which it has committed no offset.
+//! Where a group begins to read a partition.
 //!
 //! Invariants:
-//! - The first owner of a partition chooses its start. Later owners begin there, too, as long as the group has members.
-//! - A start that has to outlive the members is written like a commit, with the metadata [`START`]. The program has not
-//!   committed it, so only consumers that begin to read, the lag and retention see it.
+//! - The first reader of a partition chooses its start. Later members begin there, too, as long as the group has any.
+//! - A start is written like a commit, with the metadata [`START`], and only where
+//!   the group has no offset. Only consumers that begin to read, the lag and retention see it.
 //! - A partition is new to the group if it was created after a member had subscribed to its topic. All its records
-//!   were written while the group was reading.
+//!   were written for the group.
 
-use super::coordinator::Coordinator;
-use super::offsets::Written;
+use super::codec::{AWAITED, START};
+use super::offsets::{Change, Written};
 use super::replay::GroupOffsets;
-use super::slots::PartitionRef;
-use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
+use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::error::Result;
+use crate::sorted::SortedSet;
+use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
 
-/// The metadata of an offset at which a group began.
-const START: &str = "logstead:start";
-
 impl OffsetAndMetadata {
-    pub(super) fn start(offset: Offset) -> Self {
-        OffsetAndMetadata::from(offset).metadata(START)
-    }
-
     /// Returns `true` if the group began at this offset, and has committed none.
-    pub(crate) fn is_start(&self) -> bool {
-        self.metadata == START
+    pub(super) fn is_start(&self) -> bool {
+        [START, AWAITED].contains(&&*self.metadata)
     }
 }
 
 /// What a group knows about the start of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupStart {
-    /// An earlier owner began at this offset.
-    At(Offset),
+    Committed(Offset),
+    /// An earlier consumer began at this offset, and has stored it.
+    Stored(Offset),
+    /// An earlier member began at this offset.
+    Noted(Offset),
     /// Nobody has begun, and the partition is new to the group.
     New,
-    /// Nobody has begun.
+    /// Nobody has begun, but the group has read the topic before, or has waited for it.
+    Added,
     Open,
 }
 
-impl Coordinator {
-    /// Returns a partition if this member owns it.
-    fn owned_by(&self, handle: &MemberHandle, topic: &TopicInner, partition: i32) -> Option<PartitionRef> {
-        let place = PartitionRef { topic: self.slots.find(topic.name.as_str())?, partition };
-        let is_same = self.slots.get(place.topic)?.instance == topic.index;
-        (is_same && self.members.get(&handle.no)?.owned.contains(&place)).then_some(place)
-    }
+/// How a consumer gets its partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
+pub(crate) enum Route {
+    Partitions,
+    WholeTopics,
+    Names,
+    Pattern,
 }
 
 impl Groups {
-    /// Returns the stored offsets at which a member begins to read its new partitions.
-    pub(crate) fn stored_for_owner(
+    /// Returns where a consumer of the group begins to read each of these partitions.
+    pub(crate) fn starts_of(
         &self,
-        handle: &MemberHandle,
+        cell: &GroupCell,
+        route: Route,
         partitions: &[(&TopicInner, i32)],
-    ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
-        let cell = &handle.cell;
+    ) -> Result<Vec<Result<GroupStart>>> {
         let names: Vec<_> = partitions.iter().map(|(topic, number)| (topic.name.as_str(), *number)).collect();
         // If the log is opened again meanwhile, what is noted for this one is never used.
         let log = self.log_of(&cell.id)?;
-        let committed = self.stored(cell, &names)?;
-        if let Some(log) = log {
-            let written: &mut Written = &mut cell.commits.lock();
-            for ((topic, partition), committed) in partitions.iter().zip(&committed) {
-                if let Ok(Some(committed)) = committed {
-                    let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
-                    written.remember_read(&log, &at, topic.index, committed);
-                }
+        let (stored, mut read) = (self.stored(cell, &names)?, SortedSet::new());
+        for ((topic, partition), stored) in partitions.iter().zip(&stored) {
+            let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
+            read.insert(topic.index);
+            if route >= Route::Names {
+                let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
+                cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
-        Ok(committed)
-    }
-
-    /// Returns `true` if the group has stored offsets in a topic. All members get the answer of the first one that
-    /// asks, because the starts that they write themselves do not count.
-    pub(crate) fn has_read_before(
-        &self,
-        cell: &GroupCell,
-        is_member: bool,
-        topic: &TopicInner,
-    ) -> Result<bool> {
-        let name = topic.name.as_str();
-        let has_offsets = |group: &GroupOffsets| group.partitions(name).next().is_some();
-        let stored = self.with_replay(cell, |replay| replay.groups.get(&cell.id).is_some_and(has_offsets))?;
-        let stored = stored == Some(true);
-        let mut state = cell.state.lock();
-        let slot = state.slots.find_mut(name, topic.index).filter(|_| is_member);
-        Ok(slot.map_or(stored, |slot| *slot.was_read.get_or_insert(stored)))
-    }
-
-    /// Returns what the group knows about the start of a member's partition.
-    pub(crate) fn start_of(&self, handle: &MemberHandle, topic: &TopicInner, partition: i32) -> GroupStart {
-        let mut state = handle.cell.state.lock();
-        let Some(place) = state.owned_by(handle, topic, partition) else { return GroupStart::Open };
-        let is_new = state.slots.is_new(place);
-        match *state.slots.start(place) {
-            Some(offset) => GroupStart::At(offset),
-            None if is_new => GroupStart::New,
-            None => GroupStart::Open,
-        }
+        let had_pattern = self.with_replay(cell, |replay| {
+            let group = replay.groups.get(&cell.id)?;
+            for (topic, _) in partitions.chunk_by(|a, b| a.0.index == b.0.index).filter_map(<[_]>::first) {
+                // Programs that share a topic by hand begin each of its partitions when they like.
+                let counts = |partition| {
+                    let value = group.offset(topic.name.as_str(), partition);
+                    route != Route::Partitions || value.is_none_or(|value| value.metadata != START)
+                };
+                read.extend(group.partitions(topic.name.as_str()).any(counts).then_some(topic.index));
+            }
+            Some(group.awaits(OFFSETS_TOPIC))
+        })?;
+        // All members get the answers of the first one that asks, because what they write themselves does not count.
+        let slots = &mut cell.state.lock().slots;
+        let by_pattern =
+            route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
+        let start =
+            |((topic, partition), stored): (&(&TopicInner, i32), Result<Option<OffsetAndMetadata>>)| {
+                let mut slot =
+                    slots.find_mut(topic.name.as_str(), topic.index).filter(|_| route >= Route::Names);
+                let was_read = by_pattern || read.contains(&topic.index);
+                let was_read = slot.as_mut().map_or(was_read, |slot| *slot.was_read.get_or_insert(was_read));
+                Ok(match (stored?, slot.as_ref().and_then(|slot| slot.starts.get(partition).copied())) {
+                    (Some(stored), _) if stored.is_start() => GroupStart::Stored(stored.offset),
+                    (Some(stored), _) => GroupStart::Committed(stored.offset),
+                    (None, Some(noted)) => GroupStart::Noted(noted),
+                    _ if slot.is_some_and(|slot| *partition as u32 >= slot.first_new) => GroupStart::New,
+                    _ if was_read => GroupStart::Added,
+                    _ => GroupStart::Open,
+                })
+            };
+        Ok(partitions.iter().zip(stored).map(start).collect())
     }
 
     /// Notes where a member begins to read a partition, unless an earlier owner has begun.
     pub(crate) fn note_start(&self, handle: &MemberHandle, topic: &TopicInner, partition: i32, at: Offset) {
-        let mut state = handle.cell.state.lock();
-        if let Some(place) = state.owned_by(handle, topic, partition) {
-            state.slots.start(place).get_or_insert(at);
+        if let Some(slot) = handle.cell.state.lock().slots.find_mut(topic.name.as_str(), topic.index) {
+            slot.starts.entry(partition).or_insert(at);
         }
+    }
+
+    /// Writes the starts of partitions, and of `awaited` topics, durably.
+    pub(crate) fn store_starts(
+        &self,
+        cell: &GroupCell,
+        route: Route,
+        starts: &[(Arc<TopicInner>, i32, Offset)],
+        awaited: &[Arc<str>],
+    ) -> Result<()> {
+        let commit_ms = self.env.clock.now_ms();
+        let decide = |group: &GroupOffsets, written: &Written| {
+            if route < Route::Names {
+                cell.check_empty(&cell.state.lock())?;
+            }
+            let starts = starts
+                .iter()
+                .filter(|(topic, ..)| self.look(topic.name.as_str()).is_some_and(|now| now.0 == topic.index));
+            let starts =
+                starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
+            let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
+            let changes = all.filter_map(|(topic, partition, offset, metadata)| {
+                // The log does not show the offsets of a transaction that is being committed.
+                let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
+                let is_there =
+                    group.topics.get(&topic).is_some_and(|of_topic| of_topic.contains_key(&partition));
+                let value = cell.value(&OffsetAndMetadata::from(offset).metadata(metadata), commit_ms);
+                (!is_pending && !is_there).then_some(Change::Offset { topic, partition, value: Some(value) })
+            });
+            Ok(changes.collect())
+        };
+        self.making_room(|| self.rewrite_as_written(cell, decide).map(drop))
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.

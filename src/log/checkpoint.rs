@@ -23,8 +23,7 @@ use crate::storage::{Storage, check_sum, read_small};
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::types::Offset;
 
-/// The file in the root of a store that marks it as a checkpoint of another one.
-pub(crate) const MARKER: &str = "logstead-checkpoint";
+pub(crate) use super::flush::committed_file::CHECKPOINT_MARK as MARKER;
 
 /// The second line of the marker while the directory cannot be used as a store.
 pub(crate) const INCOMPLETE: &str = "incomplete";

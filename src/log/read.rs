@@ -149,12 +149,6 @@ impl Log {
         Ok(records)
     }
 
-    /// Returns `true` if a marker of a transaction is known to be at this offset.
-    pub(crate) fn has_marker_at(&self, offset: Offset) -> bool {
-        let found = self.segments.of(offset).and_then(|chosen| chosen.segment.find(offset).ok()?);
-        found.is_some_and(|found| found.header.is_control() && found.header.base_offset == offset)
-    }
-
     /// Returns the record at `offset`, or `None` if it was compacted away or is a transaction marker.
     pub(crate) fn get(
         &self,
@@ -233,19 +227,34 @@ impl Log {
     /// Returns offset and timestamp of the first record that is not older than `timestamp`, among those that a read at
     /// this isolation level returns. A marker of a transaction is no record, and has the time of its commit.
     pub(crate) fn find_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Option<(Offset, i64)>> {
-        self.retried(|| self.find_time_once(timestamp, level))
+        self.retried(|| self.find_time_once(0, timestamp, level))
     }
 
     /// Returns where a reader begins that wants the records from this time on: at the first one, or at the end.
     pub(crate) fn position_for_time(&self, timestamp: i64, level: IsolationLevel) -> Result<Offset> {
-        // Taken first, so that records that are appended during the search are not skipped.
-        let end = self.read_end(level)?;
-        Ok(self.find_time(timestamp, level)?.map_or(end, |(offset, _)| offset))
+        self.position_from(0, timestamp, level)
     }
 
-    fn find_time_once(&self, timestamp: i64, level: IsolationLevel) -> Result<Option<(Offset, i64)>> {
+    /// Like [`Log::position_for_time`], among the records from an offset on.
+    pub(super) fn position_from(
+        &self,
+        from: Offset,
+        timestamp: i64,
+        level: IsolationLevel,
+    ) -> Result<Offset> {
+        // Taken first, so that records that are appended during the search are not skipped.
         let end = self.read_end(level)?;
-        let mut at = self.log_start();
+        Ok(self.retried(|| self.find_time_once(from, timestamp, level))?.map_or(end, |(offset, _)| offset))
+    }
+
+    fn find_time_once(
+        &self,
+        from: Offset,
+        timestamp: i64,
+        level: IsolationLevel,
+    ) -> Result<Option<(Offset, i64)>> {
+        let end = self.read_end(level)?;
+        let mut at = self.log_start().max(from);
         loop {
             at = self.segments.skip_older(at, timestamp);
             let Some(chosen) = self.segment_of(at).filter(|_| at < end) else { break };
@@ -313,7 +322,7 @@ impl Log {
         Ok(None)
     }
 
-    fn segment_of(&self, offset: Offset) -> Option<Chosen> {
+    pub(super) fn segment_of(&self, offset: Offset) -> Option<Chosen> {
         let chosen = self.segments.of(offset);
         chosen.inspect(|chosen| {
             self.follower().iter().for_each(|follower| follower.record_read(&chosen.segment))
@@ -321,7 +330,7 @@ impl Log {
     }
 
     /// Repeats a read that failed only because files have changed meanwhile, by retention or by another process.
-    fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
+    pub(super) fn retried<T>(&self, mut read: impl FnMut() -> Result<T>) -> Result<T> {
         let mut left = RETRIES_MAX;
         loop {
             let result = read();

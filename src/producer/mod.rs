@@ -72,6 +72,7 @@ pub(crate) struct ProducerShared {
     room: Mutex<u64>,
     moved: Condvar,
     hook: HookSlot,
+    taken: senders::TakenErrors,
     /// The producer id and epoch for the batches of an idempotent producer.
     identity: Option<Identity>,
     /// The transactional id whose transactions the records belong to.
@@ -127,7 +128,7 @@ struct ProducerInner {
 /// # Ok::<(), logstead::Error>(())
 /// ```
 #[derive(Clone)]
-pub struct Producer(Arc<ProducerInner>);
+pub struct Producer(Arc<ProducerInner>, senders::FirstSend);
 
 impl Producer {
     pub(crate) fn new(
@@ -154,6 +155,7 @@ impl Producer {
             room: Mutex::new(0),
             moved: Condvar::new(),
             hook: HookSlot::default(),
+            taken: Default::default(),
             identity,
             slot,
             fenced: AtomicBool::new(false),
@@ -168,7 +170,7 @@ impl Producer {
             idle: session::IdleSessions::default(),
             _store: store,
         };
-        (Producer(Arc::new(core)), shared)
+        (Producer(Arc::new(core), Default::default()), shared)
     }
 
     /// Adds a record to a batch. If the buffer is full, this waits for up to `max.block.ms`. If another thread appends
@@ -199,6 +201,7 @@ impl Producer {
     ///   more partitions since
     pub fn send(&self, record: Record<'_>) -> Result<Delivery> {
         self.0.shared.env.check_process()?;
+        self.0.shared.taken.note_send(&self.1);
         match record.to {
             TopicRef::Handle(topic) => self.0.send(&topic.inner, record),
             TopicRef::Name(name) => self.0.send(&self.0.topics.get(name)?, record),
@@ -253,7 +256,8 @@ impl Producer {
     /// # Errors
     /// Returns the first error since the last flush, even if a delivery has already returned it. All other
     /// records are committed nevertheless. If threads share the producer, the error goes to each thread that has
-    /// sent to that partition since its own last flush.
+    /// sent to that partition since its own last flush, and to each clone that has sent anything since then. So give
+    /// each async task its own clone.
     pub fn flush(&self) -> Result<()> {
         self.flush_until(None)
     }
@@ -265,7 +269,7 @@ impl Producer {
         let mut queues = self.0.by_topic.queues();
         queues.retain(|queue| queue.begin_flush());
         let FlushOutcome { written, appended, request } = self.commit(&queues, deadline);
-        each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
+        let flushed = each(queues.iter().zip(written).zip(appended).map(|((queue, written), appended)| {
             if !written? {
                 return Err(timed_out(start));
             }
@@ -279,7 +283,8 @@ impl Producer {
                 queue.leave_failed();
             }
             Err(failure.unwrap_or_else(|| timed_out(start)))
-        }))
+        }));
+        flushed.and(self.0.shared.taken.end_flush(&self.1).map_or(Ok(()), Err))
     }
 
     /// Appends everything that was sent to these partitions, and waits until it is committed, with one round of syncs.

@@ -355,7 +355,7 @@ impl PartitionQueue {
     pub(super) fn take_failure(&self) -> Result<()> {
         let state = &mut *self.state.lock();
         let (kept, new) = (state.senders.remove_current(), state.failure.take());
-        new.iter().for_each(|error| state.senders.keep_for_each(error));
+        new.iter().for_each(|error| state.senders.keep_for_each(error, &self.shared.taken));
         kept.or(new).map_or(Ok(()), Err)
     }
 
@@ -364,7 +364,7 @@ impl PartitionQueue {
         let Ok(now) = self.log() else { return };
         let state = &mut *self.state.lock();
         if let Err(lost) = state.appended.leave_all_but(&now) {
-            state.senders.keep_for_each(&lost);
+            state.senders.keep_for_each(&lost, &self.shared.taken);
         }
     }
 

@@ -1,16 +1,51 @@
-//! The threads that have sent records to a queue since their last flush.
+//! The threads and the clones of a producer that have sent records since their last flush.
 //!
-//! Threads that share a producer fill the same batches. So the flush of one thread must not take away an error that
-//! concerns the records of another.
+//! All of them fill the same batches. So the flush of one must not take away an error that concerns the records of
+//! another. Threads that share one clone are told apart by their thread, and async tasks by their clones.
 
 use std::sync::{Arc, Weak};
 
 use crate::error::Error;
-use crate::sync::thread_local;
+use crate::sync::{AtomicU64, Mutex, Ordering, thread_local};
 
 thread_local! {
     /// Its address identifies the thread, and it is dropped when the thread ends.
     static THREAD: Arc<()> = Arc::new(());
+}
+
+/// The errors that flushes have returned: their number, and the last one.
+#[derive(Debug, Default)]
+pub(super) struct TakenErrors(AtomicU64, Mutex<Option<Error>>);
+
+/// One more than the number of [`TakenErrors`] at the first send of a clone since its last flush, or 0.
+#[derive(Debug, Default)]
+pub(super) struct FirstSend(AtomicU64);
+
+impl Clone for FirstSend {
+    fn clone(&self) -> Self {
+        FirstSend::default()
+    }
+}
+
+impl TakenErrors {
+    fn add(&self, error: &Error) {
+        *self.1.lock() = Some(error.clone());
+        self.0.fetch_add(1, Ordering::SeqCst);
+    }
+
+    #[inline]
+    pub(super) fn note_send(&self, first: &FirstSend) {
+        if first.0.load(Ordering::Relaxed) == 0 {
+            first.0.store(self.0.load(Ordering::SeqCst) + 1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns an error that was taken since the first send of a clone, which has flushed now.
+    pub(super) fn end_flush(&self, first: &FirstSend) -> Option<Error> {
+        (1..=self.0.load(Ordering::SeqCst))
+            .contains(&first.0.swap(0, Ordering::Relaxed))
+            .then(|| self.1.lock().clone())?
+    }
 }
 
 #[derive(Debug, Default)]
@@ -46,8 +81,9 @@ impl Senders {
         self.0.swap_remove(index).error
     }
 
-    /// Keeps an error for the next flush of each thread.
-    pub(super) fn keep_for_each(&mut self, error: &Error) {
+    /// Keeps an error for the next flush of each thread and clone.
+    pub(super) fn keep_for_each(&mut self, error: &Error, taken: &TakenErrors) {
+        taken.add(error);
         for sender in &mut self.0 {
             sender.error.get_or_insert_with(|| error.clone());
         }

@@ -15,16 +15,16 @@ use crate::types::Offset;
 #[cfg(feature = "events")]
 use crate::{
     cipher::Prepared,
-    log::{SharedRecord, key_index::KeyRecords},
+    log::{RecordRef, SharedRecord, key_index::KeyRecords, still_has},
     record::Sealed,
     time::ClockFreeze,
 };
 #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
-#[cfg(feature = "events")]
-pub(crate) use crate::log::SearchTerm;
 pub(crate) use crate::log::{Cursor, Found};
+#[cfg(feature = "events")]
+pub(crate) use crate::log::{SearchTerm, record_sum};
 
 impl Topic {
     /// Returns a number that is the same for all handles of this topic, and for no other topic that has a handle.
@@ -159,6 +159,11 @@ impl Partition {
     pub(crate) fn generation(&self) -> Result<Generation> {
         let log = self.log()?;
         Ok(Generation { instance: log.instance(), exchanges: log.compaction.exchanges() })
+    }
+
+    /// See [`still_has`].
+    pub(crate) fn still_has(&self, offset: Offset, is_same: &dyn Fn(&RecordRef<'_>) -> bool) -> Result<bool> {
+        still_has(&*self.log()?, offset, is_same)
     }
 
     /// Returns a handle whose reads decrypt nothing, for a caller that needs only the keys of the records.

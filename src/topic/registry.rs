@@ -5,7 +5,7 @@ use std::fmt;
 
 use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
-use crate::log::LogEnv;
+use crate::log::{Log, LogEnv};
 use crate::sorted::sort_by;
 use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
 
@@ -67,6 +67,24 @@ impl Topics {
             store.refresh_topic(name)?;
         }
         self.known(name)
+    }
+
+    /// Like [`Topics::get`], with `None` if the topic does not exist.
+    pub(crate) fn find(&self, name: &str) -> Result<Option<Arc<TopicInner>>> {
+        match self.get(name) {
+            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
+            topic => topic.map(Some),
+        }
+    }
+
+    /// Returns the logs of an internal topic. A broker's directory may contain only some of the partitions.
+    pub(crate) fn internal_logs(topic: Option<Arc<TopicInner>>) -> impl Iterator<Item = Result<Arc<Log>>> {
+        let logs = topic
+            .into_iter()
+            .flat_map(|topic| (0..topic.partitions() as i32).map(move |p| topic.log_as_it_is(p)));
+        logs.filter(|log| {
+            !log.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::UnknownPartition { .. }))
+        })
     }
 
     /// Returns a topic without checking for changes by other processes.

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::states::read_states;
 use super::{Coordinator, STATE_TOPIC, StateValue};
 use crate::error::Result;
-use crate::log::{Decided, Decision, Log, open_written};
+use crate::log::{Cursor, Decided, Decision, Log, open_written};
 use crate::sorted::sort_by;
 use crate::storage::{Entry, LOCK_FILE};
 use crate::sync::{Arc, Mutex, Rank};
@@ -71,9 +71,8 @@ impl Coordinator {
     pub(crate) fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
         let mut found = Vec::new();
         for log in &self.states.logs()? {
-            let from =
-                before.read_to.get(&log.partition()).map_or_else(|| log.log_start(), |(_, next)| *next);
-            read_states(log, from, |at, _, state| {
+            let from = before.read_to.get(&log.partition()).map_or(0, |(_, next)| *next);
+            read_states(log, &mut Cursor::at(from), |at, _, state| {
                 found.extend(state.and_then(|state| decision(at, state.ok()?)).map(|(_, decision)| decision));
             })?;
         }
@@ -153,15 +152,14 @@ impl DecisionCache {
     }
 
     fn read(&mut self, log: &Arc<Log>) -> Result<()> {
-        let from = self.read_of(log).unwrap_or_else(|| log.log_start());
+        let mut cursor = Cursor::at(self.read_of(log).unwrap_or(0));
         let mut decided = Decided::clone(&self.decided);
-        let read = read_states(log, from, |at, _, state| {
+        self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
             let Some(Ok(state)) = state else { return };
             decided.commits.remove(&state.producer_id);
             decided.commits.extend(decision(at, state));
         })?;
-        decided.read_to.insert(log.partition(), (log.instance(), read.next));
-        self.is_damaged |= read.is_damaged;
+        decided.read_to.insert(log.partition(), (log.instance(), cursor.next));
         if self.is_damaged {
             decided.commits.clear();
         }

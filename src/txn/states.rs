@@ -11,7 +11,7 @@ use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool};
-use crate::topic::{TopicInner, Topics};
+use crate::topic::Topics;
 use crate::types::Offset;
 
 pub(crate) use crate::topic::checks::STATE_TOPIC;
@@ -72,30 +72,15 @@ impl States {
         self.env.flush.timer.wake_by(now, now + super::RETRY);
     }
 
-    fn topic(&self) -> Result<Option<Arc<TopicInner>>> {
-        match self.topics.get(STATE_TOPIC) {
-            Ok(topic) => Ok(Some(topic)),
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Returns the log to which this store writes: the first partition in the directory.
     pub(super) fn log(&self) -> Result<Arc<Log>> {
         let unknown = || ErrorKind::UnknownTopic { topic: STATE_TOPIC.to_owned() };
-        let topic = self.topic()?.ok_or_else(unknown)?;
-        for partition in 0..topic.partitions() {
-            match topic.log_as_it_is(i32::try_from(partition).unwrap_or(i32::MAX)) {
-                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
-                log => return log,
-            }
-        }
-        Err(unknown().into())
+        Topics::internal_logs(self.topics.find(STATE_TOPIC)?).next().ok_or_else(unknown)?
     }
 
     /// Does the same, and creates the topic if it does not exist.
     pub(super) fn log_to_write(&self) -> Result<Arc<Log>> {
-        if self.topic()?.is_none() {
+        if self.topics.find(STATE_TOPIC)?.is_none() {
             self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(STATE_TOPIC)?;
         }
         self.log()
@@ -110,29 +95,26 @@ impl States {
     /// Returns the logs of all partitions in the directory.
     pub(super) fn logs(&self) -> Result<Vec<Arc<Log>>> {
         let known = self.topics.known(STATE_TOPIC).ok();
-        let Some(topic) = known.map_or_else(|| self.topic(), |topic| Ok(Some(topic)))? else {
-            return Ok(Vec::new());
-        };
-        let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
-        let logs = partitions.filter_map(|partition| match topic.log_as_it_is(partition) {
-            Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => None,
-            log => Some(log),
-        });
-        logs.collect()
+        Topics::internal_logs(if known.is_some() { known } else { self.topics.find(STATE_TOPIC)? }).collect()
     }
 
     /// Reads the last committed record of every id, in all partitions.
     pub(super) fn read(&self) -> Result<LatestStates> {
         let mut known = LatestStates::default();
-        let Some(topic) = self.topic()? else { return Ok(known) };
-        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
-            match topic.log_as_it_is(partition) {
-                Ok(log) => known.read(&log)?,
-                // A broker's directory may contain only some of the partitions.
-                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
-                Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => known.is_damaged = true,
-                Err(error) => return Err(error),
-            }
+        for log in Topics::internal_logs(self.topics.find(STATE_TOPIC)?) {
+            let (log, mut is_invalid) = match log {
+                Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
+                    known.is_damaged = true;
+                    continue;
+                }
+                log => (log?, false),
+            };
+            let is_damaged = read_states(&log, &mut Cursor::default(), |_, id, state| match state {
+                Some(Ok(state)) => drop(known.by_id.insert(id, (log.partition(), state))),
+                Some(Err(_)) => is_invalid = true,
+                None => drop(known.by_id.remove(&id)),
+            })?;
+            known.is_damaged |= is_damaged || is_invalid;
         }
         Ok(known)
     }
@@ -194,33 +176,14 @@ fn batch(id: &str, state: &StateValue, now_ms: i64) -> Result<Sealed> {
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
-impl LatestStates {
-    fn read(&mut self, log: &Arc<Log>) -> Result<()> {
-        let mut is_damaged = false;
-        let read = read_states(log, log.log_start(), |_, id, state| match state {
-            Some(Ok(state)) => drop(self.by_id.insert(id, (log.partition(), state))),
-            Some(Err(_)) => is_damaged = true,
-            None => drop(self.by_id.remove(&id)),
-        })?;
-        self.is_damaged |= is_damaged || read.is_damaged;
-        Ok(())
-    }
-}
-
-/// The result of [`read_states`].
-pub(super) struct ReadProgress {
-    pub(super) next: Offset,
-    /// Some records could not be read.
-    pub(super) is_damaged: bool,
-}
-
-/// Calls a function with the offset, the id and the state of each committed record from `from` on.
+/// Calls a function with the offset, the id and the state of each committed record after the cursor. Returns `true` if
+/// some could not be read.
 pub(super) fn read_states(
-    log: &Arc<Log>,
-    from: Offset,
+    log: &Log,
+    cursor: &mut Cursor,
     mut take: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
-) -> Result<ReadProgress> {
-    let (mut cursor, mut is_damaged) = (Cursor::at(from), false);
+) -> Result<bool> {
+    let mut is_damaged = false;
     while let Some(found) = cursor.advance(log, ReadOptions::max_bytes(READ_BYTES))? {
         is_damaged |= matches!(found, Found::Damage(..));
         let Found::Records(records) = found else { continue };
@@ -234,5 +197,5 @@ pub(super) fn read_states(
             take(record.offset(), id, state);
         }
     }
-    Ok(ReadProgress { next: cursor.next, is_damaged })
+    Ok(is_damaged)
 }

@@ -453,6 +453,8 @@ fn lost_records_are_not_mixed_with_those_that_replaced_them() {
     writer.append(3, Acks::Leader);
     let image = writer.home.path().join("image");
     common::copy_dir(&writer.dir(), &image);
+    // Without this file, readers must assume that the writer is still running.
+    fs::remove_file(image.join(".lock")).unwrap();
     let reader = Store::options().read_only(ReadOnly::Written).open_read_only(&image).unwrap();
     let careful = Store::open_read_only(&image).unwrap();
     let mut consumers = [consumer(&reader), consumer(&careful)];

@@ -263,6 +263,8 @@ fn members_notice_topics_that_are_created_deleted_or_extended() {
     .unwrap();
     poll(&mut a);
     assert_eq!(a.assignment().count(), 4);
+    // The first poll has created the topic of offsets.
+    poll(&mut a);
     let before = asked.load(Ordering::SeqCst);
     poll(&mut a);
     assert_eq!(asked.load(Ordering::SeqCst), before, "nothing changed, nothing is asked");
@@ -1177,8 +1179,10 @@ fn a_group_whose_members_have_left_exists_until_it_is_deleted() {
         if has_commits {
             bench.store.group("other").commit_offsets([("t", 0, 0)]).unwrap();
         }
-        let mut member = bench.group().from_beginning().consumer().unwrap();
-        member.subscribe(["t"]).unwrap();
+        // This member has no start to store.
+        let mut member =
+            bench.group().consumer_with(config().auto_offset_reset(AutoOffsetReset::Latest)).unwrap();
+        member.subscribe(["missing"]).unwrap();
         poll(&mut member);
         member.close().unwrap();
         let is_listed = || bench.store.group_names().unwrap().contains(&"g".to_owned());

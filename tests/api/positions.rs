@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logstead::groups::ResetTo;
+use logstead::groups::{GroupState, ResetTo};
 use logstead::{
     Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, FaultKind, FaultOp,
     IsolationLevel, ManualClock, Record, Result, SimDisk, Store, TopicConfig, Transaction,
@@ -460,6 +460,143 @@ fn a_waiting_task_is_woken_for_an_added_partition() {
         bench.fill(1, 1);
         let polled = std::iter::from_fn(|| woken.recv_timeout(Duration::from_secs(60)).ok()).map(|()| poll());
         assert_eq!({ polled }.find(std::task::Poll::is_ready), Some(std::task::Poll::Ready(1)));
+    }
+}
+
+#[test]
+fn a_topic_that_a_group_has_waited_for_is_read_after_a_restart() {
+    for by_pattern in [false, true] {
+        let mut bench = Bench::new(1);
+        let member = |store: &Store| {
+            let mut consumer = store.group("g").consumer().unwrap();
+            if by_pattern {
+                consumer.subscribe_matching(|name| name == "u")
+            } else {
+                consumer.subscribe(["u"])
+            }
+            .unwrap();
+            consumer
+        };
+        assert_eq!(poll(&mut member(&bench.store)), []);
+        assert_eq!((bench.committed(), bench.store.group("g").lag().unwrap().partitions), (vec![], vec![]));
+        bench.store.create_topic("u", TopicConfig::default().partitions(2)).unwrap();
+        (0..2).for_each(|partition| fill(&bench.store, "u", partition, 1));
+        bench.store = manual(&bench.clock).disk(&bench.disk.crash(1)).open("/s").unwrap();
+        assert_eq!(bench.store.group("g").lag_of(["u"]).unwrap().total, 2);
+        assert_eq!(poll(&mut member(&bench.store)), [(0, 0), (1, 0)]);
+    }
+}
+
+#[test]
+fn members_of_a_new_group_with_a_pattern_all_begin_at_the_end() {
+    let bench = Bench::new(1);
+    bench.store.create_topic("u", TopicConfig::default()).unwrap();
+    ["t", "u"].iter().for_each(|topic| fill(&bench.store, topic, 0, 1));
+    let _members = ["t", "u"].map(|topic| {
+        let mut consumer = bench.store.group("g").consumer().unwrap();
+        consumer.subscribe_matching(move |name| name == topic).unwrap();
+        assert_eq!(poll(&mut consumer), []);
+        consumer
+    });
+}
+
+#[test]
+fn consumers_that_share_a_topic_by_hand_each_begin_at_the_end() {
+    let bench = Bench::new(2);
+    for partition in 0..2 {
+        bench.fill(partition, 1);
+        let mut consumer = bench.store.group("g").consumer().unwrap();
+        consumer.assign([("t", partition)]).unwrap();
+        assert_eq!(poll(&mut consumer), []);
+    }
+}
+
+#[test]
+fn a_seek_before_the_first_poll_applies_and_is_the_start_of_the_group() {
+    let routes: [fn(&Bench) -> Consumer; 2] = [
+        |bench| bench.member(ConsumerConfig::default()),
+        |bench| bench.reader(ConsumerConfig::default().group_id("g")),
+    ];
+    for open in routes {
+        let bench = Bench::new(1);
+        bench.fill(0, 3);
+        let mut consumer = open(&bench);
+        consumer.seek("t", 0, 1).unwrap();
+        assert_eq!(poll(&mut consumer), [(0, 1), (0, 2)]);
+        consumer.seek_to_end().unwrap();
+        consumer.seek_to_committed().unwrap();
+        assert_eq!(poll(&mut consumer), [(0, 1), (0, 2)]);
+        drop(consumer);
+        assert_eq!(poll(&mut open(&bench)), [(0, 1), (0, 2)]);
+        let mut consumer = open(&bench);
+        consumer.seek_to_beginning().unwrap();
+        assert_eq!(poll(&mut consumer).len(), 3);
+    }
+}
+
+// ───────── other processes
+
+#[test]
+fn saved_positions_are_refused_by_a_store_that_has_lost_their_records() {
+    let bench = Bench::new(1);
+    bench.fill(0, 1);
+    let older = bench.disk.kill();
+    bench.fill(0, 2);
+    let mut consumer = bench.reader(earliest());
+    assert_eq!(poll(&mut consumer).len(), 3);
+    consumer.save_positions("/positions").unwrap();
+    let saved = String::from_utf8(bench.disk.read_file("/positions").unwrap()).unwrap();
+    bench.clock.advance(Duration::from_secs(1));
+    let store = manual(&bench.clock).disk(&older).open("/s").unwrap();
+    let mut consumer = store.consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    older.write_file("/positions", &saved).unwrap();
+    for _ in 0..2 {
+        let error = consumer.load_positions("/positions").unwrap_err();
+        assert!(
+            error.to_string().contains("t-0 no longer has the record that was read at offset 2"),
+            "{error}"
+        );
+        fill(&store, "t", 0, 4);
+    }
+    // Earlier versions have saved only the position.
+    let words: Vec<&str> = saved.lines().nth(1).unwrap().split(' ').collect();
+    let old = format!("logstead-positions 1\n{}\n", words[..4].join(" "));
+    older.write_file("/positions", format!("{old}crc32 {:08x}\n", crc32fast::hash(old.as_bytes()))).unwrap();
+    assert!(consumer.load_positions("/positions").unwrap());
+    assert_eq!(consumer.position("t", 0).unwrap(), 3);
+}
+
+#[test]
+fn a_read_only_store_shows_all_commits_after_the_file_system_has_lost_the_published_end() {
+    let bench = Bench::new(1);
+    bench.fill(0, 1);
+    let published = bench.disk.read_file("/s/t-0/logstead-committed").unwrap();
+    bench.fill(0, 2);
+    let partition = |store: &Store| store.topic("t").unwrap().partition(0).unwrap();
+    partition(&bench.store).append([Record::to("t").value("not synced")], None, Acks::Leader).unwrap();
+    // The machine has not restarted.
+    let disk = bench.disk.kill();
+    disk.write_file("/s/t-0/logstead-committed", published).unwrap();
+    let end = |store: Result<Store>| partition(&store.unwrap()).try_high_watermark().unwrap();
+    assert_eq!(end(manual(&bench.clock).disk(&disk).open_read_only("/s")), 4);
+    for seed in 0..8 {
+        assert_eq!(
+            end(manual(&bench.clock).disk(&disk.crash(seed)).open("/s")),
+            4,
+            "what was shown is durable"
+        );
+    }
+}
+
+#[test]
+fn a_read_only_store_calls_a_group_empty_only_if_there_is_no_writer() {
+    let bench = Bench::new(1);
+    let mut member = bench.member(ConsumerConfig::default());
+    poll(&mut member);
+    for (disk, state) in [(bench.disk.clone(), GroupState::Unknown), (bench.disk.kill(), GroupState::Empty)] {
+        let store = manual(&bench.clock).disk(&disk).open_read_only("/s").unwrap();
+        assert_eq!(store.group("g").describe().unwrap().state, state);
     }
 }
 

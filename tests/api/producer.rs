@@ -740,3 +740,25 @@ fn each_thread_whose_records_are_lost_gets_the_error_from_its_own_flush() {
         producer.flush().unwrap();
     }
 }
+
+#[test]
+fn each_task_with_a_clone_gets_the_error_for_its_lost_records_on_any_thread() {
+    for op in [FaultOp::Write, FaultOp::SyncData] {
+        let (disk, _, store) = still();
+        store.create_topic("t", TopicConfig::default()).unwrap();
+        let idle = store.producer().unwrap();
+        let tasks = [(); 3].map(|()| idle.clone());
+        tasks.iter().for_each(|task| drop(task.send(Record::to("t").value("v")).unwrap()));
+        disk.fail_nth(op, 1, FaultKind::NoSpace, true);
+        assert!(tasks[0].flush().is_err());
+        disk.clear_faults();
+        store.recover("t", 0).unwrap();
+        drop(tasks[0].flush());
+        assert!(tasks[1].flush().is_err(), "{op:?}");
+        assert!(
+            std::thread::scope(|scope| scope.spawn(|| tasks[2].flush()).join().unwrap()).is_err(),
+            "{op:?}"
+        );
+        tasks.iter().chain([&idle]).for_each(|task| task.flush().unwrap());
+    }
+}

@@ -28,6 +28,7 @@ mod group_model;
 mod journal;
 mod lost_files;
 mod model;
+mod positions_model;
 mod reading_model;
 mod resume_model;
 mod retention_crash;

@@ -5,7 +5,8 @@
 use std::fmt;
 
 use crate::events::Events;
-use crate::{ErrorKind, Offset, Partition, Result, SharedRecord};
+use crate::topic::internal::record_sum;
+use crate::{ErrorKind, Offset, Partition, RecordRef, Result, SharedRecord};
 
 /// The key of the position. No row has it: see `codecs::escaped`.
 pub(super) const POSITION: &[u8] = b"\xffposition";
@@ -67,11 +68,8 @@ impl Position {
     /// Returns whether the event store still has the events before this position. A power cut can have taken the last
     /// ones of a `PageCache` topic, and others can be there now. Erased events do not count as lost.
     pub(super) fn is_known(&self, events: &Events) -> Result<bool> {
-        if self.seen == 0 || self.seen > events.inner.partition.opened()?.high_watermark() {
-            return Ok(self.seen == 0);
-        }
-        let found = events.sum_before(self.seen)?;
-        Ok(found.is_none() || self.last.is_none() || found == self.last)
+        let is_same = |record: &RecordRef<'_>| self.last.is_none_or(|last| last == record_sum(record));
+        Ok(self.seen == 0 || events.inner.partition.still_has(self.seen - 1, &is_same)?)
     }
 }
 

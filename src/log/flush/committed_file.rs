@@ -17,11 +17,17 @@ use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::LogCore;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, Segment};
-use crate::storage::{EntryKind, File, Open, Storage, read_small};
+use crate::storage::{EntryKind, File, LOCK_FILE, Open, Storage, read_small};
 use crate::sync::{Arc, OnceLock};
 use crate::types::Offset;
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
+
+/// The file in the root of a store that marks an orderly stop.
+pub(in crate::log) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
+
+/// The file in the root of a store that marks it as a checkpoint of another one.
+pub(crate) const CHECKPOINT_MARK: &str = "logstead-checkpoint";
 
 /// The end of the committed part: a segment, a position in it, and the next offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,13 +117,40 @@ impl Committed {
     }
 }
 
-/// Returns true if the machine has restarted since the file was last written. It was not synced, so it may lack the
-/// last commits. All bytes of the log that can be read now are on the device.
+/// Returns true if the file may lack the last commits, because it was not synced and its writer has not ended in order.
+/// The file system can have lost it without a restart of the machine. The log then ends where a recovery would end it.
 pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<bool> {
+    let root = dir.parent().unwrap_or(dir);
+    let lacks = |name| storage.open(&root.join(name), Open::Read).is_err_and(|error| error.is_not_found());
+    let has_crashed =
+        || !storage.may_be_locked(&root.join(LOCK_FILE)) && lacks(CLEAN_MARK) && lacks(CHECKPOINT_MARK);
     match storage.open(&dir.join(FILE_NAME), Open::Read) {
-        Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?)),
+        Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?) || has_crashed()),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error),
+    }
+}
+
+/// Syncs what the writer may not have synced yet, for a reader that has found these segments up to `end`. Otherwise a
+/// power cut could remove records that were read, and other records would get their offsets.
+pub(in crate::log) fn sync_unproven(
+    storage: &dyn Storage,
+    dir: &Path,
+    (segments, end): (&[Arc<Segment>], Offset),
+    recovery_point: Offset,
+) -> Result<()> {
+    if Committed::read(storage, dir)?.is_some_and(|told| told.end_offset >= end) {
+        return Ok(());
+    }
+    let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
+    let mut unproven = segments.iter().skip(proven).filter(|segment| segment.written() > 0);
+    match unproven
+        .try_for_each(|segment| segment.file(Open::Read)?.sync_data())
+        .and_then(|()| storage.sync_dir(dir))
+    {
+        // On a read-only disk, everything is durable.
+        Err(error) if error.is_not_permitted() => Ok(()),
+        synced => synced,
     }
 }
 

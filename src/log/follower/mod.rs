@@ -196,6 +196,11 @@ impl<'l> Follower<'l> {
         }
     }
 
+    /// Makes all known records durable.
+    pub(super) fn sync(&self) -> Result<()> {
+        snapshot::sync_unproven(self.log, self.saved_offset(RECOVERY_POINTS)?.unwrap_or(0))
+    }
+
     /// Returns true if there are records after the known end but no committed end, although these settings
     /// require one. The settings may have changed.
     pub(crate) fn lacks_committed_end(&self) -> bool {

@@ -20,7 +20,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::key_index::range_of;
 use crate::limits::SMALL_FILE_BYTES_MAX;
 use crate::log::compact::{self, Cleaned, Swap};
-use crate::log::flush::committed_file::{self, Committed};
+use crate::log::flush::committed_file;
 use crate::log::{Log, LogEnv, OpenHints, checkpoint};
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::SortedMap;
@@ -103,19 +103,10 @@ pub(crate) fn open_written(
     Ok(log)
 }
 
-/// Syncs what the writer may not have synced yet. Otherwise a power cut could remove records that a copy
-/// already has, and other records would get their offsets.
-fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
-    let storage = log.env.storage.as_ref();
-    if Committed::read(storage, &log.dir)?.is_some_and(|told| told.end_offset >= log.high_watermark()) {
-        return Ok(());
-    }
-    let segments = log.segments.all();
-    let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
-    for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
-        segment.file(Open::Read)?.sync_data()?;
-    }
-    storage.sync_dir(&log.dir)
+/// See [`committed_file::sync_unproven`].
+pub(super) fn sync_unproven(log: &Log, recovery_point: Offset) -> Result<()> {
+    let found = (&log.segments.all()[..], log.high_watermark());
+    committed_file::sync_unproven(log.env.storage.as_ref(), &log.dir, found, recovery_point)
 }
 
 /// Takes the files of a directory as they are at one moment.

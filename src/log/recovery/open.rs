@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::compact::{self, Cleaned};
-use crate::log::flush::committed_file::{self, Committed, Stop, is_outlived};
+use crate::log::flush::committed_file::{self, CLEAN_MARK, Committed, Stop, is_outlived, sync_unproven};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{
     RecoveryEvent, ValidBatches, Verdict, classify, is_whole, whole_behind,
@@ -29,9 +29,6 @@ use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Open, detach};
 use crate::sync::{Arc, in_parallel};
 use crate::types::{Offset, ReadVisibility, TopicName};
-
-/// The file in the root of a store that marks an orderly stop.
-const CLEAN_MARK: &str = ".kafka_cleanshutdown";
 
 /// The largest number of threads that recover one partition.
 const RECOVERY_THREADS_MAX: usize = 4;
@@ -92,7 +89,7 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) stop: Option<Stop>,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
-    /// The committed end was published before the machine has restarted.
+    /// See [`is_outlived`].
     is_outlived: bool,
     /// A file name that shows that segments are being exchanged.
     pub(in crate::log) in_flux: Option<String>,
@@ -151,8 +148,6 @@ impl<'c> Opening<'c> {
             (point, told) => point.max(told).unwrap_or(0),
         };
         let is_told = slot.is_some() && env.shows(ReadVisibility::Committed);
-        // Nobody has opened the store for writing since the machine has restarted, so the log ends where a recovery
-        // would end it.
         let is_outlived = is_told && is_outlived(env.storage.as_ref(), &dir)?;
         let limit = slot.filter(|_| is_told && !is_outlived);
         Ok(Opening {
@@ -197,6 +192,9 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let found = self.find_segments()?;
         self.record_losses(&found.0)?;
+        if self.is_outlived {
+            sync_unproven(self.env.storage.as_ref(), &self.dir, (&found.0, found.1), self.proven)?;
+        }
         if self.is_outlived && !is_outlived(self.env.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
             self.in_flux = Some(committed_file::FILE_NAME.to_owned());

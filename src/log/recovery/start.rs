@@ -2,11 +2,12 @@
 //!
 //! Two of them are Kafka's and have no checksum: the store's offset file of log starts, and the partition's
 //! file of leader epochs, whose first entry begins at the log's start. The third one, `logstead-start`,
-//! has a checksum. It is only written when the start is inside a segment, where nothing else proves that the
-//! earlier records were deleted:
+//! has a checksum. It is written when the start is inside a segment, where nothing else proves that the earlier records
+//! were deleted. It is also written when the last deleted offsets had no records. Then it has the first of these too:
 //! ```text
 //! logstead-start 1
 //! 33
+//! 31
 //! crc32 0a1b2c3d
 //! ```
 //! The start moves in `logstead-start` first, then in the leader epochs, then in the store's offset file, then
@@ -18,6 +19,7 @@
 //! - If only one of Kafka's files says that more was deleted, the records stay available and the file is
 //!   reported.
 
+use std::ops::Range;
 use std::path::Path;
 
 use crate::error::{ErrorKind, Result};
@@ -36,6 +38,15 @@ const VERSION_LINE: &str = "logstead-start 1";
 
 /// Reads [`FILE_NAME`]. Returns `None` if it does not exist.
 pub(crate) fn read_start(storage: &dyn Storage, dir: &Path) -> Result<Option<Offset>> {
+    Ok(read(storage, dir)?.map(|without_records| without_records.end))
+}
+
+/// Returns deleted offsets that are known to have had no records.
+pub(in crate::log) fn read_without_records(storage: &dyn Storage, dir: &Path) -> Option<Range<Offset>> {
+    read(storage, dir).ok()?
+}
+
+fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Range<Offset>>> {
     let path = dir.join(FILE_NAME);
     let Some(bytes) = read_small(storage, &path)? else { return Ok(None) };
     let parse = || {
@@ -43,15 +54,26 @@ pub(crate) fn read_start(storage: &dyn Storage, dir: &Path) -> Result<Option<Off
         if lines.next() != Some(VERSION_LINE) {
             return Err("it was written by a newer version of logstead");
         }
-        let start = lines.next().and_then(|line| line.parse().ok()).filter(|start| *start >= 0);
-        start.ok_or("its content is invalid")
+        let mut offset = || lines.next()?.parse().ok().filter(|offset| *offset >= 0);
+        let start = offset().ok_or("its content is invalid")?;
+        Ok(offset().unwrap_or(start)..start)
     };
     parse().map(Some).map_err(|why| ErrorKind::BadFile { file: path, why: why.to_owned() }.into())
 }
 
-/// Writes [`FILE_NAME`], durably.
-pub(in crate::log) fn write_start(storage: &dyn Storage, dir: &Path, start: Offset) -> Result<()> {
-    replace(storage, &dir.join(FILE_NAME), &start_file(start))
+/// Writes [`FILE_NAME`], durably. The log starts at the end of `without_records`.
+pub(in crate::log) fn write_start(
+    storage: &dyn Storage,
+    dir: &Path,
+    without_records: Range<Offset>,
+) -> Result<()> {
+    let bytes = match without_records {
+        Range { start, end } if start < end => {
+            with_sum(format!("{VERSION_LINE}\n{end}\n{start}\n")).into_bytes()
+        }
+        Range { end, .. } => start_file(end),
+    };
+    replace(storage, &dir.join(FILE_NAME), &bytes)
 }
 
 /// The content of [`FILE_NAME`].
@@ -199,7 +221,7 @@ impl Opening<'_> {
         let begins_at = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
         if !begins_at(start) && own != Some(start) {
-            let _ = write_start(storage, &self.dir, start);
+            let _ = write_start(storage, &self.dir, start..start);
         }
         if !self.hints.contiguous {
             return;

@@ -14,11 +14,13 @@
 
 use std::time::Duration;
 
+use crate::config::IsolationLevel;
 use crate::error::{ErrorKind, Result, each};
 use crate::log::Log;
 use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
+use crate::log::position::{read_up_to, records_end};
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView};
 use crate::log::sizes::WORTH_CLOSING;
@@ -41,6 +43,8 @@ const NEW_RECORDS_MS: u64 = 30_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LogStartMove {
     pub(crate) to: Offset,
+    /// A reader at this position or a later one misses no record.
+    records_end: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
     settled: Offset,
 }
@@ -80,6 +84,10 @@ impl<'l> Retention<'l> {
     }
 
     pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
+        let held = held.map(|held| Held {
+            position: read_up_to(self.log, held.position, IsolationLevel::ReadCommitted),
+            ..held
+        });
         // Read in this order, so that the committed end is not beyond the log's end.
         let committed = (self.log.log_start(), self.log.high_watermark());
         let segments = self.log.segments.all();
@@ -141,7 +149,8 @@ impl<'l> Retention<'l> {
             // After a power cut, the log must not end before its start.
             self.log.sync_all()?;
         }
-        Ok(LogStartMove { to, settled: self.sync_closed()? })
+        let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
+        Ok(LogStartMove { to, records_end, settled: self.sync_closed()? })
     }
 
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
@@ -226,8 +235,12 @@ impl<'l> Retention<'l> {
         }
         let begins_segment =
             self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
-        if !begins_segment {
-            write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.to)?;
+        if !begins_segment || plan.records_end < plan.to {
+            match write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.records_end..plan.to) {
+                // Deleting must work on a full disk. Readers then take all deleted offsets for records.
+                Err(error) if begins_segment && error.is_full() => {}
+                written => written?,
+            }
         }
         self.move_epochs(plan.to)
     }

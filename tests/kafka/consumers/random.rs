@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use logstead::IsolationLevel;
 use serde_json::{Value, json};
 
 use super::player::{Player, assignment, partition};
@@ -86,6 +87,14 @@ impl Writer {
         self.below(self.start_and_end(name).1 + 1)
     }
 
+    /// Lowers the offset for a deletion until the last deleted offset has a committed record.
+    fn after_a_record(&self, name: &str, before: i64) -> i64 {
+        let (topic, number) = partition(name);
+        let partition = self.player.store.topic(topic).unwrap().partition(number).unwrap();
+        let partition = partition.isolation_level(IsolationLevel::ReadCommitted);
+        (1..=before).rfind(|before| !matches!(partition.get(before - 1), Ok(None))).unwrap_or(0)
+    }
+
     /// Times rise, but not strictly. They are older than every marker.
     fn time(&mut self, record: i64) -> i64 {
         1_000 + record * 10 + self.below(60)
@@ -106,6 +115,7 @@ impl Writer {
                     .values()
                     .filter_map(|first| first.get(&at).copied())
                     .fold(before, i64::min);
+                let before = self.after_a_record(&at, before);
                 self.call(json!({"call": "delete", "partition": at, "before": before}));
             }
             35..38 => self.compact(),

@@ -53,7 +53,7 @@ import java.util.concurrent.Future;
  * One script of calls, carried out by Kafka's clients. README.md lists the calls.
  *
  * <p>A call returns when the broker shows its effects and no fetch is under way, so the answers do not depend on timing.
- * Unless the script says "plain", {@link #startLikeLogstead}, {@link #seekToStarts} and {@link #firstRecord} add the
+ * Unless the script says "plain", {@link #startLikeLogstead}, {@link #keepStart}, {@link #seekToStarts} and {@link #firstRecord} add the
  * behaviour in which logstead differs on purpose.
  */
 final class ConsumerScript {
@@ -72,11 +72,12 @@ final class ConsumerScript {
     /** By the number of the transaction. The producer for other records has -1. */
     private final Map<Integer, KafkaProducer<String, String>> producers = new HashMap<>();
     private final Set<Integer> begun = new HashSet<>();
-    /** Where members have begun without a committed offset. */
+    /** Where consumers have begun without a committed offset. */
     private final Map<TopicPartition, Long> groupStarts = new HashMap<>();
 
-    /** {@code unstarted} has the partitions that were assigned by a call and have no position yet. */
-    private record Reader(KafkaConsumer<String, String> consumer, String isolation, String reset, Set<TopicPartition> unstarted) { }
+    /** {@code unstarted} has the partitions that were assigned by a call and have no start yet, {@code sought} those of them with a seek. */
+    private record Reader(KafkaConsumer<String, String> consumer, String isolation, String reset, Set<TopicPartition> unstarted,
+                          Set<TopicPartition> sought) { }
 
     ConsumerScript(Broker broker, Admin admin, String prefix, JsonNode script) {
         this.broker = broker;
@@ -159,7 +160,7 @@ final class ConsumerScript {
                     "max.poll.records", call.get("records").asInt(), "metadata.max.age.ms", 300,
                     "partition.assignment.strategy", CooperativeStickyAssignor.class.getName()));
                 String isolation = call.get("isolation").asText();
-                readers.put(call.get("consumer").asInt(), new Reader(consumer(config, isolation), isolation, call.get("reset").asText(), new HashSet<>()));
+                readers.put(call.get("consumer").asInt(), new Reader(consumer(config, isolation), isolation, call.get("reset").asText(), new HashSet<>(), new HashSet<>()));
             }
             case "close" -> {
                 readers.remove(call.get("consumer").asInt()).consumer().close();
@@ -180,6 +181,7 @@ final class ConsumerScript {
             case "assign" -> {
                 consumer.assign(texts(call.get("partitions")).stream().map(this::partition).toList());
                 reader.unstarted().retainAll(consumer.assignment());
+                reader.sought().retainAll(consumer.assignment());
                 consumer.assignment().stream().filter(one -> !assigned.contains(one)).forEach(reader.unstarted()::add);
                 return NullNode.instance;
             }
@@ -218,7 +220,7 @@ final class ConsumerScript {
             case "resume" -> consumer.resume(List.of(at));
             case "seek" -> {
                 consumer.seek(at, call.get("offset").asLong());
-                reader.unstarted().remove(at);
+                reader.sought().add(at);
             }
             case "seek_to_beginning" -> consumer.seekToBeginning(assigned);
             case "seek_to_end" -> consumer.seekToEnd(assigned);
@@ -233,7 +235,7 @@ final class ConsumerScript {
             case "positions" -> { }
             default -> throw new Usage("unknown call " + call);
         }
-        if (call.get("call").asText().startsWith("seek_to")) reader.unstarted().clear();
+        if (call.get("call").asText().startsWith("seek_to")) reader.sought().addAll(assigned);
         return positions(reader);
     }
 
@@ -243,10 +245,16 @@ final class ConsumerScript {
     private void startLikeLogstead(Reader reader, Collection<TopicPartition> added, Set<TopicPartition> existing) {
         KafkaConsumer<String, String> consumer = reader.consumer();
         for (TopicPartition at : seekToStarts(reader, added)) {
-            if (!reader.reset().equals("latest")) continue;
             if (!existing.contains(at)) consumer.seekToBeginning(List.of(at));
             groupStarts.put(at, consumer.position(at));
         }
+    }
+
+    /** The group also keeps where a consumer with assigned partitions begins, unless it has a member. */
+    private void keepStart(Reader reader, TopicPartition at, long position) throws Exception {
+        if (readers.values().stream().anyMatch(other -> !other.consumer().subscription().isEmpty() && !other.consumer().assignment().isEmpty())) return;
+        long start = reader.reset().equals("earliest") ? ends(Set.of(at), OffsetSpec.earliest()).get(at) : position;
+        if (start <= ends(Set.of(at), OffsetSpec.latest()).get(at)) groupStarts.put(at, start);
     }
 
     /** Sets partitions without a committed offset to the start that the group has kept. Returns those that have neither. */
@@ -256,8 +264,8 @@ final class ConsumerScript {
         List<TopicPartition> open = new ArrayList<>();
         for (TopicPartition at : partitions) {
             if (committed.get(at) != null) continue;
-            if (groupStarts.containsKey(at) && !reader.reset().equals("earliest")) consumer.seek(at, groupStarts.get(at));
-            else open.add(at);
+            if (!groupStarts.containsKey(at)) open.add(at);
+            else if (!reader.reset().equals("earliest") && !reader.sought().contains(at)) consumer.seek(at, groupStarts.get(at));
         }
         return open;
     }
@@ -412,10 +420,9 @@ final class ConsumerScript {
         return got;
     }
 
-    private JsonNode positions(Reader reader) {
+    private JsonNode positions(Reader reader) throws Exception {
         KafkaConsumer<String, String> consumer = reader.consumer();
         if (!plain && !reader.unstarted().isEmpty()) reader.unstarted().retainAll(seekToStarts(reader, reader.unstarted()));
-        if (!reader.reset().equals("none")) reader.unstarted().clear();
         ObjectNode positions = Json.object();
         for (TopicPartition at : consumer.assignment()) {
             while (!positions.has(name(at))) {
@@ -427,6 +434,12 @@ final class ConsumerScript {
                 }
             }
         }
+        for (TopicPartition at : Set.copyOf(reader.unstarted())) {
+            if (!positions.get(name(at)).isNumber()) continue;
+            if (!plain) keepStart(reader, at, positions.get(name(at)).asLong());
+            reader.unstarted().remove(at);
+        }
+        reader.sought().clear();
         return positions;
     }
 

@@ -1,0 +1,83 @@
+//! What a reader's position means: up to where it has read everything, and whether it still belongs to this log.
+//!
+//! Markers of transactions and compacted offsets are not records, and neither are aborted ones for a reader that does
+//! not get them. The lag, `is_caught_up`, gaps, resets and holds all ask [`read_up_to`].
+
+use super::recovery::start::read_without_records;
+use super::{Log, RecordRef};
+use crate::config::IsolationLevel;
+use crate::error::Result;
+use crate::record::BatchHeader;
+use crate::sync::Arc;
+use crate::types::Offset;
+
+/// Returns a checksum by which a stored position recognizes the last record before it. It is a part of file formats.
+pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
+    let fields = [record.key(), record.value()].map(Option::unwrap_or_default);
+    fields.into_iter().fold(crc32c::crc32c(&record.timestamp_ms().to_le_bytes()), crc32c::crc32c_append)
+}
+
+/// Returns the offset up to which a reader at `position` has read everything: that of its next record, or its end.
+/// What cannot be read counts as a record, and so does what was deleted, unless it is known to be none.
+pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> Offset {
+    let start = log.log_start();
+    if position < start {
+        let known = read_without_records(log.env.storage.as_ref(), &log.dir);
+        if known.is_none_or(|known| position < known.start || known.end < start) {
+            return position;
+        }
+    }
+    let from = position.max(start);
+    let is_record = |batch: BatchHeader| {
+        let may_be_aborted = batch.is_transactional() && level == IsolationLevel::ReadCommitted;
+        batch.is_full() && !batch.is_control() && !may_be_aborted
+    };
+    if from >= log.high_watermark() || batch_with(log, from).is_some_and(is_record) {
+        return from;
+    }
+    // A search steps over records that are deleted meanwhile.
+    let next = log.position_from(from, i64::MIN, level).ok().filter(|_| log.log_start() <= from);
+    next.map_or(from, |next| next.max(from))
+}
+
+/// Returns the lowest position that has read everything up to `end`.
+pub(crate) fn records_end(log: &Log, end: Offset, level: IsolationLevel) -> Offset {
+    let (mut low, mut high, mut step) = (0, end, 1);
+    while low < high {
+        // It is usually near the end.
+        let position = (high - step).max(low.midpoint(high));
+        match read_up_to(log, position, level) >= end {
+            true => (high, step) = (position, step.saturating_mul(2)),
+            false => low = position + 1,
+        }
+    }
+    high
+}
+
+/// Returns `false` if the log has lost a record that was read at `offset`, for example because it was restored from
+/// an older copy. `is_same` gets the record that is there now. One that was deleted or erased is not lost.
+pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'_>) -> bool) -> Result<bool> {
+    if offset >= log.high_watermark() {
+        return Ok(false);
+    }
+    match log.get(offset, IsolationLevel::ReadUncommitted) {
+        Ok(Some(found)) => Ok(found.record().is_erased() || is_same(&found.record())),
+        Ok(None) => Ok(!batch_with(log, offset).is_some_and(|batch| batch.is_control())),
+        Err(_) if (0..log.log_start()).contains(&offset) => Ok(true),
+        Err(error) => Err(error),
+    }
+}
+
+/// Makes the records below a position durable, so that no power cut gives their offsets to others.
+pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
+    match log.follower() {
+        Some(follower) => log.retried(|| follower.sync()),
+        None if log.is_durable(position) => Ok(()),
+        None => log.sync_all(),
+    }
+}
+
+fn batch_with(log: &Log, offset: Offset) -> Option<BatchHeader> {
+    let found = log.segment_of(offset)?.segment.find(offset).ok()??;
+    (found.header.base_offset <= offset).then_some(found.header)
+}
