@@ -43,6 +43,12 @@ enum Misread {
 
 impl EventType for Misread {}
 
+/// A type that does not fit the stored letters.
+#[derive(Serialize, Deserialize)]
+struct Postage(u32);
+
+impl stream::Json for Postage {}
+
 #[derive(Serialize, Deserialize)]
 pub(super) enum Change {
     Moved(String),
@@ -352,6 +358,9 @@ impl Shop {
             Ok(serde_json::from_slice::<u32>(event.data()).map(drop)?)
         })?;
         errors.extend(failure(failing.update()));
+        let app = Builder::new("misread");
+        app.stream::<String, Postage>("outbox").for_each(|_, _| ());
+        errors.extend(failure(app.start(&self.store)?.wait_caught_up(PATIENCE)));
         Ok(errors)
     }
 }
