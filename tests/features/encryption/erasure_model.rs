@@ -279,6 +279,11 @@ impl Model {
             assert_eq!(self.of_others(*customer), others);
             self.lives[*customer] += 1;
         }
+        let rows = |app: &stream::RunningApp| {
+            let rows = app.table::<String, String>("last").unwrap().rows().unwrap();
+            Vec::from_iter(rows.iter().map(|row| format!("{row:?}")))
+        };
+        let mut read = Vec::from_iter(app.iter().flat_map(rows));
         self.back_up_vault();
 
         // The program goes on. It deletes what it has of these customers, and stores nothing new for them.
@@ -304,9 +309,7 @@ impl Model {
         }
         let app = app.unwrap_or_else(|| self.shop.start_app().unwrap());
         self.catch_up(&app);
-        let mut read = Vec::from_iter(
-            app.table::<String, String>("last").unwrap().rows().unwrap().iter().map(|row| format!("{row:?}")),
-        );
+        read.extend(rows(&app));
         app.stop().unwrap();
         let Shop { store, events, timers, view, .. } = &self.shop;
         read.extend(view.rows().take(100).unwrap().into_iter().map(|row| row.1));
