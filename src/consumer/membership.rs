@@ -242,7 +242,7 @@ impl Membership {
 
 impl Group {
     /// Creates a consumer of this group with the default settings of [`ConsumerConfig`]. It becomes a member
-    /// with the first `poll` after a `subscribe`, and it does not commit automatically.
+    /// with the first `poll` or seek after a `subscribe`, and it does not commit automatically.
     ///
     /// # Errors
     /// Returns the errors of [`Group::consumer_with`].

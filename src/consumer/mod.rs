@@ -203,7 +203,7 @@ impl Consumer {
     ///
     /// # Errors
     /// Returns an error if the partition is not assigned, and [`ErrorKind::OffsetOutOfRange`] if the offset
-    /// is negative.
+    /// is negative. After [`Consumer::subscribe`], every kind of seek first joins the group as `poll` does.
     pub fn seek(&mut self, topic: &str, partition: i32, offset: Offset) -> Result<()> {
         self.join_for_seek()?;
         let assigned = self.find(topic, partition)?;
