@@ -43,6 +43,9 @@ impl Consumer {
         let logs =
             open().zip(&known).map(|(assigned, known)| needs_end(known).then(|| assigned.log().ok())?);
         let ends = self.ends_at_one_moment(&logs.collect::<Vec<_>>());
+        let is_held_for_group = |log: &Log| {
+            member.is_some_and(|member| log.config().get_hold_for().iter().any(|id| **id == *member.cell.id))
+        };
         let (mut outcome, mut to_store) = (Ok(()), Vec::new());
         let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
         for ((assigned, known), end) in open.zip(known).zip(ends) {
@@ -63,6 +66,8 @@ impl Consumer {
                 (_, Err(_)) => continue,
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
                 (Ok(Added), Ok(log)) if wants_added => (New, log),
+                // The topic has kept its records for this group, so the group is told which of them it has lost.
+                (Ok(Open), Ok(log)) if reset == Earliest && is_held_for_group(&log) => (New, log),
                 (Ok(known), Ok(log)) => (known, log),
             };
             let start = match (assigned.began_at.map_or(known, Noted), reset) {

@@ -199,10 +199,15 @@ impl Groups {
         // A position may be durable because another member has committed the same records. So a transaction needs
         // all its partitions, also those for which nothing has to be written.
         let needed = if txn.is_some() { offsets } else { &[] };
-        let offsets = self.without_durable(cell, by, offsets)?;
+        let (all, offsets) = (offsets, self.without_durable(cell, by, offsets)?);
         loop {
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
+            if refused.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }))
+            {
+                // The offset may be one of a deleted topic of this name, which the member has lost.
+                self.check_now(cell, by, all)?;
+            }
             if txn.is_some() {
                 refused.clone()?;
             }

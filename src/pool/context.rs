@@ -310,7 +310,9 @@ impl PoolContext {
                     Some(end) => *end,
                     None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
                 };
-                caught_up &= view.done.is_some_and(|done| done >= end);
+                // The pool may not have noticed yet that the topic was deleted and created again.
+                caught_up &=
+                    view.done.is_some_and(|done| done >= end) && view.topic == self.sum_of_topic(&view.name);
             }
             if caught_up {
                 return Ok(true);

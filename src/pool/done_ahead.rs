@@ -25,7 +25,7 @@ pub(super) struct DoneAhead {
     held: SortedMap<u32, Offset>,
     /// `<last>` and `<sum>`.
     last: Option<(Offset, u32)>,
-    topic: Option<u32>,
+    pub(super) topic: Option<u32>,
 }
 
 /// `<last>`, `<sum>` and `<topic>`.

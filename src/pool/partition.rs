@@ -33,6 +33,8 @@ pub(super) struct PartitionState {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PartitionSnapshot {
     pub(super) name: TopicPartition,
+    /// A checksum of the id of the topic that was assigned.
+    pub(super) topic: Option<u32>,
     pub(super) done: Option<Offset>,
     pub(super) committed: Option<Offset>,
     pub(super) open: usize,
@@ -101,6 +103,7 @@ impl PartitionState {
 
     pub(super) fn view(&self) -> PartitionSnapshot {
         let PartitionState { committed, open, in_flight, paused, .. } = *self;
-        PartitionSnapshot { name: self.name.clone(), done: self.done(), committed, open, in_flight, paused }
+        let (name, topic) = (self.name.clone(), self.ahead.topic);
+        PartitionSnapshot { name, topic, done: self.done(), committed, open, in_flight, paused }
     }
 }

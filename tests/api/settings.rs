@@ -124,6 +124,14 @@ fn an_update_that_is_refused_changes_nothing() {
 }
 
 #[test]
+fn a_topic_that_becomes_a_buffer_loses_its_limit_of_the_age() {
+    let store = Store::in_memory().unwrap();
+    let topic = store.create_topic("t", TopicConfig::default().hold_for(["g"]).hold_max_ms(1)).unwrap();
+    store.update_topic("t", TopicConfig::buffer_for("g", 1 << 20)).unwrap();
+    assert_eq!(topic.config().get_hold_max(), None);
+}
+
+#[test]
 fn a_topic_with_the_default_retention_can_become_append_only() {
     let store = Store::in_memory().unwrap();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();

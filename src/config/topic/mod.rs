@@ -178,7 +178,11 @@ impl TopicConfig {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn buffer_for(group: &str, max_bytes: u64) -> Self {
-        TopicConfig::keep_all().retention_bytes(0).hold_for([group]).hold_max_bytes(max_bytes / 5 * 4)
+        let mut config =
+            TopicConfig::keep_all().retention_bytes(0).hold_for([group]).hold_max_bytes(max_bytes / 5 * 4);
+        // An update must remove a limit of the age that the topic had before.
+        config.named.compared.insert(retention::HOLD_MAX_MS);
+        config
     }
 
     /// Remembers that the program set this setting.

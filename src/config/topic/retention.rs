@@ -42,7 +42,7 @@ const BYTES: &str = "retention.bytes";
 const FILE_DELETE_DELAY_MS: &str = "file.delete.delay.ms";
 const HOLD_GROUPS: &str = "logstead.hold.groups";
 const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
-const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
+pub(super) const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
 
 impl TopicConfig {
     /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a

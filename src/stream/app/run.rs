@@ -189,8 +189,10 @@ impl Run<'_> {
                 released_at = time;
             }
             let is_due = time >= self.commit_at();
-            // The results of a transaction need a commit to become visible.
-            if is_due || !is_busy && context.config.exactly_once || self.states.changed() > CHANGES_MAX {
+            // The results of a transaction need a commit to become visible. Uncommitted work is dropped when a key is
+            // deleted, and cannot be repeated for the records of that key.
+            let commits_when_idle = context.config.exactly_once || context.is_encrypted;
+            if is_due || !is_busy && commits_when_idle || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
             }
             if !is_busy && !self.inputs.have_grown {

@@ -60,3 +60,31 @@ fn a_pool_that_is_killed_soon_after_each_start_advances() {
         world = world.killed();
     }
 }
+
+#[test]
+fn a_pool_counts_what_its_buffer_has_dropped_before_its_first_start() {
+    let world = World::new();
+    world.store.create_topic("buffer", TopicConfig::buffer_for("g", 1 << 20)).unwrap();
+    world.send("buffer", 0..10);
+    world.store.delete_records("buffer", 0, 7).unwrap();
+    for (group, missed) in [("g", 7), ("another", 0)] {
+        let pool = world.store.group(group).from_beginning().run(["buffer"], 1, |_| Ok(())).unwrap();
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!((pool.progress().handled, pool.progress().missed), (3, missed));
+    }
+}
+
+#[test]
+fn a_pool_has_not_caught_up_with_a_new_topic_by_what_it_has_done_in_the_old_one() {
+    let world = World::new();
+    let pool = world.store.group("g").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+    let mut sent = 0;
+    for count in (1..=10).rev() {
+        world.send("t", 0..count);
+        sent += u64::from(count);
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(pool.progress().handled, sent);
+        world.store.delete_topic("t").unwrap();
+        world.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    }
+}
