@@ -549,7 +549,7 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
 #[test]
 fn every_route_gets_each_record_once_or_is_told_what_it_has_missed() {
     let (first, faults) = (seed(), Mutex::new(BTreeMap::<Route, Vec<String>>::new()));
-    in_parallel(cases(2, 200), |schedule| {
+    in_parallel(crate::common::fewer(cases(8, 200)), |schedule| {
         for (route, fault) in run(first + schedule as u64, cases(40, 80)) {
             faults.lock().unwrap().entry(route).or_default().push(fault);
         }

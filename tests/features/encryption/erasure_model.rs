@@ -191,7 +191,7 @@ impl Model {
 #[test]
 fn after_the_steps_of_an_erasure_no_file_has_anything_of_the_customer() {
     let (first, mut planted) = (seed() * 1_000, BTreeSet::new());
-    for seed in first..first + cases(2, 80) {
+    for seed in first..first + crate::common::fewer(cases(4, 80)) {
         let mut model = Model::new(seed, false);
         let which = format!("seed {seed}: {:?}", model.shop.setup);
         let run = || {
@@ -338,7 +338,7 @@ impl Model {
 #[test]
 fn nothing_of_a_forgotten_customer_can_be_decrypted_and_all_readers_go_on() {
     let (first, mut errors) = (seed() * 1_000, Vec::<Error>::new());
-    for seed in first..first + cases(2, 80) {
+    for seed in first..first + crate::common::fewer(cases(4, 80)) {
         let mut model = Model::new(seed, true);
         let which = format!("seed {seed}: {:?}", model.shop.setup);
         telling(
