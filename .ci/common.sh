@@ -8,9 +8,6 @@ export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 export CARGO_INCREMENTAL=0
 # Four times as many crash points and schedules as in a plain `cargo test`.
 export LOGSTEAD_MORE=1
-# Several steps run at a time, so this takes back the setting of .cargo/config.toml.
-RUST_TEST_THREADS=$(nproc)
-export RUST_TEST_THREADS
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"
 target=${CARGO_TARGET_DIR:-target}
@@ -143,7 +140,7 @@ lint() {
   component clippy clippy
   cargo clippy --workspace --all-targets --all-features -- -D warnings
   # `--all-targets` leaves out the unit tests: see Cargo.toml.
-  cargo clippy -p logstead --lib --profile test --all-features -- -D warnings
+  cargo clippy --workspace --lib --profile test --all-features -- -D warnings
 }
 
 # Kafka's own classes.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
+use std::time::{Duration, Instant};
 
 use logstead::{
     Acks, CrashPoint, Durability, ErrorKind, ManualClock, ProducerConfig, Record, SimDisk, Store,
@@ -83,11 +84,16 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
                 // for writing.
                 let fresh = round % 5 == 4;
                 let dir = home.path().join(if fresh { format!("fresh-{round}") } else { "copy".to_owned() });
-                let ends: Vec<i64> = all
-                    .map(|(topic, p)| {
-                        store.topic(topic).unwrap().partition(p).unwrap().try_high_watermark().unwrap()
-                    })
-                    .to_vec();
+                let ends = all.map(|(topic, p)| {
+                    // On a busy machine the writers could be so far behind that there are few segments to link.
+                    let (partition, began) =
+                        (store.topic(topic).unwrap().partition(p).unwrap(), Instant::now());
+                    while partition.try_high_watermark().unwrap() < 1_000 * (round + 1) {
+                        assert!(began.elapsed() < Duration::from_secs(120), "the writers are too slow");
+                        std::thread::yield_now();
+                    }
+                    partition.try_high_watermark().unwrap()
+                });
                 *allowed.lock().unwrap() += 2_000;
                 more.notify_all();
                 let done = store.checkpoint(&dir).unwrap();
@@ -747,7 +753,7 @@ fn sealed_store(durability: Durability) -> (SimDisk, ManualClock) {
     let topic = store.topic("t").unwrap();
     let partition = topic.partition(0).unwrap();
     for i in 0..70 {
-        clock.advance(std::time::Duration::from_millis(10));
+        clock.advance(Duration::from_millis(10));
         let value = value(3, i, 600);
         partition.append([Record::to(&topic).value(&value)], None, Acks::All).unwrap();
         sent.push(value);
