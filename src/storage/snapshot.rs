@@ -146,8 +146,9 @@ impl Storage for SnapshotStorage {
         self.disk.lock(path)
     }
 
-    fn may_be_locked(&self, path: &Path) -> bool {
-        self.disk.may_be_locked(path)
+    /// The writer can come and go while the snapshot is used.
+    fn may_be_locked(&self, _: &Path) -> bool {
+        true
     }
 
     fn has_restarted_since(&self, written_ms: i64) -> bool {

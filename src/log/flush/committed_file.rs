@@ -124,8 +124,13 @@ pub(in crate::log) fn is_outlived(storage: &dyn Storage, dir: &Path) -> Result<b
     let lacks = |name| storage.open(&root.join(name), Open::Read).is_err_and(|error| error.is_not_found());
     let has_crashed =
         || !storage.may_be_locked(&root.join(LOCK_FILE)) && lacks(CLEAN_MARK) && lacks(CHECKPOINT_MARK);
+    Ok(is_from_before_restart(storage, dir)? || has_crashed())
+}
+
+/// Returns true if the machine has restarted since the file was last written.
+pub(in crate::log) fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     match storage.open(&dir.join(FILE_NAME), Open::Read) {
-        Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?) || has_crashed()),
+        Ok(file) => Ok(storage.has_restarted_since(file.modified_ms()?)),
         Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error),
     }

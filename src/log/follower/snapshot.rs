@@ -128,7 +128,9 @@ impl DirectorySnapshot<'_> {
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_settled(self.storage.as_ref(), self.dir)?;
-        let is_outlived = committed_file::is_outlived(self.storage.as_ref(), self.dir)?;
+        // After a kill, a copy stays at the published end. The next writer shows that end until it has recovered, and
+        // would seem to lack records of a copy that went further.
+        let is_outlived = committed_file::is_from_before_restart(self.storage.as_ref(), self.dir)?;
         let Some(mut listed) = self.list(&cleaned)? else { return Ok(None) };
         let mut files = Vec::with_capacity(listed.len());
         // The newest segments come first, because the oldest ones are opened only if there is room.
