@@ -56,6 +56,16 @@ pub(super) fn remove_replayed(
 }
 
 impl StoreInner {
+    /// Removes the note that the journal was damaged, because the program gets the report that says so.
+    pub(super) fn forget_journal_damage(&self) {
+        let dir = self.env.root.join(DIR_NAME);
+        let is_reported = self.report.unreadable_files.iter().any(|file| file.starts_with(&dir));
+        if is_reported && self.check_writable().is_ok() {
+            // If this fails, the next start reports it again.
+            let _ = self.env.storage.remove_file(&dir.with_extension("damaged"));
+        }
+    }
+
     /// Returns when [`StoreInner::maintain_journal`] is due, or `None` if there is no work or a thread does it.
     pub(super) fn journal_due(&self) -> Option<Duration> {
         let _idle = self.journal_lock.0.try_lock()?;

@@ -333,7 +333,10 @@ impl Store {
     }
 
     /// Returns what was found when the store was opened.
+    ///
+    /// Damage to the journal is in the report of each start, until a store that is open for writing has returned it.
     pub fn recovery_report(&self) -> &RecoveryReport {
+        self.shared().forget_journal_damage();
         &self.shared().report
     }
 

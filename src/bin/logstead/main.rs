@@ -170,6 +170,11 @@ impl Common {
         let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
         // From now on `verify` cannot tell this any more.
         events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
+        let is_of_journal = |file: &&PathBuf| file.iter().any(|name| name == "logstead-journal");
+        for file in store.recovery_report().unreadable_files.iter().filter(is_of_journal) {
+            let file = file.display();
+            failure::warn(format!("{file} was damaged, so the last commits before a crash may be missing"));
+        }
         Ok(store)
     }
 }
