@@ -246,6 +246,33 @@ impl LogCore {
         self.is_synced(end) || self.ends.journaled.load(Ordering::Acquire) >= end
     }
 
+    /// Returns the offsets that are durable in the journal, and not yet in the files of the log.
+    pub(super) fn only_in_journal(&self) -> Range<Offset> {
+        self.recovery_point()..self.ends.journaled.load(Ordering::Acquire)
+    }
+
+    /// Returns the offsets that must not be read from the files of a poisoned log until they are written again from
+    /// the journal. A page whose write-back has failed can change to older bytes at any time.
+    #[inline]
+    pub(super) fn awaits_rewrite(&self) -> Range<Offset> {
+        match self.failure().map(Error::kind) {
+            Some(ErrorKind::Poisoned { .. }) => self.only_in_journal(),
+            _ => 0..0,
+        }
+    }
+
+    /// Returns the error for a read of records that the journal has, and the files may lack.
+    #[cold]
+    pub(super) fn not_rewritten(&self) -> Error {
+        let Range { start, end } = self.only_in_journal();
+        let why = format!(
+            "a write has failed; the offsets {start}..{end} are safe in the journal, and can be read again when the \
+             store has written them from there"
+        );
+        let (topic, partition, from) = (self.topic.to_string(), self.partition, self.high_watermark());
+        ErrorKind::Poisoned { topic, partition, from, why }.into()
+    }
+
     /// Returns true if everything below `end` is synced in the files of the log.
     pub(crate) fn is_synced(&self, end: Offset) -> bool {
         self.recovery_point() >= end

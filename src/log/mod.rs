@@ -174,6 +174,7 @@ impl Log {
     /// Wakes everyone who is affected by a failure. This can run user code, so no lock may be held.
     #[cold]
     fn notify_failure(&self) {
+        self.env.journal.note_failure(self);
         self.flush.wake_all();
         self.waiters.notify();
     }

@@ -34,9 +34,8 @@ impl Log {
         hints: OpenHints,
         waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
-        env.journal.release_partition(env, topic.as_str(), partition)?;
         let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
-        while_moving(env, open)
+        env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open))
     }
 
     pub(super) fn open_once(

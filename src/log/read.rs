@@ -109,6 +109,7 @@ impl Log {
             return Err(self.out_of_range(from, start..committed));
         }
         let end = self.read_end(options.isolation_level)?.min(committed).min(options.up_to);
+        let end = self.readable_end(from..end)?;
         let mut records = Records::default();
         let mut at = from;
         while at < end {
@@ -149,6 +150,18 @@ impl Log {
         Ok(records)
     }
 
+    /// Returns how far these offsets can be read, or an error if the first one waits to be written again.
+    #[inline]
+    fn readable_end(&self, offsets: Range<Offset>) -> Result<Offset> {
+        let waiting = self.awaits_rewrite();
+        let first = waiting.start.max(offsets.start);
+        match first < waiting.end.min(offsets.end) {
+            false => Ok(offsets.end),
+            true if first > offsets.start => Ok(first),
+            true => Err(self.not_rewritten()),
+        }
+    }
+
     /// Returns the record at `offset`, or `None` if it was compacted away or is a transaction marker.
     pub(crate) fn get(
         &self,
@@ -161,6 +174,7 @@ impl Log {
         }
         if isolation_level == IsolationLevel::ReadUncommitted
             && self.encryption.is_none()
+            && self.failure().is_none()
             && (self.log_start()..end).contains(&offset)
             && let Some(record) = self.get_again(offset)
         {
@@ -201,6 +215,7 @@ impl Log {
         let options = ReadOptions { isolation_level, ..ReadOptions::max_bytes(1) };
         let end = self.read_end(isolation_level)?;
         if (self.log_start()..end).contains(&from)
+            && self.failure().is_none()
             && let Some(records) = self.try_near(from, position, options)
         {
             self.source.read.add(records.len() as u64, records.stored_bytes() as u64);
@@ -253,8 +268,8 @@ impl Log {
         timestamp: i64,
         level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>> {
-        let end = self.read_end(level)?;
-        let mut at = self.log_start().max(from);
+        let (mut at, wanted_end) = (self.log_start().max(from), self.read_end(level)?);
+        let end = self.readable_end(at..wanted_end)?;
         loop {
             at = self.segments.skip_older(at, timestamp);
             let Some(chosen) = self.segment_of(at).filter(|_| at < end) else { break };
@@ -273,7 +288,7 @@ impl Log {
                 Err(fault) => return Err(self.explain(&chosen, at, end, fault)),
             }
         }
-        Ok(None)
+        if end < wanted_end { Err(self.not_rewritten()) } else { Ok(None) }
     }
 
     fn search_time(
@@ -540,6 +555,10 @@ impl Log {
     fn corrupt(&self, chosen: &Chosen, offsets: Range<Offset>, fault: Fault) -> Error {
         let (position, why) = match fault {
             Fault::Disk(error) => return error,
+            // The system can drop a page whose write-back has failed before the next sync reports that.
+            _ if self.env.journal.takes_frames() && self.only_in_journal().contains(&offsets.start) => {
+                return self.not_rewritten();
+            }
             Fault::Bytes { position, why } => (position, why.to_string()),
         };
         let (file, resume_at) = (chosen.segment.path(), offsets.end);

@@ -289,9 +289,14 @@ impl Segment {
     /// Drops the maps and creates no new ones, because the files are about to be recovered, which may change
     /// them.
     pub(crate) fn unmap(&self) {
+        self.unmap_log();
+        self.forget_index();
+    }
+
+    /// Does the same for the `.log` alone.
+    pub(crate) fn unmap_log(&self) {
         self.map.none.store(true, Ordering::Relaxed);
         self.map.release(&self.pins);
-        self.forget_index();
     }
 }
 

@@ -7,12 +7,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{RecoveryReport, StoreInner};
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::log::LogEnv;
-use crate::log::journal::{DIR_NAME, JournalWork, replay_all};
+use crate::log::journal::{DIR_NAME, JournalWork, NOTE_NAME, damage, is_named, may_have_writer, replay_all};
 use crate::storage::Entry;
 use crate::sync::{Mutex, Rank};
-use crate::topic::catalog::Catalog;
+
+/// What damage to the journal means, and what to do.
+pub(super) const DAMAGE: &str = "it was missing or damaged after a crash, so the last commits before that may be lost; \
+                                 restore a newer backup, or run \"logstead repair --accept-loss\"";
 
 /// Locked while the journal is made, emptied or removed.
 pub(super) struct JournalLock(Mutex<()>);
@@ -26,43 +29,43 @@ impl Default for JournalLock {
 /// Replays the journal if the store, which is locked and has these files, has one. Returns its files that are missing
 /// or damaged. A partition that cannot be written returns the error when it is opened.
 pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
-    if !entries.iter().any(|entry| entry.name == DIR_NAME) {
-        return Ok(Vec::new());
+    let (storage, root) = (env.storage.as_ref(), &env.root);
+    let has = |name: &str| entries.iter().any(|entry| entry.name == name);
+    let mut damaged = Vec::new();
+    if has(DIR_NAME) || is_named(storage, root)? {
+        let replayed = match env.journal.replays() {
+            true => replay_all(storage, root, env.pool.threads_max())?,
+            false => Default::default(),
+        };
+        let kept = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
+        env.journal.take_over(kept, env.clock.monotonic());
+        damaged = replayed.damaged;
     }
-    let replayed = match env.journal.replays() {
-        true => replay_all(env.storage.as_ref(), &env.root, env.pool.threads_max())?,
-        false => Default::default(),
-    };
-    env.journal.take_over(replayed.failed.into_iter().map(|(partition, _)| partition).collect());
-    Ok(replayed.damaged)
+    Ok(if damaged.is_empty() && has(NOTE_NAME) { vec![root.join(DIR_NAME)] } else { damaged })
 }
 
-/// Removes a journal that was replayed. `damaged` is the result of [`replay`].
-pub(super) fn remove_replayed(
-    env: &LogEnv,
-    catalog: &mut Catalog,
-    damaged: Vec<PathBuf>,
-    report: &mut RecoveryReport,
-) {
-    if catalog.has_journal() {
-        report.unreadable_files.extend(damaged);
-        if !env.journal.exists() {
-            report.unreadable_files.push(env.root.join(DIR_NAME));
-            env.journal.take_over(Vec::new());
-        }
+/// Returns true if the report names the journal or one of its files.
+pub(super) fn is_reported(env: &LogEnv, report: &RecoveryReport) -> bool {
+    report.unreadable_files.iter().any(|file| file.starts_with(env.root.join(DIR_NAME)))
+}
+
+/// Returns an error if a read-only store would make a backup that may lack committed records, without a sign of that.
+/// A writer has the damage in its own report.
+pub(super) fn check_for_backup(env: &LogEnv, report: &RecoveryReport) -> Result<()> {
+    let storage = env.storage.as_ref();
+    if !is_reported(env, report) || may_have_writer(storage, &env.root)? {
+        return Ok(());
     }
-    // On a full disk the store opens nevertheless. Maintenance tries again.
-    let _ = env.journal.remove(env, || catalog.set_has_journal(env.storage.as_ref(), false));
+    let Some(file) = damage(storage, &env.root)?.pop() else { return Ok(()) };
+    Err(ErrorKind::BadFile { file, why: DAMAGE.to_owned() }.into())
 }
 
 impl StoreInner {
     /// Removes the note that the journal was damaged, because the program gets the report that says so.
     pub(super) fn forget_journal_damage(&self) {
-        let dir = self.env.root.join(DIR_NAME);
-        let is_reported = self.report.unreadable_files.iter().any(|file| file.starts_with(&dir));
-        if is_reported && self.check_writable().is_ok() {
+        if is_reported(&self.env, &self.report) && self.check_writable().is_ok() {
             // If this fails, the next start reports it again.
-            let _ = self.env.storage.remove_file(&dir.with_extension("damaged"));
+            let _ = self.env.storage.remove_file(&self.env.root.join(NOTE_NAME));
         }
     }
 

@@ -15,7 +15,7 @@ use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
-use crate::log::journal::{DIR_NAME as JOURNAL_DIR, has_entries};
+use crate::log::journal::{DIR_NAME as JOURNAL_DIR, damage, has_entries};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
@@ -50,10 +50,18 @@ pub(super) struct OpenedStore {
 
 /// Finds the topics of a read-only store again.
 pub(super) fn reread(env: &Arc<LogEnv>) -> Result<OpenedStore> {
-    open(env, Duration::ZERO)
+    open_files(env, Duration::ZERO)
 }
 
 pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
+    let mut opened = open_files(env, lock_timeout)?;
+    if env.is_read_only() {
+        opened.report.unreadable_files.extend(damage(env.storage.as_ref(), &env.root)?);
+    }
+    Ok(opened)
+}
+
+fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> {
     let storage = env.storage.as_ref();
     let root = &env.root;
     let (lock, entries) = if env.is_read_only() {
@@ -98,11 +106,12 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
             storage.sync_dir(root)?;
         }
     }
-    let damaged = (!env.is_read_only()).then(|| journal::replay(env, &entries)).transpose()?;
-    let mut catalog = read_catalog(env, &mut report)?;
-    if let Some(damaged) = damaged {
-        journal::remove_replayed(env, &mut catalog, damaged, &mut report);
+    if !env.is_read_only() {
+        report.unreadable_files.extend(journal::replay(env, &entries)?);
     }
+    let mut catalog = read_catalog(env, &mut report)?;
+    // On a full disk the store opens nevertheless. Maintenance tries again.
+    let _ = env.journal.remove(env, || catalog.set_has_journal(storage, false));
     let entries = if env.is_read_only() { list_with_catalog(env, &mut catalog)? } else { entries };
     read_names(env, &mut report)?;
     let recovery_points = read_offset_file(env, RECOVERY_POINTS, &mut report);

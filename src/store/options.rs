@@ -35,7 +35,9 @@ pub enum Maintenance {
 pub struct StoreOptions {
     pub(super) maintenance: Maintenance,
     pub(super) flush_threads: usize,
-    journal: Option<JournalOptions>,
+    /// `None` unless the program has set it.
+    uses_journal: Option<bool>,
+    journal: JournalOptions,
     max_open_files: Option<usize>,
     max_unpacked_bytes: usize,
     file_mode: Option<u32>,
@@ -63,7 +65,8 @@ impl Default for StoreOptions {
         StoreOptions {
             maintenance: Maintenance::Threads,
             flush_threads: 16,
-            journal: None,
+            uses_journal: None,
+            journal: JournalOptions::default(),
             max_open_files: None,
             max_unpacked_bytes: 0,
             file_mode: None,
@@ -132,14 +135,14 @@ impl StoreOptions {
     }
 
     /// Whether a commit over several partitions may use a journal, so that it needs one sync instead of one for each
-    /// partition. Default `false`.
+    /// partition. Default `true`, except with [`Maintenance::Manual`], where only [`Store::maintain`] would empty it.
     ///
     /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
     /// to [acks](crate::guide::acks) says what else changes.
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
-        self.journal = on.then(JournalOptions::default);
+        (self.uses_journal, self.journal) = (Some(on), JournalOptions::default());
         self
     }
 
@@ -344,7 +347,8 @@ impl StoreOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn eager_journal(mut self, file_bytes: usize, replays: bool) -> Self {
-        self.journal = Some(JournalOptions { file_bytes, is_eager: true, replays });
+        (self.uses_journal, self.journal) =
+            (Some(true), JournalOptions { file_bytes, is_eager: true, replays });
         self
     }
 
@@ -452,11 +456,12 @@ impl StoreOptions {
     }
 
     pub(super) fn journal_options(&self) -> Option<JournalOptions> {
-        self.journal.filter(|_| !self.in_memory)
+        let is_on = self.uses_journal.unwrap_or(self.maintenance == Maintenance::Threads);
+        (is_on && !self.in_memory).then_some(self.journal)
     }
 
     pub(super) fn replays_journal(&self) -> bool {
-        self.journal.is_none_or(|journal| journal.replays)
+        self.journal.replays
     }
 
     pub(super) fn open_files(&self) -> usize {

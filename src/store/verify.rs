@@ -154,12 +154,8 @@ impl Root<'_> {
         if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);
         }
-        if topics.as_ref().is_some_and(Catalog::has_journal)
-            && let Some(state) = self.journal_fault()?
-        {
-            let why =
-                format!("it is {state}, so records that were committed just before the crash may be missing");
-            self.report.damage(&root.join(journal::DIR_NAME), 0, why);
+        if !journal::damage(storage, root)?.is_empty() {
+            self.report.damage(&root.join(journal::DIR_NAME), 0, super::journal::DAMAGE);
         }
         let mut offsets = |name: &str| -> Result<Offsets> {
             let path = root.join(name);
@@ -176,22 +172,6 @@ impl Root<'_> {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
         Ok(RootFiles { clean, marker, catalog: topics, recovery_points, log_starts })
-    }
-
-    /// Says what is wrong with the journal that the catalog names. A writer changes the catalog before it removes the
-    /// journal, and after it has made one.
-    fn journal_fault(&self) -> Result<Option<&'static str>> {
-        let (storage, root) = (self.storage, self.root);
-        let is_missing = || -> Result<bool> {
-            Ok(storage.list(root)?.iter().all(|entry| entry.name != journal::DIR_NAME))
-        };
-        let is_named = || Catalog::read(storage, root).map(|catalog| catalog.has_journal());
-        let is_idle = || !storage.may_be_locked(&root.join(LOCK));
-        Ok(match is_missing()? {
-            true => (is_named()? && is_missing()?).then_some("missing"),
-            false => (is_idle() && journal::is_damaged(storage, root)? && is_idle() && is_named()?)
-                .then_some("damaged"),
-        })
     }
 
     /// `entry` is set if this crate created the topic.

@@ -25,15 +25,15 @@ use std::path::{Path, PathBuf};
 
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::journal::{CATALOG_LINE as JOURNAL_LINE, CATALOG_NAME};
 use crate::sorted::SortedMap;
 use crate::storage::{Ledger, Storage, read_small};
 use crate::types::TopicName;
 
-pub(crate) const FILE_NAME: &str = "logstead-topics";
+pub(crate) const FILE_NAME: &str = CATALOG_NAME;
 
 pub(crate) const COPY_NAME: &str = "logstead-settings";
 const VERSION_LINE: &str = "logstead-topics 1";
-const JOURNAL_LINE: &str = "logstead-topics 1, with logstead-journal";
 
 /// Follows the name of a topic that was removed from the catalog.
 const GONE: &str = "gone";
@@ -271,11 +271,6 @@ impl Catalog {
     /// Does the same, and replaces the first file if it has lines that older versions cannot read.
     pub(crate) fn settle(&mut self, storage: &dyn Storage) -> Result<()> {
         if self.file.has_changes() { self.write(storage) } else { self.repair(storage) }
-    }
-
-    /// Returns true if the file may say that the store has a journal.
-    pub(crate) fn has_journal(&self) -> bool {
-        self.has_journal
     }
 
     /// Writes down whether the store has a journal.

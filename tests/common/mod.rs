@@ -108,11 +108,12 @@ pub(crate) fn prove(seed: u64, bytes: &[u8]) -> u64 {
 }
 
 /// The default settings. With `LOGSTEAD_JOURNAL=on` a store has a small journal from the start. With `ignored` it also
-/// ignores that journal after a crash, so tests of crashes must fail.
+/// ignores that journal after a crash, so tests of crashes must fail. With `off` it never has one.
 pub(crate) fn options() -> StoreOptions {
     match std::env::var("LOGSTEAD_JOURNAL").as_deref() {
         Ok(mode @ ("on" | "ignored")) => Store::options().eager_journal(24 * 1024, mode == "on"),
-        Ok(other) => panic!("LOGSTEAD_JOURNAL must be `on` or `ignored`, not {other:?}"),
+        Ok("off") => Store::options().journal(false),
+        Ok(other) => panic!("LOGSTEAD_JOURNAL must be `on`, `off` or `ignored`, not {other:?}"),
         Err(_) => Store::options(),
     }
 }

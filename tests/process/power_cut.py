@@ -7,7 +7,8 @@ one of them is missing.
 Power cut: the writer's file system is in an image file on a tmpfs. The script stops the writer, because copying the
 image of a running one is not atomic, and copies the image without a sync. It mounts the copy, so that ext4 replays
 its journal, and checks that the store in it has all acknowledged records. A second series does that with
-commits over several partitions, which go through logstead's journal. It also cuts the power while the copy is recovered.
+commits over several partitions, which go through logstead's journal. It also cuts the power while the copy is recovered,
+and shortens a file of the journal, which must be reported.
 
 Failed sync: the image file is fully allocated. The script punches a hole where the log will grow, and shrinks the
 tmpfs so that the hole cannot be filled. Writing data to the device then fails, while journal and metadata still work.
@@ -17,6 +18,9 @@ acknowledged records must exist.
 Every batch fills exactly one block in these runs. If a loop device writes only a part of a longer write, Linux
 reports success. One more run uses longer batches, to test a device with such false reports: records can be lost
 there, but the loss must be reported.
+
+Failed later sync: all free blocks become holes, so logstead's journal can be written and the partitions cannot. When
+the device works again, the writer must put their records there by itself.
 """
 import os, random, re, signal, subprocess, sys, tempfile, time
 
@@ -67,7 +71,7 @@ class Bench:
 def start(store, ack, sizes="any", kind=""):
     env = dict(os.environ, LOGSTEAD_CUT_DIR=store, LOGSTEAD_CUT_ACK=ack, LOGSTEAD_CUT_SIZES=sizes)
     command = [WRITER, f"power_cut::{kind}writer", "--exact", "--ignored", "--nocapture", "--test-threads=1"]
-    return subprocess.Popen(command, env=env, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
+    return subprocess.Popen(command, env=env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
 
 
 def acked(ack):
@@ -206,6 +210,38 @@ def failed_sync(layout, lying):
         return count, 0 if told and not found else 1
 
 
+def failed_later_sync(layout):
+    with Bench() as bench:
+        tmpfs = bench.mount("tmpfs", "-t tmpfs -o size=80m tmpfs")
+        image = f"{tmpfs}/img"
+        sh(f"dd if=/dev/zero of={image} bs=1M count=64 status=none")
+        sh(f"mkfs.ext4 -b {BLOCK} -q -F -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 {layout} {image}")
+        live, ack = bench.mount("live", f"-o loop,errors=continue {image}"), new_ack(bench)
+        writer, said = start(f"{live}/store", ack, kind="late_"), []
+
+        def step(work):
+            while (line := writer.stderr.readline()) and "STEP" not in line:
+                said.append(line)
+            if line:
+                work()
+                print(file=writer.stdin, flush=True)
+
+        def break_device():
+            sh(f"fsfreeze -f {live} && fsfreeze -u {live}")
+            free = "".join(re.findall(r"^  Free blocks: .*", sh(f"dumpe2fs {image}"), re.M))
+            for first, last in re.findall(r"(\d+)-(\d+)", free):
+                sh(f"fallocate -p -o {int(first) * BLOCK} -l {(int(last) - int(first) + 1) * BLOCK} {image}")
+            sh(f"mount -o remount,size={int(sh(f'df --output=used -B1 {tmpfs} | tail -1'))} {tmpfs}")
+
+        step(break_device)
+        step(lambda: sh(f"mount -o remount,size=80m {tmpfs}"))
+        said.append(writer.communicate(timeout=60)[1])
+        sh(f"mount -o remount,size=80m {tmpfs} && umount {live} && mount -o loop {image} {live}")
+        found = "".join(said) if writer.returncode else verdict(start_check(f"{live}/store", acked(ack), kind="journal_"))
+        print(f"failed later sync, ext4 {layout}: {found or 'no violation'}")
+        return bool(found)
+
+
 def main():
     if os.geteuid() != 0:
         skip("not root")
@@ -223,6 +259,8 @@ def main():
         failures += failed
         kind = "failed sync of a device that lies" if lying else "failed sync"
         print(f"{kind}, ext4 {layout}: {count} acknowledged before, {failed} violations")
+    # With its own journal, ext4 becomes read-only after these failures.
+    failures += failed_later_sync(layouts[-1])
     sys.exit(1 if bad or failures else 0)
 
 

@@ -3,8 +3,13 @@
 #![cfg(target_os = "linux")]
 
 use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::process::Command;
+use std::time::Duration;
 
-use logstead::{Acks, ErrorKind, IsolationLevel, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{
+    Acks, ErrorKind, IsolationLevel, Maintenance, ManualClock, ProducerConfig, Record, Store, TopicConfig,
+};
 
 use crate::common::{Random, append_one, check, value};
 
@@ -171,6 +176,66 @@ fn journal_checker() {
     let report = Store::verify(&dir).unwrap();
     assert!(report.is_sound(), "{report}");
     check(Store::open_read_only(&dir).unwrap());
+    check_shortened_journal(dir.as_ref(), acked);
     println!("REPLAYING");
     check(Store::open(&dir).unwrap());
+}
+
+/// Cuts a file of the journal in a copy of the store. All who open that must name the journal.
+fn check_shortened_journal(store: &Path, number: u64) {
+    let dir = tempfile::tempdir().unwrap();
+    let (copy, name) = (dir.path().join("copy"), format!("logstead-journal/frames-{}", number % 2));
+    assert!(Command::new("cp").arg("-a").arg(store).arg(&copy).status().unwrap().success());
+    // A store that was closed has none.
+    let Ok(file) = std::fs::OpenOptions::new().write(true).open(copy.join(&name)) else { return };
+    file.set_len(file.metadata().unwrap().len() / 3 * (number % 3)).unwrap();
+    if std::fs::read(copy.join("logstead-topics")).unwrap().starts_with(b"logstead-topics 1,") {
+        assert!(Store::verify(&copy).unwrap().to_string().contains("logstead-journal"));
+        for store in [Store::open_read_only(&copy), Store::open(&copy)] {
+            assert_eq!(store.unwrap().recovery_report().unreadable_files, [copy.join(&name)]);
+        }
+    }
+}
+
+/// Commits through the journal while the device can write no new blocks, so that the later syncs fail. At each `STEP`
+/// it waits for the script, which first breaks the device and then mends it.
+#[test]
+#[ignore = "power_cut.py runs it"]
+fn late_writer() {
+    const COUNT: u64 = 40;
+    let Some(dir) = std::env::var_os(DIR) else { return };
+    let step = || {
+        eprintln!("STEP");
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+    };
+    let clock = ManualClock::new(1_700_000_000_000);
+    let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone());
+    let store = options.eager_journal(1 << 20, true).open(dir).unwrap();
+    let topic = store.create_topic("wide", TopicConfig::keep_all().partitions(WIDE as u32)).unwrap();
+    let (producer, sent) = (store.producer().unwrap(), Vec::from_iter((0..COUNT).map(record)));
+    let send = |value: &Vec<u8>| {
+        producer.send_all((0..WIDE).map(|to| Record::to(&topic).partition(to).value(value))).unwrap();
+    };
+    let maintain = || {
+        clock.advance(Duration::from_secs(60));
+        store.maintain()
+    };
+    let read = |partition| check(&topic.partition(partition).unwrap(), &sent);
+    send(&sent[0]);
+    maintain().unwrap();
+    step();
+    sent[1..].iter().for_each(send);
+    // These records keep their pages in the cache.
+    let _held = topic.partition(0).unwrap().last(COUNT as usize).unwrap();
+    for _ in 0..2 {
+        let _ = maintain();
+        for error in (0..WIDE).map(|partition| read(partition).unwrap_err()) {
+            assert!(matches!(error.kind(), ErrorKind::Poisoned { .. }), "{error}");
+        }
+    }
+    step();
+    maintain().unwrap();
+    (0..WIDE).for_each(|partition| assert_eq!(read(partition).unwrap(), sent.len()));
+    let ack = std::fs::OpenOptions::new().write(true).open(std::env::var_os(ACK).unwrap()).unwrap();
+    ack.write_all_at(&COUNT.to_le_bytes(), 0).unwrap();
 }

@@ -29,7 +29,7 @@ use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
 use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
 use crate::log::producers::names::{self, ProducerNames};
-use crate::log::{Finding, VerifyReport, origin};
+use crate::log::{Finding, VerifyReport, journal, origin};
 use crate::sorted::SortedSet;
 use crate::storage::{read_small, replace};
 use crate::store::{ClosedStore, METADATA, StoreOptions};
@@ -148,7 +148,8 @@ impl Repair {
     /// compaction. Their offsets are not used again. The damaged file is kept as `quarantine-…`.
     ///
     /// A lost marker of a transaction is written again if its outcome can be proven. Otherwise the transaction counts
-    /// as aborted in this partition, and is listed as lost.
+    /// as aborted in this partition, and is listed as lost. This also gives up what a damaged journal has lost, which
+    /// cannot be listed.
     #[must_use]
     pub fn accept_loss(mut self, accept: bool) -> Repair {
         self.accept_loss = accept;
@@ -201,6 +202,10 @@ impl Repair {
         // Opening a checkpoint for writing would make it a store of its own.
         if !store.is_checkpoint()? {
             let opened = store.open()?;
+            if self.accept_loss {
+                // Damage to the journal stays on record until this is called.
+                opened.recovery_report();
+            }
             for topic in opened.topics() {
                 // What cannot be opened is found below.
                 let partitions =
@@ -248,7 +253,7 @@ impl Repair {
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let (catalog, names) = (root.catalog()?, root.names()?);
         let is_same_store = root.meta()?;
-        let (storage, mut report) = (store.storage.as_ref(), root.finish());
+        let (storage, mut report) = (store.storage.as_ref(), root.finish(self.accept_loss));
         let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
         let (starts, ends, is_clean) = (offsets(LOG_STARTS), offsets(RECOVERY_POINTS), store.is_clean()?);
         let of_broker = TopicConfig::default();
@@ -398,7 +403,7 @@ impl RootRepair<'_> {
     }
 
     /// Adds the other damaged files of the root directory to the report. Opening the store writes them again.
-    fn finish(mut self) -> RepairReport {
+    fn finish(mut self, accept_loss: bool) -> RepairReport {
         let root = Some(self.store.root.as_path());
         let is_file = |finding: &&Finding| {
             // The names of partitions end with their numbers.
@@ -406,7 +411,14 @@ impl RootRepair<'_> {
                 && !finding.file.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
         };
         for finding in self.verified.damaged.iter().filter(is_file) {
-            if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
+            if finding.file.ends_with(journal::DIR_NAME) {
+                match accept_loss {
+                    true => {
+                        self.report.note(finding.file.clone(), 0, "the commits that it has lost are given up")
+                    }
+                    false => self.report.remaining.push(finding.clone()),
+                }
+            } else if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
                 self.report.note(finding.file.clone(), 0, "it is written again");
             }
         }

@@ -1,18 +1,29 @@
 //! The directory of the journal, and its two files.
 
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
-use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
+use super::format::{self, ALIGNMENT, BEING_EMPTIED, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::JOURNAL_FILE_BYTES_MAX;
-use crate::storage::{File, Open, Storage, replace};
+use crate::storage::{File, LOCK_FILE, Open, Storage, cut, detach, replace};
 use crate::sync::Arc;
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
 pub(crate) const DIR_NAME: &str = "logstead-journal";
 
+/// The catalog of the store, and the line with which it begins while the journal may have entries.
+pub(crate) const CATALOG_NAME: &str = "logstead-topics";
+pub(crate) const CATALOG_LINE: &str = "logstead-topics 1, with logstead-journal";
+
+/// An empty file in the root, which says that a journal was damaged and that nobody was told yet.
+pub(crate) const NOTE_NAME: &str = "logstead-journal.damaged";
+
 const FILE_NAMES: [&str; 2] = ["frames-0", "frames-1"];
+
+/// The mark of files that get no frames.
+const NO_MARK: Mark = *b"inactive";
 
 /// Zeros are synced in pieces of this size, so that a commit on the same device waits for one piece at most.
 const ZEROS_BYTES: usize = 256 * 1024;
@@ -24,7 +35,7 @@ pub(super) fn paths(root: &Path) -> [PathBuf; 2] {
 pub(super) fn new_mark() -> Result<Mark> {
     let mut mark = Mark::default();
     getrandom::fill(&mut mark).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
-    // Zeros must not look like a frame.
+    // Neither zeros nor `BEING_EMPTIED` may look like a frame.
     mark[0] |= 1;
     Ok(mark)
 }
@@ -40,10 +51,8 @@ pub(super) fn create(
     storage.create_dir(&dir)?;
     let [first, second] = paths(root).map(|path| {
         let file = storage.open(&path, Open::Truncate)?;
-        let mut header = Header::encode(mark);
-        header.resize(FIRST_FRAME, 0);
-        file.write_at(&header, 0)?;
-        clear(file.as_ref(), len).map(|()| file)
+        file.write_at(&Header::encode(mark, len), 0)?;
+        write_zeros(file.as_ref(), FIRST_FRAME..len).map(|()| file)
     });
     let files = [first?, second?];
     storage.sync_dir(&dir)?;
@@ -51,36 +60,60 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Writes zeros from the first frame up to `end`, durably. The header of the first frame is zeroed and synced
-/// before the rest, so that recovery does not take a partly emptied file for a [damaged](format::has_gap) one.
+/// Overwrites the frames up to `end` with zeros, durably. Meanwhile the first one is replaced by [`BEING_EMPTIED`], so
+/// that recovery does not take the file for a [damaged](format::has_gap) one.
 pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
-    if end > FIRST_FRAME + ALIGNMENT {
-        file.write_at(&[0; ALIGNMENT], FIRST_FRAME as u64)?;
+    let second = FIRST_FRAME + ALIGNMENT;
+    if end > second {
+        file.write_at(BEING_EMPTIED, FIRST_FRAME as u64)?;
         file.sync_data()?;
+        write_zeros(file, second..end)?;
     }
+    write_zeros(file, FIRST_FRAME..end.min(second))
+}
+
+fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
     // Any worker can do this, and the allocator would keep a freed buffer for each of them.
     static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; ZEROS_BYTES]);
-    for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES) {
-        file.write_at(ZEROS.get(..end - at).unwrap_or(&ZEROS), at as u64)?;
+    for at in range.clone().step_by(ZEROS_BYTES) {
+        file.write_at(ZEROS.get(..range.end - at).unwrap_or(&ZEROS), at as u64)?;
         file.sync_data()?;
     }
     Ok(())
 }
 
-/// Replaces the files, durably, by ones that have only these entries. Without entries both are empty.
+/// Replaces the files, durably, by ones that have only these entries. Without entries this needs no free space.
 pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<()> {
-    let mut bytes = Vec::new();
-    if !entries.is_empty() {
-        let (mark, mut frame) = (new_mark()?, FrameBuilder::default());
-        bytes = Header::encode(mark);
-        bytes.resize(FIRST_FRAME, 0);
+    let mark = if entries.is_empty() { NO_MARK } else { new_mark()? };
+    let empty = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
+        Err(full) if full.is_full() => shorten(storage, path, mark, FIRST_FRAME).map_err(|_| full),
+        replaced => replaced,
+    };
+    storage.create_dir(&root.join(DIR_NAME))?;
+    let [first, second] = paths(root);
+    if entries.is_empty() {
+        empty(&first)?;
+    } else {
+        let mut frame = FrameBuilder::default();
         frame.clear();
         entries.iter().for_each(|entry| frame.push(entry));
-        bytes.extend_from_slice(frame.finish(mark));
+        let frame = frame.finish(mark);
+        replace(storage, &first, &[&Header::encode(mark, FIRST_FRAME + frame.len()), frame].concat())?;
     }
-    let [first, second] = paths(root);
-    replace(storage, &first, &bytes)?;
-    replace(storage, &second, &[])
+    empty(&second)
+}
+
+/// Cuts a file in place, durably. Its header gets the new length first.
+fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result<()> {
+    let listed = storage.list(path.parent().unwrap_or(path))?;
+    if let Some(shared) = listed.iter().find(|file| path.ends_with(&file.name) && file.links > 1) {
+        detach(storage, path, shared.len)?;
+    }
+    let file = storage.open(path, Open::Write)?;
+    file.write_at(&Header::encode(mark, len), 0)?;
+    file.sync_data()?;
+    drop(file);
+    cut(storage, path, len as u64)
 }
 
 /// Removes the directory, durably, if it exists. Files of others stay, and then so does the directory.
@@ -101,10 +134,56 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Returns true if a journal that no process writes to has lost a file or a frame.
-pub(crate) fn is_damaged(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    let content = Content::read(storage, root, |file| file.drop_cache())?;
-    Ok(!content.damaged(root, &content.frames()).is_empty())
+/// Returns what has shown that committed records may be missing: files of the journal, or its directory. This is for
+/// callers that change nothing, and that may run beside a writer.
+pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
+    // A writer names the journal in the catalog after it has made the files, and no longer when it removes them.
+    let can_be_judged = || -> Result<bool> {
+        let is_missing = || Ok::<_, Error>(!has(storage, root, DIR_NAME)? && is_named(storage, root)?);
+        Ok(is_named(storage, root)? && (!may_have_writer(storage, root)? || is_missing()?))
+    };
+    if can_be_judged()? {
+        let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
+        if !damaged.is_empty() && can_be_judged()? {
+            return Ok(damaged);
+        }
+    }
+    noted_damage(storage, root)
+}
+
+fn noted_damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
+    match storage.open(&root.join(NOTE_NAME), Open::Read) {
+        Err(error) if error.is_not_found() => Ok(Vec::new()),
+        opened => opened.map(|_| vec![root.join(DIR_NAME)]),
+    }
+}
+
+/// Writes the note, durably, unless nothing is `damaged`. This must come before the files of the journal are changed.
+pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf]) -> Result<()> {
+    if damaged.is_empty() {
+        return Ok(());
+    }
+    storage.open(&root.join(NOTE_NAME), Open::Truncate)?.sync_data()?;
+    storage.sync_dir(root)
+}
+
+/// Returns true if the catalog says that the store has a journal.
+pub(crate) fn is_named(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    let mut line = [0; CATALOG_LINE.len()];
+    match storage.open(&root.join(CATALOG_NAME), Open::Read).and_then(|file| file.read_at(&mut line, 0)) {
+        // Whoever reads the catalog reports that.
+        Err(error) if error.is_moved() || error.is_unreadable() => Ok(false),
+        read => read.map(|_| line == CATALOG_LINE.as_bytes()),
+    }
+}
+
+/// A copy of a store can lack the file of the lock.
+pub(crate) fn may_have_writer(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    Ok(storage.may_be_locked(&root.join(LOCK_FILE)) && has(storage, root, LOCK_FILE)?)
+}
+
+fn has(storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
+    Ok(storage.list(root)?.iter().any(|entry| entry.name == name))
 }
 
 pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
@@ -116,8 +195,8 @@ pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
 pub(super) struct Content {
     files: [Vec<u8>; 2],
     marks: [Option<Mark>; 2],
-    /// The files that are missing, or of which a part cannot be read.
-    unreadable: [bool; 2],
+    /// The files that are missing or too short, or of which a part cannot be read.
+    incomplete: [bool; 2],
     /// When the journal was last written, in milliseconds since 1970.
     pub(super) modified_ms: i64,
 }
@@ -133,17 +212,25 @@ impl Content {
         for (number, path) in paths(root).into_iter().enumerate() {
             let file = match storage.open(&path, Open::Read) {
                 Err(error) if error.is_not_found() => {
-                    content.unreadable[number] = true;
+                    content.incomplete[number] = true;
                     continue;
                 }
                 file => file?,
             };
             prepare(file.as_ref())?;
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
-            let (bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
+            let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
             match Header::decode(&bytes) {
-                Header::Valid(mark) => content.marks[number] = Some(mark),
-                Header::Damaged => is_whole &= bytes.is_empty(),
+                Header::Valid { mark, len } => {
+                    content.marks[number] = Some(mark);
+                    is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
+                    bytes.truncate(len.unwrap_or(usize::MAX));
+                }
+                // Version 1 empties the second file when it keeps entries in the first.
+                Header::Damaged => {
+                    let first = Header::decode(&content.files[0]);
+                    is_whole &= bytes.is_empty() && matches!(first, Header::Valid { len: None, .. });
+                }
                 Header::Unknown => {
                     let why = format!(
                         "a later version of logstead has left its {DIR_NAME}; open and close the store with that \
@@ -152,7 +239,7 @@ impl Content {
                     return Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into());
                 }
             }
-            content.unreadable[number] = !is_whole;
+            content.incomplete[number] = !is_whole;
             content.files[number] = bytes;
         }
         Ok(content)
@@ -165,38 +252,46 @@ impl Content {
         }
     }
 
-    /// Returns the whole frames of each file. Both files have the same mark, so one header is enough.
+    /// Both files have the same mark, so one header is enough.
+    fn mark(&self, number: usize) -> Option<Mark> {
+        self.marks[number].or(self.marks[1 - number])
+    }
+
+    /// Returns the whole frames of each file.
     pub(super) fn frames(&self) -> [Vec<Frame<'_>>; 2] {
-        [0, 1].map(|number| {
-            let mark = self.marks[number].or(self.marks[1 - number]);
-            mark.map(|mark| format::frames(&self.files[number], mark)).unwrap_or_default()
-        })
+        [0, 1].map(|n| self.mark(n).map(|mark| format::frames(&self.files[n], mark)).unwrap_or_default())
     }
 
-    /// Returns the files that may have lost a frame. `frames` is the result of [`Content::frames`].
-    pub(super) fn damaged(&self, root: &Path, frames: &[Vec<Frame<'_>>; 2]) -> Vec<PathBuf> {
-        let is_damaged =
-            |number: usize| self.unreadable[number] || format::has_gap(&self.files[number], &frames[number]);
-        paths(root)
-            .into_iter()
-            .enumerate()
-            .filter(|(number, _)| is_damaged(*number))
-            .map(|(_, path)| path)
-            .collect()
+    /// Returns the files that may have lost a frame, or the directory if it is missing. No writer may have changed them
+    /// while they were read. A journal that is being made or removed is incomplete too, but it has no frames, and the
+    /// catalog does not name it.
+    pub(super) fn judge(&self, storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
+        let frames = self.frames();
+        let is_damaged = |n: usize| self.incomplete[n] || format::has_gap(&self.files[n], &frames[n]);
+        let damaged = paths(root).into_iter().enumerate().filter(|(number, _)| is_damaged(*number));
+        let damaged = Vec::from_iter(damaged.map(|(_, path)| path));
+        if damaged.is_empty() || frames.iter().all(Vec::is_empty) && !is_named(storage, root)? {
+            return Ok(Vec::new());
+        }
+        Ok(if has(storage, root, DIR_NAME)? { damaged } else { vec![root.join(DIR_NAME)] })
     }
 
-    /// Returns the entries of all whole frames, [sorted](format::sort).
+    /// Frees the space after the last frame of each file, as far as that is possible.
+    pub(super) fn release_zeros(&self, storage: &dyn Storage, root: &Path) {
+        for (number, (path, frames)) in paths(root).iter().zip(self.frames()).enumerate() {
+            let end = frames.last().map_or(FIRST_FRAME, |last| last.range.end);
+            let _ = shorten(storage, path, self.mark(number).unwrap_or(NO_MARK), end);
+        }
+    }
+
+    /// Returns the entries of all whole frames, [sorted](format::sort) and without repeats.
     pub(super) fn entries(&self) -> Vec<Entry<'_>> {
-        sorted_entries(self.frames())
+        let mut entries: Vec<_> =
+            self.frames().into_iter().flatten().flat_map(|frame| frame.entries).collect();
+        format::sort(&mut entries);
+        entries.dedup();
+        entries
     }
-}
-
-/// Returns the entries of these frames, [sorted](format::sort) and without repeats.
-pub(super) fn sorted_entries(frames: [Vec<Frame<'_>>; 2]) -> Vec<Entry<'_>> {
-    let mut entries: Vec<_> = frames.into_iter().flatten().flat_map(|frame| frame.entries).collect();
-    format::sort(&mut entries);
-    entries.dedup();
-    entries
 }
 
 /// Returns the bytes of a file, with zeros for blocks that the device cannot read, and whether it has read all.

@@ -1,13 +1,15 @@
 //! The bytes of a file of the journal. All numbers are big-endian, and all checksums are CRC-32.
 //!
 //! ```text
-//! header, at 0      "logstead-journal", version (4), mark (8), checksum (4)
+//! header, at 0      "logstead-journal", version (4), mark (8), checksum (4),
+//!                   length of the file (4), checksum of all before (4)
 //! frame             mark (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
 //! entry             length of the topic (1), topic, partition (4), base of the segment (8), position (4),
 //!                   next offset (8), length (4), bytes
 //! ```
 //! The first frame begins at 4096, and each further one at the next multiple of 512. The rest of the file is zeros.
-//! The mark is a random number, so a record cannot contain anything that looks like a frame.
+//! The mark is a random number, so a record cannot contain anything that looks like a frame. A header of
+//! version 1 ends after its first checksum.
 
 use std::ops::Range;
 
@@ -15,9 +17,9 @@ use crate::limits::SEGMENT_BYTES_MAX;
 use crate::types::{Offset, TopicName};
 
 const NAME: &[u8; 16] = b"logstead-journal";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
-/// The header has a block of its own, so it is never written again.
+/// The header has a block of its own, so no write of a frame can damage it.
 pub(super) const FIRST_FRAME: usize = 4096;
 
 pub(super) const ALIGNMENT: usize = 512;
@@ -25,6 +27,9 @@ const FRAME_HEADER_BYTES: usize = 20;
 
 /// The size of an entry without its topic and its bytes.
 const ENTRY_FIELDS_BYTES: usize = 29;
+
+/// Takes the place of the first frame while a file is being emptied. No mark begins with an even byte.
+pub(super) const BEING_EMPTIED: &[u8] = b"being emptied";
 
 /// The random number with which the frames of a file begin.
 pub(super) type Mark = [u8; 8];
@@ -35,26 +40,44 @@ pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
 /// What the beginning of a file says.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Header {
-    Valid(Mark),
+    Valid {
+        mark: Mark,
+        /// Version 1 does not have it.
+        len: Option<usize>,
+    },
     Damaged,
     /// A later version has written it.
     Unknown,
 }
 
 impl Header {
-    pub(super) fn encode(mark: Mark) -> Vec<u8> {
+    /// Returns the first block of a file with this length.
+    pub(super) fn encode(mark: Mark, len: usize) -> Vec<u8> {
         let mut bytes = [NAME.as_slice(), &VERSION.to_be_bytes(), &mark].concat();
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+        bytes.extend((len as u32).to_be_bytes());
+        bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
+        bytes.resize(FIRST_FRAME, 0);
         bytes
     }
 
     pub(super) fn decode(file: &[u8]) -> Header {
+        let check_sum = |rest: &mut Reader<'_>| {
+            let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
+            (rest.array()? == sum.to_be_bytes()).then_some(())
+        };
         let decode = || {
             let mut rest = Reader(file);
             let (name, version, mark) = (rest.array()?, rest.array().map(u32::from_be_bytes)?, rest.array()?);
-            let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
-            let is_whole = name == *NAME && rest.array()? == sum.to_be_bytes();
-            is_whole.then_some(if version == VERSION { Header::Valid(mark) } else { Header::Unknown })
+            check_sum(&mut rest).filter(|()| name == *NAME)?;
+            match version {
+                1 => Some(Header::Valid { mark, len: None }),
+                VERSION => {
+                    let len = usize::try_from(u32::from_be_bytes(rest.array()?)).ok()?;
+                    check_sum(&mut rest).map(|()| Header::Valid { mark, len: Some(len) })
+                }
+                _ => Some(Header::Unknown),
+            }
         };
         decode().unwrap_or(Header::Damaged)
     }
@@ -176,11 +199,13 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
 }
 
 /// Returns true if a frame is missing before one of these whole frames of a file. Each frame is synced before the
-/// next one is written, so such a gap is damage. Returns false if the first frame begins with zeros: then the file was
-/// being emptied, and its entries are synced in their partitions.
+/// next one is written, so such a gap is damage. Returns false if the file was being emptied, because then its entries
+/// are synced in their partitions.
 pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
     let places = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
-    file.iter().skip(FIRST_FRAME).take(size_of::<Mark>()).any(|byte| *byte != 0)
+    let is_first_version = matches!(Header::decode(file), Header::Valid { len: None, .. });
+    let being_emptied = if is_first_version { &[0; size_of::<Mark>()] } else { BEING_EMPTIED };
+    !file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied)
         && [FIRST_FRAME].into_iter().chain(places).zip(frames).any(|(at, frame)| frame.range.start != at)
 }
 
@@ -240,8 +265,7 @@ mod tests {
     }
 
     fn file(frames: &[&[Entry<'_>]]) -> Vec<u8> {
-        let (mut file, mut frame) = (Header::encode(MARK), FrameBuilder::default());
-        file.resize(FIRST_FRAME, 0);
+        let (mut file, mut frame) = (Header::encode(MARK, 9_000), FrameBuilder::default());
         for entries in frames {
             frame.clear();
             entries.iter().for_each(|entry| frame.push(entry));
@@ -258,7 +282,10 @@ mod tests {
     fn a_changed_byte_removes_its_frame_and_no_other() {
         let all = [vec![entry(0, &[1; 700]), entry(9, b"")], vec![entry(700, b"ab")], vec![entry(702, b"c")]];
         let file = file(&all.each_ref().map(Vec::as_slice));
-        assert_eq!((Header::decode(&file), read(&file)), (Header::Valid(MARK), all.to_vec()));
+        assert_eq!(
+            (Header::decode(&file), read(&file)),
+            (Header::Valid { mark: MARK, len: Some(9_000) }, all.to_vec())
+        );
         for (number, frame) in frames(&file, MARK).iter().enumerate() {
             let mut others = all.to_vec();
             others.remove(number);
@@ -287,11 +314,11 @@ mod tests {
 
     #[test]
     fn the_header_of_a_later_version_is_told_from_a_damaged_one() {
-        let mut header = Header::encode(MARK);
-        header[19] = 2;
+        let mut header = Header::encode(MARK, FIRST_FRAME);
+        header[19] = 3;
         assert_eq!(Header::decode(&header), Header::Damaged);
         let sum = crc32fast::hash(&header[..28]);
-        header[28..].copy_from_slice(&sum.to_be_bytes());
+        header[28..32].copy_from_slice(&sum.to_be_bytes());
         assert_eq!(Header::decode(&header), Header::Unknown);
     }
 }

@@ -12,14 +12,13 @@ use crate::sync::Arc;
 /// panic, and a view must show what a replay writes.
 pub(crate) fn journal(data: &[u8]) {
     const MARK: format::Mark = *b"MARKMARK";
-    let mut start = Header::encode(MARK);
-    start.resize(FIRST_FRAME, 0);
+    let file = |frames: &[u8]| [&Header::encode(MARK, FIRST_FRAME + frames.len()), frames].concat();
     let _ = Header::decode(data);
-    check(&[&start, data].concat());
+    check(&file(data));
     let mut frame = FrameBuilder::default();
     frame.clear();
     frame.push_encoded(data);
-    check(&[&start, frame.finish(MARK)].concat());
+    check(&file(frame.finish(MARK)));
 }
 
 fn check(journal: &[u8]) {

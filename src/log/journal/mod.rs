@@ -7,12 +7,14 @@
 //! Invariants:
 //! - A frame is removed only when all its bytes are synced in their own files. It is overwritten with zeros, so the
 //!   journal keeps no deleted or erased record.
-//! - Before a segment is replaced, a log is opened again, or a topic is deleted, their entries are removed durably.
+//! - Before a segment is replaced, a log is opened again, or a topic is deleted, their entries are removed durably. On
+//!   a full disk a log can be opened without that, if it has all their bytes.
 //! - The high watermark moves when a frame or the file is synced. The recovery point moves only with the file.
 //! - One frame is written at a time, and published before the next one begins.
 //! - After a failed write or sync the journal takes no more frames, and the files are synced instead. This process
 //!   never uses the failed frame.
-//! - The entries of a partition whose file cannot be synced stay until it is opened again.
+//! - The entries of a partition whose file cannot be synced stay until they are written to it again and synced.
+//! - Damage to the files is noted durably before they are changed.
 
 mod commit;
 mod copies;
@@ -25,6 +27,7 @@ mod replay;
 mod turnover;
 mod view;
 
+use std::mem::take;
 use std::time::Duration;
 
 use super::Log;
@@ -37,7 +40,9 @@ use crate::types::Offset;
 use format::{FIRST_FRAME, FrameBuilder, Mark};
 
 pub(super) use copies::Copies;
-pub(crate) use files::{DIR_NAME, has_entries, is_damaged};
+pub(crate) use files::{
+    CATALOG_LINE, CATALOG_NAME, DIR_NAME, NOTE_NAME, damage, has_entries, is_named, may_have_writer,
+};
 pub(crate) use replay::replay_all;
 pub(crate) use view::JournalView;
 
@@ -47,7 +52,7 @@ const FRAME_AGE: Duration = Duration::from_secs(5);
 /// The journal is removed after this time without a frame. After an error, a new one is made no earlier than this.
 const IDLE_TIME: Duration = Duration::from_secs(60);
 
-/// How long to wait before a failed turnover or removal is tried again.
+/// How long to wait before a failed turnover or removal is tried again. The pause grows up to [`IDLE_TIME`].
 const RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -92,8 +97,8 @@ struct State {
     phase: Phase,
     /// The files that may have frames, the one for new frames first.
     files: Vec<JournalFile>,
-    /// The partitions whose entries are kept, because their files could not be synced.
-    kept: Vec<(String, i32)>,
+    /// The partitions that have entries after `files` was emptied.
+    kept: Vec<Kept>,
     /// The logs that a turnover has poisoned, and whose users do not know it yet.
     poisoned: Vec<(Arc<Log>, Error)>,
     /// When the last frame was written. All times are those of the monotonic clock.
@@ -145,6 +150,17 @@ struct Member {
     first_base: Offset,
     /// The end of the last entry. `None` if there is only one in a frame that has failed.
     end: Option<Journaled>,
+}
+
+/// A partition whose entries are kept, because they could not be written to its files, or could not be removed.
+#[derive(Clone, Debug)]
+struct Kept {
+    topic: String,
+    partition: i32,
+    /// The log whose sync has failed.
+    log: Option<Arc<Log>>,
+    /// The offset after the entries, once the files have them durably.
+    written_to: Option<Offset>,
 }
 
 /// The end of an entry.
@@ -227,17 +243,16 @@ impl Journal {
                 (JournalWork::TurnOver, current.began_at + FRAME_AGE)
             }
             (Phase::Open, _) => (JournalWork::Remove, state.used_at + IDLE_TIME),
-            (Phase::Closing, files) if !files.is_empty() || state.kept.is_empty() => {
-                (JournalWork::Remove, Duration::ZERO)
-            }
-            (Phase::Closing | Phase::Absent { .. }, _) => return None,
+            (Phase::Closing, _) => (JournalWork::Remove, Duration::ZERO),
+            (Phase::Absent { .. }, _) => return None,
         };
         Some((work, due.max(state.retry_at)))
     }
 
     /// Notes that work has failed, so that it is not repeated at once.
     pub(crate) fn postpone(&self, now: Duration) {
-        self.state.lock().retry_at = now + RETRY;
+        let mut state = self.state.lock();
+        state.retry_at = now + now.saturating_sub(state.used_at).clamp(RETRY, IDLE_TIME);
     }
 
     /// Returns true if the directory of the journal may exist.
@@ -246,9 +261,23 @@ impl Journal {
     }
 
     /// Takes over the journal of an earlier process after its replay. It still has the entries of these partitions.
-    pub(crate) fn take_over(&self, kept: Vec<(String, i32)>) {
+    pub(crate) fn take_over(&self, kept: Vec<(String, i32)>, now: Duration) {
+        let kept =
+            kept.into_iter().map(|(topic, partition)| Kept { topic, partition, log: None, written_to: None });
         let mut state = self.state.lock();
-        (state.phase, state.kept) = (Phase::Closing, kept);
+        (state.phase, state.kept, state.used_at) = (Phase::Closing, kept.collect(), now);
+    }
+
+    /// Has the entries of a log that was poisoned written again at once.
+    pub(super) fn note_failure(&self, log: &Log) {
+        if self.takes_frames() && !log.awaits_rewrite().is_empty() {
+            let mut state = self.state.lock();
+            if state.phase == Phase::Open {
+                self.set_phase(&mut state, Phase::Closing);
+            }
+            drop(state);
+            log.env.flush.timer.wake();
+        }
     }
 
     /// Lets go of the logs of a store that is closed.
@@ -257,7 +286,7 @@ impl Journal {
             let mut state = self.state.lock();
             let phase = if state.phase == Phase::Open { Phase::Closing } else { state.phase };
             self.set_phase(&mut state, phase);
-            (std::mem::take(&mut state.files), std::mem::take(&mut state.poisoned))
+            (take(&mut state.files), take(&mut state.poisoned), take(&mut state.kept))
         };
         drop(forgotten);
     }

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use super::files::{self, Content};
-use super::format::{self, Entry, FIRST_FRAME};
+use super::format::{self, Entry};
 use crate::error::{Error, Result};
 use crate::log::flush::committed_file::{self, Committed};
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{self, File, Open, Storage, cut, detach};
+use crate::storage::{self, File, Open, Storage, detach};
 use crate::sync::{Mutex, in_parallel};
 
 /// The result of [`replay_all`].
@@ -15,17 +15,17 @@ use crate::sync::{Mutex, in_parallel};
 pub(crate) struct Replayed {
     /// The files of the journal that are missing or damaged.
     pub(crate) damaged: Vec<PathBuf>,
-    /// The partitions that could not be written, and why. The journal still has their entries.
+    /// The partitions whose entries the journal still has, and why.
     pub(crate) failed: Vec<((String, i32), Error)>,
 }
 
 /// Replays the journal that an earlier process has left, and removes the entries from it. The store must be locked.
+/// If the disk has no room for a part of this, the entries stay.
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
-    let frames = content.frames();
-    let damaged = content.damaged(root, &frames);
-    let entries = files::sorted_entries(frames);
+    let (damaged, entries) = (content.judge(storage, root)?, content.entries());
+    let noted = files::note_damage(storage, root, &damaged);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
     let write_all = || {
         let failed = Mutex::new(Vec::new());
@@ -36,22 +36,18 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
         std::mem::take(&mut *failed.lock())
     };
     let mut failed = write_all();
-    if failed.iter().any(|(_, error)| error.is_full()) {
-        release_zeros(storage, root, &content);
+    if noted.is_ok() && failed.iter().any(|(_, error)| error.is_full()) {
+        content.release_zeros(storage, root);
         failed = write_all();
     }
     let kept: Vec<Entry<'_>> = failed.iter().flat_map(|(entries, _)| *entries).copied().collect();
-    files::keep_only(storage, root, &kept)?;
+    match noted.and_then(|()| files::keep_only(storage, root, &kept)) {
+        Err(full) if full.is_full() => failed = partitions.iter().map(|all| (*all, full.clone())).collect(),
+        kept => kept?,
+    }
     let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
     let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
     Ok(Replayed { damaged, failed })
-}
-
-/// Frees the space after the last frame of each file, as far as that is possible.
-fn release_zeros(storage: &dyn Storage, root: &Path, content: &Content) {
-    for (path, frames) in files::paths(root).iter().zip(content.frames()) {
-        let _ = cut(storage, path, frames.last().map_or(FIRST_FRAME, |last| last.range.end) as u64);
-    }
 }
 
 /// Returns the listed `.log` of a segment if entries belong into it. Retention may have removed it. A segment with a

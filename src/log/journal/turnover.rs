@@ -1,10 +1,12 @@
 //! Removes frames from the journal, after the files of their logs are synced. This calls no code of the user, so the
 //! caller may hold locks, and it leads no sync, so commits go on meanwhile.
 
+use std::time::Duration;
+
 use super::files::{self, Content};
-use super::format::{self, Entry, FIRST_FRAME};
-use super::{Journal, Journaled, Member, Phase, replay};
-use crate::error::{ErrorKind, Result};
+use super::format::{Entry, FIRST_FRAME};
+use super::{IDLE_TIME, Journal, Journaled, Kept, Member, Phase, replay};
+use crate::error::{ErrorKind, Result, each};
 use crate::log::{Log, LogEnv};
 use crate::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
 use crate::types::Offset;
@@ -44,28 +46,77 @@ impl Journal {
     /// Takes no more frames, and empties the files. Returns false if they have to keep entries.
     pub(super) fn stop(&self, env: &LogEnv) -> Result<bool> {
         let _frozen = env.freeze_clock();
-        self.begin_turnover(env).stop()?;
-        Ok(self.state.lock().kept.is_empty())
+        let turnover = self.begin_turnover(env);
+        if self.has_kept(|_| true) {
+            // The users of a partition that cannot be written get that error.
+            let _ = turnover.release_kept(|_| true)?;
+        } else if self.state.lock().files.is_empty() {
+            // The replay may have had no room for the note.
+            let (storage, root) = (env.storage.as_ref(), &env.root);
+            files::note_damage(
+                storage,
+                root,
+                &Content::read(storage, root, |_| Ok(()))?.judge(storage, root)?,
+            )?;
+        } else {
+            turnover.stop()?;
+        }
+        let is_empty = self.state.lock().kept.is_empty();
+        if !is_empty {
+            self.postpone(env.clock.monotonic());
+        }
+        Ok(is_empty)
     }
 
     /// Removes the entries of a log's segments that begin below `end`, because these are going to be replaced.
     pub(in crate::log) fn release_segments(&self, log: &Log, end: Offset) -> Result<()> {
-        self.release(&log.env, |member| member.log.instance() == log.instance() && member.first_base < end)
+        self.release(&log.env, |member| member.log.instance() == log.instance() && member.first_base < end)?;
+        self.release_kept(&log.env, |kept| kept.is(log.topic(), log.partition()))
     }
 
     /// Removes the entries of a topic that is deleted. Its logs are abandoned.
     pub(crate) fn release_topic(&self, env: &LogEnv, topic: &str) -> Result<()> {
         self.release(env, |member| member.log.topic() == topic)?;
-        self.release_kept(env, |kept| kept.0 == topic, |_, _| Ok(()))
+        if self.has_kept(|kept| kept.topic == topic) {
+            let _turnover = self.begin_turnover(env);
+            let mut state = self.state.lock();
+            state
+                .kept
+                .iter_mut()
+                .filter(|kept| kept.topic == topic)
+                .for_each(|kept| kept.written_to = Some(0));
+        }
+        self.release_kept(env, |kept| kept.topic == topic)
     }
 
-    /// Removes the entries of a partition that is going to be opened, after its files have got them.
-    pub(in crate::log) fn release_partition(&self, env: &LogEnv, topic: &str, partition: i32) -> Result<()> {
+    /// Calls `open` when the files of a partition have got its entries, and these are removed.
+    pub(in crate::log) fn open_partition<T>(
+        &self,
+        env: &LogEnv,
+        (topic, partition): (&str, i32),
+        open: impl FnOnce() -> Result<(Arc<Log>, T)>,
+    ) -> Result<(Arc<Log>, T)> {
         self.release(env, |member| member.log.partition() == partition && member.log.topic() == topic)?;
-        let write = |entries: &[Entry<'_>], journal_ms| {
-            replay::write_partition(env.storage.as_ref(), &env.root, entries, journal_ms)
+        let is_meant = |kept: &Kept| kept.is(topic, partition);
+        let full = match self.release_kept(env, is_meant) {
+            Err(full) if full.is_full() => full,
+            released => return released.and_then(|()| open()),
         };
-        self.release_kept(env, |kept| (kept.0.as_str(), kept.1) == (topic, partition), write)
+        // The entries stay true, unless recovery cuts off some of their bytes.
+        let written_to =
+            self.state.lock().kept.iter().find(|kept| is_meant(kept)).and_then(|kept| kept.written_to);
+        let Some(written_to) = written_to else { return Err(full) };
+        let opened = open()?;
+        if opened.0.log_end() >= written_to {
+            return Ok(opened);
+        }
+        self.state
+            .lock()
+            .kept
+            .iter_mut()
+            .filter(|kept| is_meant(kept))
+            .for_each(|kept| kept.written_to = None);
+        Err(full)
     }
 
     /// Empties the files that have entries of such logs.
@@ -89,38 +140,30 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes the entries that were kept for such partitions, after `before` has got those of each.
-    fn release_kept(
-        &self,
-        env: &LogEnv,
-        is_meant: impl Fn(&(String, i32)) -> bool,
-        before: impl Fn(&[Entry<'_>], i64) -> Result<()>,
-    ) -> Result<()> {
-        if !self.state.lock().kept.iter().any(&is_meant) {
+    fn has_kept(&self, is_meant: impl Fn(&Kept) -> bool) -> bool {
+        self.state.lock().kept.iter().any(is_meant)
+    }
+
+    /// Writes the entries that were kept for such partitions to their files, and removes them.
+    fn release_kept(&self, env: &LogEnv, is_meant: impl Fn(&Kept) -> bool) -> Result<()> {
+        if !self.has_kept(&is_meant) {
             return Ok(());
         }
-        let _turnover = self.begin_turnover(env);
-        let (meant, others): (Vec<_>, Vec<_>) = self.state.lock().kept.iter().cloned().partition(is_meant);
-        let content = Content::read(env.storage.as_ref(), &env.root, |_| Ok(()))?;
-        let entries = content.entries();
-        format::by_partition(&of(&entries, &meant))
-            .try_for_each(|entries| before(entries, content.modified_ms))?;
-        files::keep_only(env.storage.as_ref(), &env.root, &of(&entries, &others))?;
-        self.state.lock().kept = others;
-        env.flush.timer.wake();
-        Ok(())
+        self.begin_turnover(env).release_kept(is_meant)?
     }
 }
 
-/// Returns the entries of these partitions.
-fn of<'b>(entries: &[Entry<'b>], partitions: &[(String, i32)]) -> Vec<Entry<'b>> {
-    let is_named = |entries: &&[Entry<'_>]| {
-        let first = &entries[0];
-        partitions
-            .iter()
-            .any(|(topic, partition)| (topic.as_str(), *partition) == (first.topic, first.partition))
-    };
-    format::by_partition(entries).filter(is_named).flatten().copied().collect()
+impl Kept {
+    fn is(&self, topic: &str, partition: i32) -> bool {
+        self.topic == topic && self.partition == partition
+    }
+
+    /// Returns its part of these sorted entries.
+    fn part<'e, 'b>(&self, entries: &'e [Entry<'b>]) -> &'e [Entry<'b>] {
+        let rest =
+            &entries[entries.partition_point(|e| (e.topic, e.partition) < (&self.topic, self.partition))..];
+        &rest[..rest.partition_point(|entry| self.is(entry.topic, entry.partition))]
+    }
 }
 
 impl Turnover<'_> {
@@ -166,12 +209,24 @@ impl Turnover<'_> {
             }
         }
         self.env.flush.timer.wake();
-        let kept = self.sync(members)?;
-        let (storage, root) = (self.env.storage.as_ref(), &self.env.root);
-        let mut content =
-            if kept.is_empty() { Content::default() } else { Content::read(storage, root, |_| Ok(()))? };
-        ends.into_iter().for_each(|(number, mark, end)| content.truncate(number, mark, end));
-        files::keep_only(storage, root, &of(&content.entries(), &kept))?;
+        let mut kept = Vec::<Kept>::new();
+        for log in self.sync(members)? {
+            if !kept.iter().any(|kept| kept.is(log.topic(), log.partition())) {
+                let (topic, partition) = log.key();
+                kept.push(Kept { topic, partition, log: Some(log), written_to: None });
+            }
+        }
+        if kept.is_empty() {
+            files::keep_only(self.env.storage.as_ref(), &self.env.root, &[])?;
+        } else {
+            let now = self.env.clock.monotonic();
+            self.journal.state.lock().not_before = now + IDLE_TIME;
+            let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
+            ends.into_iter().for_each(|(number, mark, end)| content.truncate(number, mark, end));
+            // The users of these logs have got an error already, and this is tried again.
+            let _ = self.write_again(&content, &mut kept, |_| true);
+            self.remove_written(&content, &mut kept)?;
+        }
         let released = {
             let mut state = self.journal.state.lock();
             state.kept = kept;
@@ -181,8 +236,60 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Syncs the files of these logs. Returns the partitions for which that is not possible any more.
-    fn sync(&self, members: Vec<Member>) -> Result<Vec<(String, i32)>> {
+    /// Writes the kept entries of such partitions to their files, and removes all entries that are written. The inner
+    /// result is that of the partitions.
+    fn release_kept(&self, is_meant: impl Fn(&Kept) -> bool) -> Result<Result<()>> {
+        let mut kept = self.journal.state.lock().kept.clone();
+        let content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
+        let written = self.write_again(&content, &mut kept, is_meant);
+        let is_unchanged = kept.iter().all(|kept| kept.written_to.is_none());
+        let removed = if is_unchanged { Ok(()) } else { self.remove_written(&content, &mut kept) };
+        let is_empty = kept.is_empty();
+        let before = std::mem::replace(&mut self.journal.state.lock().kept, kept);
+        drop(before);
+        if is_empty {
+            self.journal.state.lock().retry_at = Duration::ZERO;
+            self.env.flush.timer.wake();
+        }
+        removed.map(|()| written)
+    }
+
+    fn write_again(
+        &self,
+        content: &Content,
+        kept: &mut [Kept],
+        is_meant: impl Fn(&Kept) -> bool,
+    ) -> Result<()> {
+        let (storage, root, entries) = (self.env.storage.as_ref(), &self.env.root, content.entries());
+        each(kept.iter_mut().filter(|kept| kept.written_to.is_none() && is_meant(kept)).map(|kept| {
+            // The cache keeps pages that are mapped, also if the device lacks them.
+            kept.log.iter().flat_map(|log| log.segments.all()).for_each(|segment| segment.unmap_log());
+            let entries = kept.part(&entries);
+            replay::write_partition(storage, root, entries, content.modified_ms)?;
+            kept.written_to = Some(entries.last().map_or(0, |last| last.next_offset));
+            if let Some(log) = kept.log.take() {
+                log.ends.recovery_point.fetch_max(log.only_in_journal().end, Ordering::AcqRel);
+            }
+            Ok(())
+        }))
+    }
+
+    /// Replaces the files by ones that have only the entries that are not written yet.
+    fn remove_written(&self, content: &Content, kept: &mut Vec<Kept>) -> Result<()> {
+        let (storage, root, entries) = (self.env.storage.as_ref(), &self.env.root, content.entries());
+        files::note_damage(storage, root, &content.judge(storage, root)?)?;
+        let waiting = kept.iter().filter(|kept| kept.written_to.is_none());
+        files::keep_only(
+            storage,
+            root,
+            &Vec::from_iter(waiting.flat_map(|kept| kept.part(&entries)).copied()),
+        )?;
+        kept.retain(|kept| kept.written_to.is_none());
+        Ok(())
+    }
+
+    /// Syncs the files of these logs. Returns those for which that is not possible any more.
+    fn sync(&self, members: Vec<Member>) -> Result<Vec<Arc<Log>>> {
         let failed = Mutex::new(Vec::new());
         let threads = members.len().div_ceil(LOGS_PER_THREAD).min(self.env.pool.threads_max());
         let synced = in_parallel(threads, &members, |Member { log, end, .. }| {
@@ -193,7 +300,7 @@ impl Turnover<'_> {
                 ErrorKind::Poisoned { .. } | ErrorKind::Closed => {}
                 _ => self.journal.state.lock().poisoned.push((Arc::clone(log), error)),
             }
-            failed.lock().push(log.key());
+            failed.lock().push(Arc::clone(log));
             Ok(())
         });
         self.env.ask_for_offset_files();

@@ -77,7 +77,7 @@ impl JournalView {
             return Ok(());
         }
         let had_writer = may_have_writer();
-        if had_writer && is_there(LOCK_FILE) && !self.may_be_outlived() {
+        if had_writer && is_there(LOCK_FILE) && !self.may_be_needed() {
             // The files of a running writer are complete.
             return Ok(());
         }
@@ -104,10 +104,12 @@ impl JournalView {
         Ok(())
     }
 
-    /// Returns true if the machine may have restarted since the journal was written.
-    fn may_be_outlived(&self) -> bool {
+    /// Returns true if the machine may have restarted since the journal was written, or if its writer has shortened it
+    /// to the entries that it could not write to their partitions.
+    fn may_be_needed(&self) -> bool {
         let files = self.disk.list(&self.root.join(DIR_NAME)).unwrap_or_default();
         files.iter().all(|file| self.disk.has_restarted_since(file.modified_ms))
+            || files.iter().any(|file| file.len != files[0].len)
     }
 
     /// Adds what the files of one partition lack.

@@ -49,6 +49,7 @@ fn stores_of_6b012e2_give_the_same_answers() {
 fn the_journal_of_6b012e2_is_replayed() {
     let disk = disk_of(&unpacked(OF_6B012E2, "cut/"));
     for store in [options(&disk).open_read_only("/home/data"), options(&disk.kill()).open("/home/data")] {
+        assert!(store.as_ref().unwrap().recovery_report().unreadable_files.is_empty());
         let topic = store.as_ref().unwrap().topic("t").unwrap();
         for number in 0..4 {
             let records = topic.partition(number).unwrap().last(20).unwrap();

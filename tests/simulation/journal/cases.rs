@@ -4,102 +4,14 @@ use std::time::Duration;
 
 use logstead::archive::Repair;
 use logstead::{
-    CleanupPolicy, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, Producer, Record, Result,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    CleanupPolicy, FaultKind, FaultOp, Maintenance, Producer, Record, SimDisk, Store, TopicConfig,
 };
 
-use super::{DIR, JOURNAL, has_journal, numbers};
+use super::{
+    DIR, FILE_BYTES, JOURNAL, PARTITIONS, Site, after_power_cut, assert_has_all, contains, eager,
+    has_journal, numbers, plain,
+};
 use crate::common::{crash_disk, sample, seed};
-
-const FILE_BYTES: usize = 32 * 1024;
-const PARTITIONS: i32 = 4;
-
-/// A store with the topic `t`.
-struct Site {
-    clock: ManualClock,
-    disk: SimDisk,
-    store: Store,
-    producer: Producer,
-    written: usize,
-}
-
-fn plain() -> StoreOptions {
-    Store::options().journal(true).maintenance(Maintenance::Manual)
-}
-
-fn eager() -> StoreOptions {
-    plain().eager_journal(FILE_BYTES, true)
-}
-
-/// Returns the disk after a power cut that has lost all that was not synced.
-fn after_power_cut(disk: &SimDisk) -> SimDisk {
-    disk.crash_points().last().unwrap().states(1, 1).next().unwrap()
-}
-
-fn contains(disk: &SimDisk, text: &str) -> bool {
-    let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|part| part == text.as_bytes());
-    disk.files().iter().any(|file| has(disk.read_file(file).unwrap()))
-}
-
-fn assert_has_all(store: &Store, count: usize) {
-    for partition in 0..PARTITIONS {
-        assert_eq!(numbers(store, "t", partition).unwrap(), Vec::from_iter(0..count), "{partition}");
-    }
-}
-
-impl Site {
-    fn new(options: StoreOptions) -> Site {
-        let (clock, disk) = (ManualClock::new(1_700_000_000_000), crash_disk(seed()));
-        let store = options.clock(clock.clone()).disk(&disk).open(DIR).unwrap();
-        store.create_topic("t", TopicConfig::keep_all().partitions(PARTITIONS as u32)).unwrap();
-        Site { clock, disk, producer: store.producer().unwrap(), store, written: 0 }
-    }
-
-    /// Returns a store whose last writes are only in the journal.
-    fn journaled() -> Site {
-        let mut site = Site::new(eager());
-        site.flush().unwrap();
-        site.transact().unwrap();
-        assert_eq!(site.syncs_of(|site| site.flush()), 1);
-        assert_eq!(site.syncs_of(|site| site.transact()), 1);
-        site
-    }
-
-    fn records<'v>(value: &'v str) -> impl Iterator<Item = Record<'v>> {
-        (0..PARTITIONS).map(move |partition| Record::to("t").partition(partition).value(value))
-    }
-
-    fn flush(&mut self) -> Result<()> {
-        self.written += 1;
-        Site::records(&(self.written - 1).to_string())
-            .try_for_each(|record| self.producer.send(record).map(drop))?;
-        self.producer.flush()
-    }
-
-    fn transact(&mut self) -> Result<()> {
-        self.written += 1;
-        let txn = self.producer.begin()?;
-        Site::records(&(self.written - 1).to_string()).try_for_each(|record| txn.send(record).map(drop))?;
-        txn.commit()
-    }
-
-    fn syncs_of(&mut self, work: impl FnOnce(&mut Site) -> Result<()>) -> u64 {
-        let before = self.disk.counts().syncs;
-        work(self).unwrap();
-        self.disk.counts().syncs - before
-    }
-
-    fn wait(&self, millis: u64) {
-        self.clock.advance(Duration::from_millis(millis));
-        self.store.maintain().unwrap();
-    }
-
-    /// Flushes so often within a second that the store wants a journal.
-    fn be_busy(&mut self) {
-        (0..100).for_each(|_| self.flush().unwrap());
-        self.wait(1);
-    }
-}
 
 #[test]
 fn a_store_has_a_journal_only_while_commits_over_several_partitions_are_frequent() {
@@ -133,6 +45,7 @@ fn a_store_has_a_journal_only_while_commits_over_several_partitions_are_frequent
 fn a_store_makes_no_journal_if_it_is_turned_off_or_space_is_short() {
     for (options, capacity) in [
         (plain().journal(false), None),
+        (Store::options().maintenance(Maintenance::Manual), None),
         (plain().max_store_bytes(100 << 20), None),
         (plain(), Some(100 << 20)),
     ] {
@@ -142,6 +55,18 @@ fn a_store_makes_no_journal_if_it_is_turned_off_or_space_is_short() {
         assert!(!has_journal(&site.disk));
         assert_eq!(site.syncs_of(|site| site.flush()), PARTITIONS as u64);
     }
+}
+
+#[test]
+fn a_store_with_the_default_settings_makes_a_journal() {
+    let mut site = Site::new(Store::options());
+    // Its threads make it meanwhile.
+    while site.syncs_of(|site| site.flush()) > 1 {
+        assert!(site.written < 100_000);
+    }
+    assert!(has_journal(&site.disk));
+    site.store.close().unwrap();
+    assert!(!has_journal(&site.disk));
 }
 
 #[test]
@@ -226,32 +151,6 @@ fn a_failure_of_the_journal_fails_no_commit() {
         assert!(!has_journal(&site.disk));
         site.flush().unwrap();
         assert_has_all(&site.store, site.written);
-    }
-}
-
-#[test]
-fn partitions_whose_later_sync_fails_get_their_records_from_the_journal() {
-    let mut site = Site::journaled();
-    site.flush().unwrap();
-    site.wait(20);
-    (1..=2).for_each(|nth| site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, false));
-    site.clock.advance(Duration::from_secs(5));
-    let _ = site.store.maintain();
-    let is_poisoned = |partition: &i32| {
-        let sent = site
-            .producer
-            .send(Record::to("t").partition(*partition).value("99"))
-            .and_then(|sent| sent.wait());
-        sent.is_err_and(|error| matches!(error.kind(), ErrorKind::Poisoned { .. }))
-    };
-    let lost = after_power_cut(&site.disk);
-    let poisoned: Vec<i32> = (0..PARTITIONS).filter(is_poisoned).collect();
-    assert!(!poisoned.is_empty() && poisoned.len() <= 2, "{poisoned:?}");
-    assert_has_all(&eager().disk(&lost).open(DIR).unwrap(), site.written);
-    for partition in poisoned {
-        assert!(has_journal(&site.disk));
-        assert_eq!(site.store.recover("t", partition).unwrap(), None);
-        assert_eq!(numbers(&site.store, "t", partition).unwrap(), Vec::from_iter(0..site.written));
     }
 }
 
@@ -363,21 +262,6 @@ fn a_backup_that_was_copied_beside_the_journal_of_a_crashed_store_is_refused() {
         assert!(error.to_string().contains("logstead-journal of another store"), "{error}");
     }
     assert_eq!(disk.content_hash(), before);
-}
-
-#[test]
-fn a_lost_journal_is_reported() {
-    let site = Site::journaled();
-    let (lost, copy) = (after_power_cut(&site.disk), SimDisk::new(1));
-    for file in lost.files().iter().filter(|file| !file.starts_with(JOURNAL)) {
-        copy.write_file(file, lost.read_file(file).unwrap()).unwrap();
-    }
-    let report = plain().disk(&copy).verify(DIR).unwrap();
-    assert!(report.to_string().contains("logstead-journal"), "{report}");
-    let store = plain().disk(&copy).open(DIR).unwrap();
-    assert_eq!(store.recovery_report().unreadable_files, [std::path::absolute(JOURNAL).unwrap()]);
-    store.close().unwrap();
-    assert!(plain().disk(&copy).open(DIR).unwrap().recovery_report().unreadable_files.is_empty());
 }
 
 #[test]

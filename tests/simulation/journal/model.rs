@@ -1,13 +1,14 @@
 //! Flushes and transactions over several partitions keep their outcome through turnovers, compactions, topics that are
-//! made again, failed syncs and writes, kills and power cuts. Readers, `verify` and checkpoints agree with recovery.
+//! made again, failed syncs and writes, kills, power cuts and starts on a full disk. Readers, `verify` and checkpoints
+//! agree with recovery.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logstead::admin::Finding;
 use logstead::{
-    CleanupPolicy, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Producer, Record, Result, SimDisk,
-    Store, StoreOptions, TopicConfig,
+    CleanupPolicy, Durability, Error, ErrorKind, FaultKind, FaultOp, ManualClock, Producer, Record, Result,
+    SimDisk, Store, StoreOptions, TopicConfig,
 };
 
 use super::{DIR, has_journal, numbers};
@@ -108,6 +109,11 @@ impl Run {
         self.clock
             .advance(Duration::from_millis([20, 20, 6_000, 6_000, 70_000][self.random.below(5) as usize]));
         let _ = store.maintain();
+        // Whatever has failed, nothing reads as damaged.
+        for (topic, partition) in LASTING.into_iter().filter(|place| place.0 != "cached") {
+            let error = numbers(store, topic, partition).err();
+            assert!(!error.as_ref().is_some_and(Error::is_corrupt), "{error:?}");
+        }
     }
 
     fn step(&mut self, store: &Store, producer: &Producer) {
@@ -148,7 +154,17 @@ impl Run {
     /// Opens the store, uses it, and ends the program in the middle of a step.
     fn start_and_end(&mut self) {
         self.disk.record_states(true);
+        let room = self.random.one_in(3).then(|| self.random.below(3) * self.random.below(2_000));
+        self.disk.set_capacity(room.map(|room| common::used(&self.disk) + room));
         let store = self.options(&self.disk).open(DIR).unwrap();
+        assert!(store.recovery_report().unreadable_files.is_empty(), "{}", store.recovery_report());
+        if room.is_some() {
+            self.maintain(&store);
+            self.disk.set_capacity(None);
+            self.may_lag = true;
+            self.clock.advance(Duration::from_secs(60));
+            store.maintain().unwrap();
+        }
         if !self.random.one_in(4) {
             self.writes = self.check(&store);
             store.open_topic(RENEWED.0, TopicConfig::keep_all()).unwrap();

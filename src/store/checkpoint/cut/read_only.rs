@@ -16,7 +16,7 @@ use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
 use crate::log::{Log, LogSnapshot};
 use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::store::checkpoint::Checkpointer;
-use crate::store::open;
+use crate::store::{journal, open};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::txn::STATE_TOPIC;
@@ -46,6 +46,7 @@ impl EndsBetweenDecisions {
 
 impl Checkpointer<'_> {
     pub(super) fn cut_read_only(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
+        journal::check_for_backup(self.env, &self.store.report)?;
         let mut starts = Offsets::new();
         for _ in 0..ATTEMPTS {
             if let Some(cut) = self.try_cut(busy, &mut starts)? {
