@@ -163,7 +163,7 @@ impl Groups {
         if sync {
             callback::check_outside("committing offsets")?;
         }
-        self.making_room(|| {
+        self.env.with_room(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = end {
                 if sync {
@@ -173,17 +173,6 @@ impl Groups {
             }
             refused
         })
-    }
-
-    /// Repeats a write as long as the disk is full and the store frees space.
-    pub(super) fn making_room(&self, write: impl Fn() -> Result<()>) -> Result<()> {
-        let mut asked = false;
-        loop {
-            match write() {
-                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
-                written => return written,
-            }
-        }
     }
 
     /// Checks the committer and the offsets, and appends them. In a transaction, one invalid offset is an error for

@@ -118,7 +118,7 @@ impl Written {
     ) -> Result<Offset> {
         let before = self.end_in(log);
         let mut end = before;
-        let appended = log.append_all_without_notifying(batches, &mut end);
+        let appended = log.append_without_notifying(batches, &mut end);
         if end != before {
             self.note(log, end);
             for change in changes {

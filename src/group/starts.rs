@@ -138,7 +138,7 @@ impl Groups {
             });
             Ok(changes.collect())
         };
-        self.making_room(|| self.rewrite_as_written(cell, decide).map(drop))
+        self.env.with_room(|| self.rewrite_as_written(cell, decide).map(drop))
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.

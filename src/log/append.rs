@@ -123,7 +123,7 @@ impl Log {
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
     ) -> Result<usize> {
-        let count = self.append_without_notifying(batches, expected_end);
+        let count = self.store(batches, expected_end);
         self.notify_appended(count.as_ref().is_ok_and(|count| *count > 0));
         count
     }
@@ -136,23 +136,21 @@ impl Log {
         expected_end: Option<Offset>,
     ) -> Result<usize> {
         self.env.measure_if_due();
-        let mut asked = false;
+        self.env.with_room(|| self.after_syncs(|| self.append(batches, expected_end)))
+    }
+
+    /// Calls `append` until it has appended a batch, and waits for a sync each time that it returns 0.
+    fn after_syncs(self: &Arc<Self>, mut append: impl FnMut() -> Result<usize>) -> Result<usize> {
         loop {
-            match self.append(batches, expected_end) {
-                Ok(0) => drop(self.wait_for_sync_window(None)?),
-                Err(full) if full.is_full() && self.env.make_room(&full, &mut asked) => {}
-                appended => return appended,
+            match append()? {
+                0 => drop(self.wait_for_sync_window(None)?),
+                count => return Ok(count),
             }
         }
     }
 
-    /// Like [`Log::append`], but wakes no threads and calls no completions. For callers that hold a lock:
-    /// they call [`Log::notify_appended`] when they have given it back.
-    pub(crate) fn append_without_notifying(
-        &self,
-        batches: &mut [Sealed],
-        expected_end: Option<Offset>,
-    ) -> Result<usize> {
+    /// Stamps and encrypts batches if the topic asks for that, and appends them.
+    fn store(&self, batches: &mut [Sealed], expected_end: Option<Offset>) -> Result<usize> {
         self.producers.prepare_to_write()?;
         // Done before the tail is locked, because the clock is the user's, and new timestamps need a new
         // checksum.
@@ -185,19 +183,17 @@ impl Log {
         appended
     }
 
-    /// Appends all batches like [`Log::append_without_notifying`], and waits for a sync where one has to come first.
+    /// Appends all batches, and waits for a sync where one has to come first. It wakes no threads and calls no
+    /// completions, so the caller may hold a lock, and calls [`Log::notify_appended`] when it has given that back.
     /// `end` becomes the end of the last appended batch, also if a later one fails.
-    pub(crate) fn append_all_without_notifying(
+    pub(crate) fn append_without_notifying(
         self: &Arc<Self>,
         batches: &mut [Sealed],
         end: &mut Offset,
     ) -> Result<()> {
         let mut rest = batches;
         while !rest.is_empty() {
-            let count = self.append_without_notifying(rest, None)?;
-            if count == 0 {
-                self.wait_for_sync_window(None)?;
-            }
+            let count = self.after_syncs(|| self.store(rest, None))?;
             let (done, left) = rest.split_at_mut(count);
             *end = done.last().map_or(*end, |last| last.header().next_offset());
             rest = left;

@@ -18,7 +18,7 @@ use std::time::Instant;
 
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
-use super::queue::{BatchOwner, Blocked, OpenBatch, PartitionQueue, QueueState};
+use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Completion, Log};
 use crate::record::Sealed;
@@ -39,63 +39,37 @@ struct DrainState {
 }
 
 impl PartitionQueue {
-    /// Appends all that was sent before the call, or waits until the draining thread has done so. Returns
-    /// `None` on timeout.
-    pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Option<Blocked> {
-        let mut state = self.state.lock();
-        while state.draining {
-            state.open_wanted = true;
-            if !self.drained.wait_until(&mut state, deadline) {
-                return None;
-            }
-        }
-        state.open_wanted = true;
-        Some(self.drain_locked(state))
-    }
-
-    /// Appends like [`PartitionQueue::drain_all`], for a thread that does not lead a sync. If necessary it first waits
+    /// Appends all that was sent before the call, for a thread that does not lead a sync. If necessary it first waits
     /// for a sync or frees space. It also limits the number of files with unsynced data. Returns `false` on
     /// timeout.
     pub(super) fn drain_in_bounds(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
-        let Some(left) = self.drain_all(deadline) else { return Ok(false) };
-        let done = self.append_left(left, deadline, || self.drain_all(deadline))?;
+        let done = self.append_left(self.try_drain(Batches::All(deadline)), Batches::All(deadline))?;
         if done {
             self.shared.env.bound_dirty();
         }
         Ok(done)
     }
 
-    /// Waits for a sync or frees space, whichever is `left`, and drains again until nothing is left. Only for
-    /// a thread that may wait and does not lead a sync. Returns `false` on timeout. On an error the batches
+    /// Waits for a sync or frees space, whichever the `first` attempt needs, and drains again until nothing is left.
+    /// Only for a thread that may wait and does not lead a sync. Returns `false` on timeout. On an error the batches
     /// stay in the queue.
-    pub(super) fn append_left(
-        &self,
-        mut left: Blocked,
-        deadline: Option<Instant>,
-        drain: impl Fn() -> Option<Blocked>,
-    ) -> Result<bool> {
-        let mut asked = false;
+    pub(super) fn append_left(self: &Arc<Self>, first: Result<Drained>, which: Batches) -> Result<bool> {
+        let deadline = if let Batches::All(deadline) = which { deadline } else { None };
+        let mut first = Some(first);
         loop {
-            match left {
-                Blocked::Nothing => return Ok(true),
-                Blocked::ForSync => {
-                    // If the log cannot be opened, the next round fails the batches with the reason.
+            match self.shared.env.with_room(|| first.take().unwrap_or_else(|| self.try_drain(which))) {
+                Ok(Drained::Done) => return Ok(true),
+                Ok(Drained::NotBegun) => return Ok(false),
+                Ok(Drained::NeedsSync) => {
+                    // If the log cannot be opened, the next attempt fails the batches with the reason.
                     if let Ok(log) = self.log()
                         && !log.wait_for_sync_window(deadline)?
                     {
                         return Ok(false);
                     }
                 }
-                Blocked::ForRoom(full) => {
-                    if !self.shared.env.make_room(&full, &mut asked) {
-                        self.state.lock().refused = Some(full);
-                    }
-                }
+                Err(full) => self.state.lock().refused = Some(full),
             }
-            left = match drain() {
-                Some(left) => left,
-                None => return Ok(false),
-            };
         }
     }
 
@@ -113,7 +87,10 @@ impl PartitionQueue {
     }
 
     /// Appends batches, the oldest first, until no full or requested batch is left, or until one has to wait.
-    pub(super) fn drain_locked<'s>(self: &'s Arc<Self>, mut state: MutexGuard<'s, QueueState>) -> Blocked {
+    pub(super) fn drain_locked<'s>(
+        self: &'s Arc<Self>,
+        mut state: MutexGuard<'s, QueueState>,
+    ) -> Result<Drained> {
         state.draining = true;
         let _busy = callback::Busy::begin();
         let mut panic = None;
@@ -127,7 +104,7 @@ impl PartitionQueue {
             }
             let refused = state.refused.take();
             if state.full.is_empty() && state.appender.is_empty() {
-                break Blocked::Nothing;
+                break Ok(Drained::Done);
             }
             let mut batches = std::mem::take(&mut state.full);
             let mut work = DrainState {
@@ -156,11 +133,11 @@ impl PartitionQueue {
                 state.leave_deleted();
             }
             work.failed.into_iter().for_each(|refused| state.failure.note(refused));
-            if !matches!(left, Blocked::Nothing) {
+            if !matches!(left, Ok(Drained::Done)) {
                 break left;
             }
             if state.full.is_empty() && !state.open_wanted {
-                break Blocked::Nothing;
+                break Ok(Drained::Done);
             }
         };
         state.draining = false;
@@ -180,12 +157,12 @@ impl PartitionQueue {
     /// Fails these batches and all later ones. It is not known which sequence numbers the log has seen, so it could
     /// take a later batch for a duplicate.
     #[cold]
-    fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) -> Blocked {
+    fn stop_after_panic(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) -> Result<Drained> {
         let error: Error = ErrorKind::Panicked { work: "appended records of this producer" }.into();
         work.stopped = Some(error.clone());
         self.give_up(&error, work);
         self.seal(batches, work);
-        Blocked::Nothing
+        Ok(Drained::Done)
     }
 
     /// Seals batches, appends all sealed ones in order, and completes their deliveries.
@@ -194,15 +171,16 @@ impl PartitionQueue {
         batches: &mut VecDeque<OpenBatch>,
         work: &mut DrainState,
         last_log: Option<Arc<Log>>,
-    ) -> Blocked {
+    ) -> Result<Drained> {
         let log = self.log_to_append_to(work, last_log);
         if let Some(refused) = work.refused.take() {
             self.give_up(&refused, work);
         }
         self.seal(batches, work);
         while !work.appender.is_empty() {
-            match log.as_ref().map_err(Error::clone).and_then(|log| Ok((log, work.appender.append(log)?))) {
-                Ok((_, 0)) => return Blocked::ForSync,
+            let append = |log| Ok((log, work.appender.append(|batches| Log::append(log, batches, None))?));
+            match log.as_ref().map_err(Error::clone).and_then(append) {
+                Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
                     for (batch, owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
@@ -212,11 +190,11 @@ impl PartitionQueue {
                         work.end = Some((Arc::clone(log), end));
                     }
                 }
-                Err(full) if full.is_full() => return Blocked::ForRoom(full),
+                Err(full) if full.is_full() => return Err(full),
                 Err(error) => self.give_up(&error, work),
             }
         }
-        Blocked::Nothing
+        Ok(Drained::Done)
     }
 
     /// Fails batches that cannot be appended. If the error concerns only the first batch, only that one

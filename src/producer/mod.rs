@@ -508,18 +508,11 @@ impl ProducerShared {
         self.all_queues().iter().for_each(|queue| queue.leave_deleted(topic));
     }
 
-    /// Appends everything that was sent.
-    fn drain_everything(&self) {
-        for queue in self.all_queues() {
-            queue.drain_for_good();
-        }
-        self.lingering.lock().clear();
-    }
-
     /// Rejects further records, appends everything that was sent, and drops the user's hook.
     pub(crate) fn shut(&self) {
         self.close();
-        self.drain_everything();
+        self.all_queues().iter().for_each(PartitionQueue::drain_for_good);
+        self.lingering.lock().clear();
         self.hook.forget();
     }
 

@@ -72,15 +72,25 @@ pub(super) struct QueueState {
     pub(super) stopped: Option<Error>,
 }
 
-/// The reason why batches were not appended.
+/// Which batches a thread appends.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Batches {
+    /// All that was sent. If another thread drains, this one waits for it until the deadline.
+    All(Option<Instant>),
+    /// The full ones, unless another thread drains.
+    Full,
+    /// Those that are due at this time, unless another thread drains.
+    Due(Duration),
+}
+
+/// How an attempt to append batches has ended. It returns an error instead if the disk or the store is full.
 #[derive(Debug)]
-pub(super) enum Blocked {
-    Nothing,
+pub(super) enum Drained {
+    Done,
     /// There is so much unsynced data that a sync has to come first.
-    ForSync,
-    /// The disk or the store's size limit is full. The batches wait until space is freed, if that is
-    /// possible.
-    ForRoom(Error),
+    NeedsSync,
+    /// Another thread drains, or nothing is due.
+    NotBegun,
 }
 
 /// The deliveries of a batch, and the memory that was reserved for it.
@@ -191,7 +201,7 @@ impl PartitionQueue {
             }
             self.close_batch(state);
         } else if state.is_worth_a_write(self.shared.gather_bytes) {
-            self.drain_full(state);
+            self.hand_over(state);
         }
         Ok(Some(delivery))
     }
@@ -202,7 +212,7 @@ impl PartitionQueue {
     fn close_batch(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         self.queue_open(&mut state);
         if state.is_worth_a_write(self.shared.gather_bytes) {
-            self.drain_full(state);
+            self.hand_over(state);
         } else if state.draining
             && state.full_bytes >= AHEAD_BYTES
             && !callback::is_inside()
@@ -215,7 +225,7 @@ impl PartitionQueue {
     /// Asks the pool to append the full batches, so that this thread can fill the next batches. This thread appends the
     /// batches itself if the pool has no threads, or if it was asked before and has not begun.
     #[cold]
-    fn drain_full(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
+    fn hand_over(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         let was_asked = std::mem::take(&mut state.is_drain_queued);
         if !was_asked
             && self.shared.gather_bytes > 0
@@ -230,15 +240,10 @@ impl PartitionQueue {
     /// Appends the queue. If necessary, this waits for a sync or frees space.
     fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, QueueState>) {
         let left = self.drain_locked(state);
-        let again = || {
-            let state = self.state.lock();
-            // The thread that drains now handles the rest.
-            Some(if state.draining { Blocked::Nothing } else { self.drain_locked(state) })
-        };
         // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
         // or for the next batch.
         if !callback::is_inside() {
-            let _ = self.append_left(left, None, again);
+            let _ = self.append_left(left, Batches::Full);
         }
         let _ = self.log().and_then(|log| log.bound_unsynced());
     }
@@ -329,19 +334,34 @@ impl PartitionQueue {
         }
     }
 
+    /// Appends these batches as far as that is possible without a sync and without freeing space.
+    pub(super) fn try_drain(self: &Arc<Self>, which: Batches) -> Result<Drained> {
+        let mut state = self.state.lock();
+        match which {
+            Batches::All(deadline) => {
+                state.open_wanted = true;
+                while state.draining {
+                    if !self.drained.wait_until(&mut state, deadline) {
+                        return Ok(Drained::NotBegun);
+                    }
+                    state.open_wanted = true;
+                }
+            }
+            Batches::Full if !state.draining => {}
+            Batches::Due(now) if !state.draining && state.due().is_some_and(|due| due <= now) => {
+                state.open_wanted |= state.open.as_ref().is_some_and(|open| open.due <= now);
+            }
+            Batches::Full | Batches::Due(_) => return Ok(Drained::NotBegun),
+        }
+        self.drain_locked(state)
+    }
+
     /// Appends the batches that are due, unless another thread drains.
     pub(super) fn drain_due(self: &Arc<Self>, now: Duration) {
-        let drain = || {
-            let mut state = self.state.lock();
-            if state.draining || state.due().is_none_or(|due| due > now) {
-                return None;
-            }
-            state.open_wanted |= state.open.as_ref().is_some_and(|open| open.due <= now);
-            Some(self.drain_locked(state))
-        };
-        if let Some(left) = drain() {
+        let left = self.try_drain(Batches::Due(now));
+        if !matches!(left, Ok(Drained::NotBegun)) {
             // Batches that cannot be appended now stay due.
-            let _ = self.append_left(left, None, drain);
+            let _ = self.append_left(left, Batches::Due(now));
             self.shared.env.bound_dirty();
         }
     }
@@ -437,14 +457,17 @@ impl BatchQueue for PartitionQueue {
         }
         if let Some(lead) = log.try_lead() {
             lead.gather();
-            let Some(left) = self.drain_all(deadline) else { return Ok(false) };
+            let left = self.try_drain(Batches::All(deadline));
+            if matches!(left, Ok(Drained::NotBegun)) {
+                return Ok(false);
+            }
             // The delivery returns the result of the sync.
             let _ = lead.commit();
             return match left {
                 // The caller calls this again. After the sync there is room for more unsynced data.
-                Blocked::Nothing | Blocked::ForSync => Ok(true),
+                Ok(_) => Ok(true),
                 // The thread that leads a sync cannot free space, because that may need a sync itself.
-                left @ Blocked::ForRoom(_) => self.append_left(left, deadline, || self.drain_all(deadline)),
+                Err(_) => self.append_left(left, Batches::All(deadline)),
             };
         }
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread

@@ -212,7 +212,7 @@ impl Writer {
             let log = self.partition.log()?;
             self.appended.leave_all_but(&log)?;
             self.appender.follow(&log, self.identity.as_ref())?;
-            let count = match self.appender.append_making_room(&log, None) {
+            let count = match self.appender.append(|batches| log.append_making_room(batches, None)) {
                 Err(error) if concerns_one(&error) => {
                     // This batch will never be accepted, and would block all later ones.
                     self.appender.give_up_first();

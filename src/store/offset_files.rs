@@ -83,7 +83,7 @@ impl OffsetFiles {
         replace(&self.env, LOG_STARTS, &mut saved.log_starts, log_starts)?;
         replace(&self.env, CLEANER_OFFSETS, &mut saved.cleaned, cleaned)?;
         if !saved.has_high_watermarks && !saved.recovery_points.is_empty() {
-            // This file is also the reserve for `making_room`. Nothing else needs it before the store is closed.
+            // This file is also the reserve for `with_reserve`. Nothing else needs it before the store is closed.
             let (storage, path) = (self.env.storage.as_ref(), self.env.root.join(HIGH_WATERMARKS));
             saved.has_high_watermarks = write_offsets(storage, &path, &saved.recovery_points).is_ok();
         }
@@ -110,7 +110,7 @@ impl OffsetFiles {
 
     /// Calls `write`, which is about to free space. If the disk is too full for it, this removes the file of high
     /// watermarks, which only a broker reads, and calls it again.
-    pub(super) fn making_room(&self, write: impl Fn() -> Result<()>) -> Result<()> {
+    pub(super) fn with_reserve(&self, write: impl Fn() -> Result<()>) -> Result<()> {
         let remove = || {
             let (saved, _) = &mut *self.saved.lock();
             saved.has_high_watermarks = false;

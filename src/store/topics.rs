@@ -149,7 +149,7 @@ impl Store {
     fn change_topic(&self, call: &'static str, name: &str, change: Change<'_>) -> Result<()> {
         let topic = self.shared().topics.get(name)?;
         let was_encrypted = topic.config().encrypted;
-        self.shared().offset_files.making_room(|| self.shared().change_topic(call, name, change))?;
+        self.shared().offset_files.with_reserve(|| self.shared().change_topic(call, name, change))?;
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // A log gets its cipher when it is opened.
@@ -200,7 +200,7 @@ impl Store {
     /// the next open removes its remaining files.
     pub fn delete_topic(&self, name: &str) -> Result<()> {
         span!("delete_topic", topic = name);
-        let deleted = self.shared().offset_files.making_room(|| self.shared().delete_topic(name));
+        let deleted = self.shared().offset_files.with_reserve(|| self.shared().delete_topic(name));
         self.shared().topics.notify_change();
         deleted
     }

@@ -11,7 +11,6 @@ use crate::error::{ErrorKind, Result};
 use crate::log::{Identity, Log};
 use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
 use crate::sync::Arc;
-use crate::types::Offset;
 
 /// A codec and its level.
 pub(crate) type Codec = (Compression, Option<i32>);
@@ -102,29 +101,14 @@ impl<O> Appender<O> {
         }
     }
 
-    /// Appends the first batches with one write, as [`Log::append`] does. The caller then removes them with
-    /// [`Appender::take`].
-    pub(crate) fn append(&mut self, log: &Arc<Log>) -> Result<usize> {
-        let count = log.append(&mut self.batches, None)?;
-        self.count(count);
-        Ok(count)
-    }
-
-    /// Appends like [`Appender::append`], for callers that may wait. At least one batch is appended.
-    pub(crate) fn append_making_room(
-        &mut self,
-        log: &Arc<Log>,
-        expected_end: Option<Offset>,
-    ) -> Result<usize> {
-        let count = log.append_making_room(&mut self.batches, expected_end)?;
-        self.count(count);
-        Ok(count)
-    }
-
-    fn count(&mut self, appended: usize) {
-        if let Some(last) = appended.checked_sub(1).and_then(|last| self.batches.get(last)) {
+    /// Passes the batches to [`Log::append`] or a similar function, and returns how many it has appended. The caller
+    /// then removes them with [`Appender::take`].
+    pub(crate) fn append(&mut self, append: impl FnOnce(&mut [Sealed]) -> Result<usize>) -> Result<usize> {
+        let count = append(&mut self.batches)?;
+        if let Some(last) = count.checked_sub(1).and_then(|last| self.batches.get(last)) {
             self.next = increment_sequence(last.header().last_sequence(), 1);
         }
+        Ok(count)
     }
 
     /// Removes the first batches. If none is left, the appender uses no memory.

@@ -161,7 +161,7 @@ impl States {
     /// may wait for a sync of this log, whose thread takes no lock of a transaction.
     pub(super) fn write_quietly(&self, log: &Arc<Log>, id: &str, state: &StateValue) -> Result<Offset> {
         let mut end = 0;
-        log.append_all_without_notifying(&mut [batch(id, state, self.env.clock.now_ms())?], &mut end)?;
+        log.append_without_notifying(&mut [batch(id, state, self.env.clock.now_ms())?], &mut end)?;
         Ok(end)
     }
 }

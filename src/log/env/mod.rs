@@ -254,13 +254,20 @@ impl LogEnv {
 
     // ───────── space
 
-    /// Makes room after an append failed because the disk or the store was full. Returns true if the append should be
-    /// tried again. Other appends may take the room first, so this can happen as long as there is something to delete.
-    /// `asked` must be false in the first call for an append. Only for callers that may wait.
-    pub(crate) fn make_room(&self, full: &Error, asked: &mut bool) -> bool {
-        let is_first = !std::mem::replace(asked, true);
-        // A full store is tried once more in any case, because the new error can name what holds its space.
-        self.free_space(Need::Now) || is_first && matches!(full.kind(), ErrorKind::StoreFull { .. })
+    /// Repeats a write as long as it finds the disk or the store full, and there is something to delete. Other writes
+    /// may take the room first, so this can happen several times. Only for callers that may wait.
+    pub(crate) fn with_room<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
+        let mut is_first = true;
+        loop {
+            // A full store is tried once more in any case, because the new error can name what holds its space.
+            let repeats = |full: &Error| is_first && matches!(full.kind(), ErrorKind::StoreFull { .. });
+            match write() {
+                Err(full) if full.is_full() && (self.free_space(Need::Now) || repeats(&full)) => {
+                    is_first = false
+                }
+                written => return written,
+            }
+        }
     }
 
     /// Makes room if the store is nearly full, and returns an error if it is still full afterwards. For callers that

@@ -46,7 +46,7 @@ impl Markers {
         let marker = |producer: &(i64, i16)| marker(*producer, kind, coordinator_epoch, now_ms);
         let mut markers = producers.iter().map(marker).collect::<Result<Vec<_>>>()?;
         let mut end = 0;
-        let appended = log.append_all_without_notifying(&mut markers, &mut end);
+        let appended = log.append_without_notifying(&mut markers, &mut end);
         let offsets = markers.iter().map(|marker| marker.header().base_offset).filter(|at| *at < end);
         Ok(Markers { log: Arc::clone(log), offsets: offsets.collect(), end: appended.map(|()| end) })
     }

@@ -437,7 +437,7 @@ impl Cleaner {
         match write() {
             Err(error) if matches!(error.kind(), ErrorKind::Full { .. }) => {
                 free();
-                self.offset_files.making_room(write)
+                self.offset_files.with_reserve(write)
             }
             written => written,
         }
