@@ -13,7 +13,6 @@
 // - No thread of the store waits for an archive, except for a limited time while the store is closed.
 
 mod archiver;
-mod buffer;
 mod capture;
 mod config;
 mod directory;

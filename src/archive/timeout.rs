@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use crossbeam_channel::{RecvTimeoutError, bounded};
 
-use super::buffer::Buffer;
 use super::objects::Objects;
 use crate::limits::ARCHIVE_OBJECT_BYTES;
+use crate::storage::Buffer;
 use crate::sync::{Arc, Mutex, OnceLock, spawn};
 
 /// How often a waiting thread looks whether the archiver is being stopped.

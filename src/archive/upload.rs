@@ -14,7 +14,6 @@
 
 use std::hash::{Hash as _, Hasher as _};
 
-use super::buffer::Buffer;
 use super::capture::CapturedSegment;
 use super::format::Header;
 use super::objects::random_id;
@@ -25,6 +24,7 @@ use super::state::{ArchivedSegment, Extent, LastBatch, ObjectKind, ObjectName, l
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::{ARCHIVE_LIST_BYTES_MAX, ARCHIVE_OBJECT_BYTES};
 use crate::segment::{Found, name};
+use crate::storage::Buffer;
 use crate::storage::Open;
 use crate::sync::Arc;
 

@@ -20,9 +20,9 @@ use super::scheduler::{Counts, Next, Scheduler};
 use super::task::Task;
 use crate::cipher::SharedKeyring;
 use crate::sorted::SortedMap;
-use crate::sync::{Condvar, Mutex};
+use crate::sync::{Condvar, Mutex, Turn};
 use crate::time::ClockWatch;
-use crate::workers::{DeadLetters, StopSignal, Stoppable, Turn};
+use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
 
 pub(super) struct PoolContext {

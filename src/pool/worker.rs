@@ -14,7 +14,8 @@ use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
 use super::outcome::{Failure, NextAction, Outcome};
 use super::task::Task;
-use crate::workers::{FailureReport, HandlerError, OnError, Stoppable, TurnGuard};
+use crate::sync::TurnGuard;
+use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
 use crate::{Error, ErrorKind, Result};
 
 /// How long a suspect of a crash waits for that of another pool, whose handler may hang or wait for this pool.

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::{File, Open, Storage, bad_file, parent};
+use super::{Buffer, File, Open, Storage, bad_file, parent};
 use crate::error::{Error, Result};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
@@ -93,6 +93,20 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
         at += read as u64;
     }
     Ok(())
+}
+
+/// Returns the CRC-32 of the first `len` bytes of a file, or `None` if it is shorter.
+pub(crate) fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
+    const PIECE_BYTES: u64 = 256 * 1024;
+    let (mut sum, mut piece) = (crc32fast::Hasher::new(), Buffer::zeroed(PIECE_BYTES as usize));
+    for at in (0..len).step_by(piece.len()) {
+        let (piece, _) = piece.split_at_mut((len - at).min(PIECE_BYTES) as usize);
+        if file.read_at(piece, at)? < piece.len() {
+            return Ok(None);
+        }
+        sum.update(piece);
+    }
+    Ok(Some(sum.finalize()))
 }
 
 /// Replaces `path` by a copy of its first `len` bytes, durably. Other names and maps of the old file keep it.

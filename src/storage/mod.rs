@@ -17,6 +17,7 @@
 //!   another directory.
 
 mod atomic;
+mod buffer;
 mod disk;
 mod ledger;
 mod lock;
@@ -45,8 +46,9 @@ use crate::sync::Arc;
 
 pub use crate::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    check_sum, copy_range, cut, detach, read_small, replace, replace_summed, with_sum, write_new,
+    check_sum, copy_range, cut, detach, read_small, replace, replace_summed, sum_of, with_sum, write_new,
 };
+pub(crate) use buffer::Buffer;
 pub(crate) use disk::Disk;
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};

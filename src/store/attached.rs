@@ -19,6 +19,8 @@ pub(crate) trait Attachment: Any + Send + Sync {
     }
 }
 
+impl Attachment for crate::sync::Turn {}
+
 pub(super) struct Attachments {
     values: Mutex<SortedMap<(TypeId, usize), Weak<dyn Attachment>>>,
     /// The group of each worker pool, and the place of the error that ends it.

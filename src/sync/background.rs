@@ -17,12 +17,11 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::thread_pool::{IDLE, Task};
-use super::{DedicatedThread, Process, callback};
+use super::{Process, callback};
 use crate::error::{Error, Result};
 
 const TIMER: &str = "logstead-timer";
 const WORKER: &str = "logstead-worker";
-const COMPACTION: &str = "logstead-compact";
 
 /// How long a task waits before a further worker is started, for each worker that exists.
 const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
@@ -38,7 +37,6 @@ static SHARED: Mutex<Option<(Process, Weak<Background>)>> = Mutex::new(None);
 #[derive(Debug)]
 pub(crate) struct Background {
     pub(crate) queue: Arc<TaskQueue>,
-    pub(crate) compaction: Arc<DedicatedThread>,
 }
 
 /// The time of a task, and a number that makes it unique.
@@ -89,7 +87,7 @@ impl Background {
 
     fn start(idle: Duration) -> Result<Background> {
         let queue = Arc::new(TaskQueue { state: Mutex::default(), timer: Condvar::new(), idle });
-        let background = Background { queue, compaction: Arc::new(DedicatedThread::new(COMPACTION)) };
+        let background = Background { queue };
         background.queue.spawn(&mut background.queue.state.lock(), TIMER, TaskQueue::run_timer)?;
         background.queue.start_worker(&mut background.queue.state.lock())?;
         Ok(background)

@@ -6,7 +6,6 @@
 
 mod background;
 pub(crate) mod callback;
-mod dedicated;
 mod locks;
 mod notify;
 mod oneshot;
@@ -16,12 +15,12 @@ mod process;
 mod spawn;
 mod thread_pool;
 mod timer;
+mod turn;
 #[cfg(logstead_shuttle)]
 mod under_shuttle;
 mod user_clock;
 
 pub(crate) use background::{Background, TaskQueue};
-pub(crate) use dedicated::DedicatedThread;
 pub(crate) use locks::{Condvar, Mutex, MutexGuard, RwLock};
 pub(crate) use notify::{Notify, Waiters};
 pub(crate) use oneshot::Oneshot;
@@ -34,6 +33,7 @@ pub(crate) use spawn::spawn;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Task, ThreadPool};
 pub(crate) use timer::Timer;
+pub(crate) use turn::{Turn, TurnGuard};
 pub(crate) use user_clock::UserClock;
 
 #[cfg(not(logstead_shuttle))]

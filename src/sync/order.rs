@@ -97,7 +97,7 @@ pub(crate) enum Rank {
     Lingering,
     /// When partitions are checked next: `store::maintenance::checks`.
     Deadlines,
-    /// Whether a thread deletes segments: `store::maintenance::retention`.
+    /// The last failures of deleting segments: `store::maintenance::retention`.
     Cleaner,
     /// The steps in which a file that is in use is replaced: `storage::tolerant`.
     Replacing,

@@ -13,9 +13,8 @@ use super::due::DueTime;
 use super::index::Index;
 use super::queue::{Entry, IdHash};
 use super::timer::{self, Change, Timer};
-use crate::sync::{Arc, Condvar, Mutex, MutexGuard};
+use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Turn};
 use crate::topic::internal::{Cursor, Found, OpenedPartition};
-use crate::workers::Turn;
 use crate::{
     Clock, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Records, Result,
     Store, Topic,

@@ -8,7 +8,6 @@ mod handler_error;
 mod on_error;
 mod owned_headers;
 mod thread_group;
-mod turn;
 
 pub(crate) use commit_pause::commit_pause;
 pub(crate) use dead_letter::{DeadLetters, FailureReport};
@@ -17,4 +16,3 @@ pub use handler_error::HandlerError;
 pub use on_error::OnError;
 pub(crate) use owned_headers::OwnedHeaders;
 pub(crate) use thread_group::{StopSignal, Stoppable, ThreadGroup};
-pub(crate) use turn::{Turn, TurnGuard};

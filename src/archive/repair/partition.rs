@@ -21,7 +21,9 @@ use crate::record::Sealed;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{DigestDraft, Digested};
 use crate::sorted::SortedMap;
-use crate::storage::{File, Open, Storage, check_sum, copy_range, read_small, replace, with_sum, write_new};
+use crate::storage::{
+    File, Open, Storage, check_sum, copy_range, read_small, replace, sum_of, with_sum, write_new,
+};
 use crate::store::{METADATA, Scope, SmallFile};
 use crate::types::Offset;
 
@@ -323,16 +325,6 @@ fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
     segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms.saturating_add(1)))?;
     draft.sync_data()?;
     draft.drop_cache()
-}
-
-fn sum_of(file: &dyn File, len: u64) -> Result<u32> {
-    let (mut sum, mut buffer) = (crc32fast::Hasher::new(), vec![0; WRITE_BYTES]);
-    for position in (0..len).step_by(WRITE_BYTES) {
-        buffer.truncate((len - position).min(WRITE_BYTES as u64) as usize);
-        let read = file.read_at(&mut buffer, position)?;
-        sum.update(buffer.split_at(read).0);
-    }
-    Ok(sum.finalize())
 }
 
 /// Keeps the bytes of a segment under a name that is not read.

@@ -12,6 +12,7 @@
 
 use siphasher::sip128::SipHasher24;
 
+use crate::storage::Buffer;
 use crate::types::Offset;
 
 /// The size of an entry: 16 bytes of hash and 8 bytes of offset.
@@ -21,11 +22,11 @@ pub(crate) const ENTRY_BYTES: usize = 24;
 const FILL_TENTHS: usize = 9;
 
 /// Two words of hash, and the offset plus one. 0 marks a free slot.
-type Slot = [u64; 3];
+type Slot = [[u8; 8]; 3];
 
 #[derive(Debug)]
 pub(crate) struct OffsetMap {
-    slots: Vec<Slot>,
+    slots: Buffer,
     len: usize,
     len_max: usize,
     hasher: SipHasher24,
@@ -43,7 +44,7 @@ impl OffsetMap {
         // If this fails the hash is as good, but its secret is known.
         let _ = getrandom::fill(&mut secret);
         OffsetMap {
-            slots: vec![[0; 3]; slots_max.min(wanted)],
+            slots: Buffer::zeroed(slots_max.min(wanted) * ENTRY_BYTES),
             len: 0,
             len_max: (slots_max * FILL_TENTHS / 10).max(1),
             hasher: SipHasher24::new_with_key(&secret),
@@ -58,18 +59,18 @@ impl OffsetMap {
         }
         let hash = self.hash(key);
         let at = self.place(hash);
-        let Some(slot) = self.slots.get_mut(at) else { return false };
-        self.len += usize::from(slot[2] == 0);
-        *slot = [hash[0], hash[1], offset as u64 + 1];
+        let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
+        let Some(slot) = slots.get_mut(at) else { return false };
+        self.len += usize::from(slot[2] == [0; 8]);
+        *slot = [hash[0], hash[1], offset as u64 + 1].map(u64::to_ne_bytes);
         self.latest = offset;
         true
     }
 
     /// Returns the offset of the last record of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
-        let at = self.place(self.hash(key));
-        let slot = self.slots.get(at)?;
-        slot[2].checked_sub(1).map(|offset| offset as Offset)
+        let [.., offset] = self.slot(self.place(self.hash(key)))?;
+        offset.checked_sub(1).map(|offset| offset as Offset)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -85,6 +86,11 @@ impl OffsetMap {
         self.latest = offset;
     }
 
+    fn slot(&self, at: usize) -> Option<[u64; 3]> {
+        let slots: &[Slot] = self.slots.as_chunks().0.as_chunks().0;
+        slots.get(at).map(|slot| slot.map(u64::from_ne_bytes))
+    }
+
     fn hash(&self, key: &[u8]) -> [u64; 2] {
         let hash = self.hasher.hash(key);
         [hash.h1, hash.h2]
@@ -92,10 +98,10 @@ impl OffsetMap {
 
     /// Returns the slot of a hash, or the free slot for it. There is one, because the map never fills up.
     fn place(&self, hash: [u64; 2]) -> usize {
-        let slots = self.slots.len();
+        let slots = self.slots.len() / ENTRY_BYTES;
         // The upper half of the product is as evenly distributed as a remainder, and needs no division.
         let mut at = ((u128::from(hash[0]) * slots as u128) >> 64) as usize;
-        while let Some(slot) = self.slots.get(at) {
+        while let Some(slot) = self.slot(at) {
             if slot[2] == 0 || (slot[0] == hash[0] && slot[1] == hash[1]) {
                 break;
             }

@@ -12,7 +12,7 @@ use crate::error::{ErrorKind, Result};
 use crate::limits::SEGMENT_BYTES_MAX;
 use crate::record::BatchHeader;
 use crate::segment::{AbortedTxn, DigestDraft, IndexDraft, SegmentConfig, name, txn_index};
-use crate::storage::{File, Open, Storage};
+use crate::storage::{Buffer, File, Open, Storage};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -24,7 +24,7 @@ pub(super) struct Output<'o> {
     dir: &'o Path,
     base: Offset,
     file: Arc<dyn File>,
-    buffer: Vec<u8>,
+    buffer: Buffer,
     /// The position in the file where `buffer` belongs.
     written: u64,
     sum: crc32fast::Hasher,
@@ -55,7 +55,7 @@ impl<'o> Output<'o> {
             dir,
             base,
             file: open(name::log(base))?,
-            buffer: Vec::with_capacity(WRITE_BYTES * 2),
+            buffer: Buffer::default(),
             written: 0,
             sum: crc32fast::Hasher::new(),
             index: IndexDraft::new(base, config),

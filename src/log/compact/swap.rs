@@ -29,7 +29,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Scan, Step};
 use crate::sorted::{SortedSet, sort};
 use crate::storage::{
-    Entry, EntryKind, File, Open, Storage, check_sum, read_small, replace_summed, with_sum, write_new,
+    Entry, EntryKind, Open, Storage, check_sum, read_small, replace_summed, sum_of, with_sum, write_new,
 };
 use crate::types::Offset;
 
@@ -283,24 +283,6 @@ fn is_whole(storage: &dyn Storage, path: &Path, swap: Swap) -> Result<bool> {
     }
     file.drop_cache()?;
     Ok(sum_of(file.as_ref(), swap.bytes)? == Some(swap.sum))
-}
-
-/// Returns the CRC-32 of the first `len` bytes of a file, or `None` if it is shorter.
-fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
-    const PIECE_BYTES: usize = 256 * 1024;
-    let mut sum = crc32fast::Hasher::new();
-    let mut piece = vec![0; PIECE_BYTES];
-    let mut at = 0;
-    while at < len {
-        let read = file.read_at(&mut piece, at)?;
-        let bytes = piece.get(..read).unwrap_or_default();
-        if bytes.is_empty() {
-            return Ok(None);
-        }
-        sum.update(bytes);
-        at += read as u64;
-    }
-    Ok(Some(sum.finalize()))
 }
 
 fn listed(storage: &dyn Storage, dir: &Path) -> Result<SortedSet<String>> {

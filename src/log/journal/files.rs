@@ -2,12 +2,11 @@
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 
 use super::format::{self, ALIGNMENT, BEING_EMPTIED, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::JOURNAL_FILE_BYTES_MAX;
-use crate::storage::{File, LOCK_FILE, Open, Storage, cut, detach, replace};
+use crate::storage::{Buffer, File, LOCK_FILE, Open, Storage, cut, detach, replace};
 use crate::sync::Arc;
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
@@ -73,10 +72,9 @@ pub(super) fn clear(file: &dyn File, end: usize) -> Result<()> {
 }
 
 fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
-    // Any worker can do this, and the allocator would keep a freed buffer for each of them.
-    static ZEROS: LazyLock<Vec<u8>> = LazyLock::new(|| vec![0; ZEROS_BYTES]);
+    let zeros = Buffer::zeroed(ZEROS_BYTES);
     for at in range.clone().step_by(ZEROS_BYTES) {
-        file.write_at(ZEROS.get(..range.end - at).unwrap_or(&ZEROS), at as u64)?;
+        file.write_at(zeros.get(..range.end - at).unwrap_or(&zeros), at as u64)?;
         file.sync_data()?;
     }
     Ok(())

@@ -4,7 +4,7 @@ mod journal;
 mod letter;
 mod send_back;
 
-use crate::workers::Turn;
+use crate::sync::Turn;
 use crate::{ErrorKind, IsolationLevel, Partition, Result, Store, Topic};
 use journal::Journal;
 pub use letter::{DeadLetter, Origin};

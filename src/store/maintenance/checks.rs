@@ -91,7 +91,7 @@ impl Checker {
             return Ok(());
         }
         let _frozen = self.env.freeze_clock();
-        let _turn = cleaner.turn();
+        let _turn = cleaner.turn.take();
         let (now, time) = (self.env.clock.monotonic(), self.env.checked_now());
         let needs_space = self.env.cleaner.take_request(CleanerWork::FreeSpace);
         let (_, unlinked) = cleaner.unlink_due(needs_space);

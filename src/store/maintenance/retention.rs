@@ -4,7 +4,7 @@
 //! It is done by the [checks](super::checks) of partitions, and immediately by a thread that needs space.
 //!
 //! Invariants:
-//! - Only one thread does this at a time (`Turn`). This is a flag and not a lock, because the user's
+//! - Only one thread does this at a time (`turn`). That is not a lock, because the user's
 //!   [`GroupPositions`](crate::GroupPositions) are called meanwhile.
 //! - First the files with the starts of logs become durable. Then readers see the new start. Files are
 //!   removed last.
@@ -32,7 +32,7 @@ use crate::store::dirs::holds_log;
 use crate::store::offset_files::OffsetFiles;
 use crate::store::space;
 use crate::store::stats::size;
-use crate::sync::{Arc, Condvar, Mutex, MutexGuard, Rank, callback};
+use crate::sync::{Arc, Mutex, MutexGuard, Rank, Turn, callback};
 use crate::time::CheckedTime;
 use crate::topic::{TopicInner, Topics};
 use crate::types::Offset;
@@ -98,12 +98,11 @@ pub(in crate::store) struct Cleaner {
     /// Knows how far groups have read.
     positions: Arc<dyn GroupPositions>,
     state: Mutex<CleanerState>,
-    ended: Condvar,
+    pub(super) turn: Turn,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct CleanerState {
-    is_running: bool,
     /// The last attempt to free space, if it failed.
     failed_attempt: Option<Attempt>,
     /// The first error, and the partition whose next check removes it.
@@ -136,16 +135,6 @@ impl Attempt {
     }
 }
 
-/// The right to do this work. Only one thread has it at a time.
-pub(super) struct Turn<'c>(&'c Cleaner);
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        self.0.state.lock().is_running = false;
-        self.0.ended.notify_all();
-    }
-}
-
 impl Cleaner {
     pub(super) fn new(
         env: &Arc<LogEnv>,
@@ -153,25 +142,14 @@ impl Cleaner {
         offset_files: &Arc<OffsetFiles>,
         positions: Arc<dyn GroupPositions>,
     ) -> Cleaner {
-        let state = CleanerState { is_running: false, failed_attempt: None, failure: None };
         Cleaner {
             env: Arc::clone(env),
             topics: Arc::clone(topics),
             offset_files: Arc::clone(offset_files),
             positions,
-            state: Mutex::ranked(Rank::Cleaner, state),
-            ended: Condvar::new(),
+            state: Mutex::ranked(Rank::Cleaner, CleanerState::default()),
+            turn: Turn::default(),
         }
-    }
-
-    /// Waits until no other thread does this work.
-    pub(super) fn turn(&self) -> Turn<'_> {
-        let mut state = self.state.lock();
-        while state.is_running {
-            self.ended.wait(&mut state);
-        }
-        state.is_running = true;
-        Turn(self)
     }
 
     /// Keeps the first error until this partition is checked again.
@@ -191,7 +169,7 @@ impl Cleaner {
     /// `file.delete.delay.ms`.
     fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
         let _frozen = self.env.freeze_clock();
-        let _turn = self.turn();
+        let _turn = self.turn.take();
         let (freed, unlinked) = self.unlink_due(in_need);
         let mut run = RetentionRun { bytes: freed, ..RetentionRun::default() };
         if !in_need {
@@ -214,7 +192,7 @@ impl Cleaner {
     /// Checks one partition now. Its next regular check reports what fails.
     pub(super) fn clean_one(&self, topic: &str, partition: i32) {
         let _frozen = self.env.freeze_clock();
-        let _turn = self.turn();
+        let _turn = self.turn.take();
         let _ = self.topics.known(topic).map(|topic| self.retain(&[(topic, partition)]));
     }
 

@@ -15,7 +15,7 @@ use super::{Job, RELEASE_INTERVAL, SlowWork};
 use crate::error::Result;
 use crate::log::LogEnv;
 use crate::store::StoreInner;
-use crate::sync::{Arc, Background, DedicatedThread, Mutex, Task, TaskQueue};
+use crate::sync::{Arc, Background, Mutex, Task, TaskQueue};
 use crate::time::{ClockWatch, sleep_for};
 
 /// How long the search for jobs pauses while some are running or about to be due.
@@ -36,7 +36,6 @@ pub(in crate::store) struct Threads {
 struct Tasks {
     store: Arc<StoreInner>,
     queue: Arc<TaskQueue>,
-    compaction: Arc<DedicatedThread>,
     flush_threads: usize,
     jobs: Mutex<Jobs>,
     /// Set when the tasks must end. A running compaction may go on until this time.
@@ -61,7 +60,6 @@ impl Threads {
         let tasks = Arc::new(Tasks {
             store: Arc::clone(store),
             queue: Arc::clone(&background.queue),
-            compaction: Arc::clone(&background.compaction),
             flush_threads,
             jobs: Mutex::default(),
             stop: OnceLock::new(),
@@ -138,7 +136,7 @@ impl Tasks {
     }
 
     /// Returns when to call this again.
-    fn do_slow_work(self: &Arc<Self>, work: SlowWork) -> Option<Duration> {
+    fn do_slow_work(&self, work: SlowWork) -> Option<Duration> {
         if self.is_stopping() {
             return None;
         }
@@ -148,16 +146,9 @@ impl Tasks {
         if due > now {
             return Some(work.timer(env).sleep_time(now, sleep_for(due - now).min(IDLE)));
         }
-        let tasks = Arc::clone(self);
-        let run = move || {
-            let is_cancelled = || tasks.stop.get().is_some_and(|end| Instant::now() >= *end);
-            // Errors are reported by `explain_retention`, and the work is tried again.
-            let _ = work.run_slice(&tasks.store.scheduler, &is_cancelled);
-        };
-        match work {
-            SlowWork::Compaction => self.compaction.run(Box::new(run)),
-            SlowWork::Checks | SlowWork::Indexing => run(),
-        }
+        let is_cancelled = || self.stop.get().is_some_and(|end| Instant::now() >= *end);
+        // Errors are reported by `explain_retention`, and the work is tried again.
+        let _ = work.run_slice(scheduler, &is_cancelled);
         Some(Duration::ZERO)
     }
 

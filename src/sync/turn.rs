@@ -2,8 +2,7 @@
 
 use std::time::Instant;
 
-use crate::store::Attachment;
-use crate::sync::{Condvar, Mutex};
+use super::{Condvar, Mutex};
 
 #[derive(Default)]
 pub(crate) struct Turn {
@@ -34,8 +33,6 @@ impl Turn {
         Some(TurnGuard(self))
     }
 }
-
-impl Attachment for Turn {}
 
 impl Drop for TurnGuard<'_> {
     fn drop(&mut self) {

@@ -1,7 +1,8 @@
-//! A buffer for the bytes of an object, whose memory goes back to the operating system when it is dropped.
+//! A large buffer whose memory goes back to the operating system when it is dropped.
 //!
-//! Most rounds are small, and every sixtieth is large. An allocator would keep the memory of the large ones. That of
-//! glibc would also keep more freed memory for all other threads, because it adapts its limits to the largest block.
+//! It is for work that needs much memory for a short time: compactions, and the rounds of archives. An allocator would
+//! keep the freed memory for each thread that has done such work. That of glibc would also keep more for all other
+//! threads, because it adapts its limits to the largest block.
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -10,22 +11,26 @@ use memmap2::MmapMut;
 
 use crate::limits::ARCHIVE_OBJECT_BYTES;
 
-#[derive(Default)]
-pub(super) struct Buffer {
+#[derive(Debug, Default)]
+pub(crate) struct Buffer {
     /// Only the pages that were written take memory.
     map: Option<MmapMut>,
     len: usize,
 }
 
 impl Buffer {
-    pub(super) fn copy_of(bytes: &[u8]) -> Buffer {
-        let mut map = map(bytes.len());
-        map.copy_from_slice(bytes);
-        Buffer { map: Some(map), len: bytes.len() }
+    pub(crate) fn zeroed(len: usize) -> Buffer {
+        Buffer { map: Some(map(len)), len }
+    }
+
+    pub(crate) fn copy_of(bytes: &[u8]) -> Buffer {
+        let mut buffer = Buffer::zeroed(bytes.len());
+        buffer.copy_from_slice(bytes);
+        buffer
     }
 
     /// Adds this many bytes, and returns them for the caller to fill.
-    pub(super) fn grow(&mut self, added: usize) -> &mut [u8] {
+    pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
         let (at, len) = (self.len, self.len + added);
         if len > self.map.as_ref().map_or(0, |map| map.len()) {
             let mut larger = map(len.max(2 * at).max(ARCHIVE_OBJECT_BYTES));
@@ -36,11 +41,11 @@ impl Buffer {
         self.split_at_mut(at).1
     }
 
-    pub(super) fn extend_from_slice(&mut self, bytes: &[u8]) {
+    pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
         self.grow(bytes.len()).copy_from_slice(bytes);
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.len = 0;
     }
 }
