@@ -117,9 +117,9 @@ impl Capture {
         saved.topics = catalog;
         let files = [
             (origin::FILE_NAME, read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?),
-            (catalog::FILE_NAME, Some(with_sum(saved.text()).into_bytes())),
+            (catalog::FILE_NAME, Some(with_sum(saved.text()))),
             // Read after the cut, so that every named producer with records has at least their epoch.
-            (names::FILE_NAME, env.producers.names.text().map(|text| with_sum(text).into_bytes())),
+            (names::FILE_NAME, env.producers.names.text().map(with_sum)),
         ];
         capture.files = present(files);
         Ok(capture)
@@ -186,7 +186,7 @@ fn partition(
         (METADATA, id.map_or_else(|| read(METADATA), |id| Ok(Some(id.metadata().into_bytes())))?),
         (LEADER_EPOCHS, (!snapshot.epochs.is_empty()).then(|| epochs_text(&snapshot.epochs).into_bytes())),
         (start::FILE_NAME, (!segments.contains_key(&start)).then(|| start::start_file(start))),
-        (compact::FILE_NAME, (cleaned != Cleaned::default()).then(|| with_sum(cleaned.text()).into_bytes())),
+        (compact::FILE_NAME, (cleaned != Cleaned::default()).then(|| cleaned.encode())),
     ]);
     let known = known.filter(|known| known.get(METADATA) == files.get(METADATA));
     for file in SmallFile::of_topic().filter(|_| snapshot.partition() == 0) {

@@ -22,6 +22,7 @@ use super::state::{
 use crate::limits::{ARCHIVE_LIST_BYTES_MAX, SEGMENT_BYTES_MAX};
 use crate::log::origin;
 use crate::log::producers::names;
+use crate::record::Input;
 use crate::segment::name::SegmentFile;
 use crate::store::{SMALL_FILES, Scope};
 use crate::topic::catalog;
@@ -101,9 +102,9 @@ impl Header {
         if input.array() != Some(MAGIC) || u32::from_be_bytes(*sum) != crc32fast::hash(fields) {
             return Err(BadHeader::Damaged("the checksum of its header is wrong"));
         }
-        match input.u32() {
+        match input.number() {
             Some(version) if version != VERSION => Err(BadHeader::Version(version)),
-            _ => input.header().ok_or(BadHeader::Damaged("its header is invalid")),
+            _ => header(&mut input).ok_or(BadHeader::Damaged("its header is invalid")),
         }
     }
 }
@@ -161,110 +162,86 @@ fn encode_segment(out: &mut Vec<u8>, kept: u32, added: &ArchivedSegment) {
 pub(super) fn decode_list(bytes: &[u8]) -> Option<Vec<Change>> {
     let (mut input, mut changes) = (Input(bytes), Vec::new());
     while !input.0.is_empty() {
-        changes.push(input.change()?);
+        changes.push(change(&mut input)?);
     }
     Some(changes)
 }
 
-/// The bytes that were not read yet. Each method returns `None` if they are too few or invalid.
-struct Input<'b>(&'b [u8]);
+fn offset(input: &mut Input<'_>) -> Option<Offset> {
+    input.number().filter(|offset| *offset >= 0)
+}
 
-impl<'b> Input<'b> {
-    fn bytes(&mut self, len: usize) -> Option<&'b [u8]> {
-        self.0.split_off(..len)
-    }
+fn text<'b>(input: &mut Input<'b>) -> Option<&'b str> {
+    std::str::from_utf8(input.counted::<u8>()?).ok()
+}
 
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.bytes(N)?.try_into().ok()
-    }
+fn header(input: &mut Input<'_>) -> Option<Header> {
+    let (level, number, parent) =
+        (input.number::<u8>()?, input.number::<u64>()?, (input.number::<u64>()?, input.number::<u32>()?));
+    let header = Header {
+        level,
+        number,
+        parent: (level != FULL).then_some(parent),
+        time_ms: input.number()?,
+        store: input.number()?,
+        bytes: input.number()?,
+        list_position: input.number()?,
+        list_len: input.number()?,
+        list_sum: input.number()?,
+    };
+    let has_parent = if level == FULL { parent == (0, 0) } else { level < FULL && parent.0 < number };
+    (has_parent && header.list_len <= ARCHIVE_LIST_BYTES_MAX).then_some(header)
+}
 
-    fn u8(&mut self) -> Option<u8> {
-        self.array().map(u8::from_be_bytes)
-    }
+fn change(input: &mut Input<'_>) -> Option<Change> {
+    Some(match input.number::<u8>()? {
+        1 => Change::File(file_name(input)?, Some(input.counted::<u32>()?.into())),
+        2 => Change::File(file_name(input)?, None),
+        3 => {
+            let (id, is_ours) = (partition(input)?, input.number::<u8>().filter(|flag| *flag < 2)? == 1);
+            Change::Partition(id, Some((is_ours, offset(input)?, offset(input)?)))
+        }
+        4 => Change::Partition(partition(input)?, None),
+        5 => Change::Segment(offset(input)?, Some(segment(input)?)),
+        6 => Change::Segment(offset(input)?, None),
+        _ => return None,
+    })
+}
 
-    fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_be_bytes)
-    }
+fn file_name(input: &mut Input<'_>) -> Option<String> {
+    let name = text(input)?;
+    let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
+    (is_snapshot || is_archived(name)).then(|| name.to_owned())
+}
 
-    fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_be_bytes)
-    }
+fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
+    Some(PartitionId {
+        topic: TopicName::new(text(input)?).ok()?,
+        number: input.number::<u32>()?.try_into().ok()?,
+    })
+}
 
-    fn offset(&mut self) -> Option<Offset> {
-        self.u64()?.try_into().ok()
-    }
+fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
+    let version = match (input.number::<u8>()?, input.number::<u32>()?) {
+        (0, 0) => Version::Contiguous,
+        (1, 0) => Version::Sparse,
+        (2, digest) => Version::Compacted(digest),
+        _ => return None,
+    };
+    let (kept, count) = (input.number::<u32>()?, input.number::<u32>()?);
+    // The count is not trusted, so nothing is reserved for it.
+    let extents = (0..count).map(|_| extent(input)).collect::<Option<_>>()?;
+    Some((kept, ArchivedSegment { version, extents }))
+}
 
-    fn text(&mut self) -> Option<&'b str> {
-        let len = self.u8()?;
-        std::str::from_utf8(self.bytes(len.into())?).ok()
-    }
-
-    fn header(&mut self) -> Option<Header> {
-        let (level, number, parent) = (self.u8()?, self.u64()?, (self.u64()?, self.u32()?));
-        let header = Header {
-            level,
-            number,
-            parent: (level != FULL).then_some(parent),
-            time_ms: self.u64()?.cast_signed(),
-            store: self.u64()?,
-            bytes: self.u64()?,
-            list_position: self.u32()?,
-            list_len: self.u32()?,
-            list_sum: self.u32()?,
-        };
-        let has_parent = if level == FULL { parent == (0, 0) } else { level < FULL && parent.0 < number };
-        (has_parent && header.list_len <= ARCHIVE_LIST_BYTES_MAX).then_some(header)
-    }
-
-    fn change(&mut self) -> Option<Change> {
-        Some(match self.u8()? {
-            1 => {
-                let (name, len) = (self.file_name()?, self.u32()?);
-                Change::File(name, Some(self.bytes(len.try_into().ok()?)?.into()))
-            }
-            2 => Change::File(self.file_name()?, None),
-            3 => {
-                let (id, is_ours) = (self.partition()?, self.u8().filter(|flag| *flag < 2)? == 1);
-                Change::Partition(id, Some((is_ours, self.offset()?, self.offset()?)))
-            }
-            4 => Change::Partition(self.partition()?, None),
-            5 => Change::Segment(self.offset()?, Some(self.segment()?)),
-            6 => Change::Segment(self.offset()?, None),
-            _ => return None,
-        })
-    }
-
-    fn file_name(&mut self) -> Option<String> {
-        let name = self.text()?;
-        let is_snapshot = matches!(SegmentFile::parse(name), Some(SegmentFile::Snapshot(_)));
-        (is_snapshot || is_archived(name)).then(|| name.to_owned())
-    }
-
-    fn partition(&mut self) -> Option<PartitionId> {
-        Some(PartitionId { topic: TopicName::new(self.text()?).ok()?, number: self.u32()?.try_into().ok()? })
-    }
-
-    fn segment(&mut self) -> Option<(u32, ArchivedSegment)> {
-        let version = match (self.u8()?, self.u32()?) {
-            (0, 0) => Version::Contiguous,
-            (1, 0) => Version::Sparse,
-            (2, digest) => Version::Compacted(digest),
-            _ => return None,
-        };
-        let (kept, count) = (self.u32()?, self.u32()?);
-        // The count is not trusted, so nothing is reserved for it.
-        let extents = (0..count).map(|_| self.extent()).collect::<Option<_>>()?;
-        Some((kept, ArchivedSegment { version, extents }))
-    }
-
-    fn extent(&mut self) -> Option<Extent> {
-        let kind = *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(self.u8()?))?;
-        let object = ObjectName { kind, round: self.u64()?, id: self.u64()? };
-        let (position, len, sum) = (self.u32()?, self.u32()?, self.u32()?);
-        let last = LastBatch { len: self.u32()?, sum: self.u32()?, next_offset: self.offset()? };
-        let fits = u64::from(position) + u64::from(len) <= SEGMENT_BYTES_MAX;
-        (fits && (1..=len).contains(&last.len)).then_some(Extent { object, position, len, sum, last })
-    }
+fn extent(input: &mut Input<'_>) -> Option<Extent> {
+    let kind =
+        *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(input.number::<u8>()?))?;
+    let object = ObjectName { kind, round: input.number()?, id: input.number()? };
+    let (position, len, sum) = (input.number::<u32>()?, input.number::<u32>()?, input.number::<u32>()?);
+    let last = LastBatch { len: input.number()?, sum: input.number()?, next_offset: offset(input)? };
+    let fits = u64::from(position) + u64::from(len) <= SEGMENT_BYTES_MAX;
+    (fits && (1..=len).contains(&last.len)).then_some(Extent { object, position, len, sum, last })
 }
 
 /// Reads the input as a round, and as lists alone, which need no right checksum. Panics if something that is accepted

@@ -16,7 +16,7 @@ use crate::record::{BatchHeader, EndMarker};
 use crate::segment::{
     DigestDraft, Digested, IndexDraft, Scan, SegmentConfig, Step, digest_reader, name, txn_index,
 };
-use crate::storage::{Open, Storage, read_small, write_new};
+use crate::storage::{Open, Storage, read_small, remove_if_there, write_new};
 use crate::types::Offset;
 
 /// The `.log` of a segment.
@@ -114,7 +114,9 @@ impl Indexer<'_> {
         self.put(name::time_index(base), &index.times)?;
         match producers {
             None => Ok(()),
-            Some(_) if aborted.is_empty() => remove(self.storage, &self.dir.join(name::txn_index(base))),
+            Some(_) if aborted.is_empty() => {
+                remove_if_there(self.storage, &self.dir.join(name::txn_index(base))).map(drop)
+            }
             Some(_) => self.put(name::txn_index(base), &txn_index::encoded(&aborted)),
         }
     }
@@ -141,16 +143,8 @@ impl Indexer<'_> {
             Ok(Some(found)) if found == bytes => return Ok(()),
             Ok(None) => {}
             // A reader in another process may have mapped it.
-            _ => remove(self.storage, &path)?,
+            _ => drop(remove_if_there(self.storage, &path)?),
         }
         write_new(self.storage, &path, bytes)
-    }
-}
-
-/// Removes a file if it exists.
-pub(super) fn remove(storage: &dyn Storage, path: &Path) -> Result<()> {
-    match storage.remove_file(path) {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => Ok(()),
     }
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 use super::reader::{Archive, is_full, unless_damaged};
 use super::state::{ObjectKind, ObjectName};
 use crate::error::{Error, Result};
-use crate::storage::{check_sum, with_sum};
+use crate::storage::TextFile;
 use crate::sync::{AtomicBool, Ordering};
 
 const DEFAULT: Duration = Duration::from_secs(30 * 86_400);
 
-const FIRST_WORDS: &str = "logstead-keep 1\nkeep.ms=";
+const FILE: TextFile = TextFile("logstead-keep");
 
 const BYTES_MAX: u64 = 1_024;
 
@@ -46,8 +46,8 @@ impl Keep {
             (Some(own), _) => own,
         };
         let next = numbers.last().map_or(1, |last| last.saturating_add(1));
-        let text = with_sum(format!("{FIRST_WORDS}{}\n", own.as_millis()));
-        match archive.put(name(next), text.as_bytes()) {
+        let text = FILE.encode(&format!("keep.ms={}\n", own.as_millis()));
+        match archive.put(name(next), &text) {
             // The archive is full. A later call stores the setting, after pruning has freed space.
             Err(error) if is_full(&error) => return Ok(own),
             put => self.is_stored.store(put?, Ordering::Release),
@@ -70,7 +70,7 @@ fn name(number: u64) -> ObjectName {
 
 fn read(archive: &Archive, number: u64) -> Result<Duration> {
     let bytes = archive.get_some(name(number), 0..BYTES_MAX)?.unwrap_or_default();
-    let ms = check_sum(&bytes).ok().and_then(|text| text.strip_prefix(FIRST_WORDS)?.trim_end().parse().ok());
+    let ms = FILE.parse(&bytes, |mut lines| lines.next()?.strip_prefix("keep.ms=")?.parse().ok()).ok();
     let why =
         "it says how long the history is kept, so nothing is pruned until an archiver sets \"keep\" again";
     ms.map(Duration::from_millis).ok_or_else(|| archive.damaged(name(number), why))

@@ -12,6 +12,7 @@
 use super::format::Header;
 use super::state::ObjectName;
 use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::record::Input;
 use crate::sorted::SortedMap;
 use crate::sync::Arc;
 
@@ -94,18 +95,13 @@ impl Known {
 
     /// Returns `None` if the index is damaged.
     pub(super) fn of_index(index: &[u8]) -> Option<Known> {
-        let (count, mut rest) = index.strip_prefix(&MAGIC)?.split_first_chunk()?;
-        let mut known = Known::default();
-        for _ in 0..u32::from_be_bytes(*count) {
-            let header = Header::decode(rest.split_off(..Header::BYTES)?).ok()?;
+        let (mut rest, mut known) = (Input(index.strip_prefix(&MAGIC)?), Known::default());
+        for _ in 0..rest.number::<u32>()? {
+            let header = Header::decode(rest.bytes(Header::BYTES)?).ok()?;
             known.headers.insert(header.number, header);
         }
-        while !rest.is_empty() {
-            let (number, after) = rest.split_first_chunk()?;
-            let (len, after) = after.split_first_chunk()?;
-            let (list, after) = after.split_at_checked(u32::from_be_bytes(*len).try_into().ok()?)?;
-            known.lists.insert(known.header(u64::from_be_bytes(*number))?.number, list.into());
-            rest = after;
+        while !rest.0.is_empty() {
+            known.lists.insert(known.header(rest.number()?)?.number, rest.counted::<u32>()?.into());
         }
         Some(known)
     }

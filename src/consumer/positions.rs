@@ -18,13 +18,12 @@ use super::Consumer;
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{LogEnv, record_sum, records_end, still_has, sync_below};
-use crate::storage::{check_sum, read_small, replace_summed};
+use crate::storage::{TextFile, check_sum, read_small, replace};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 use crate::types::Offset;
 
-const NAME: &str = "logstead-positions";
-const VERSION_LINE: &str = "logstead-positions 1";
+const FILE: TextFile = TextFile("logstead-positions");
 
 impl Consumer {
     /// Saves the positions of all assigned partitions in a file, so that [`Consumer::load_positions`] can continue
@@ -66,12 +65,15 @@ impl Consumer {
         let (env, path) = self.positions_file(file.as_ref())?;
         let storage = env.storage.as_ref();
         let before = read_small(storage, &path)?.unwrap_or_default();
-        if !before.is_empty() && !before.starts_with(NAME.as_bytes()) {
-            return Err(bad(path, "it contains no positions, and is not overwritten: choose another name"));
+        if !before.is_empty() && !before.starts_with(FILE.0.as_bytes()) {
+            return Err(Error::bad_file(
+                &path,
+                "it contains no positions, and is not overwritten: choose another name",
+            ));
         }
         self.follow_topics()?;
         self.start()?;
-        let mut text = format!("{VERSION_LINE}\n");
+        let mut text = String::new();
         for assigned in &mut self.assigned {
             let log = assigned.log()?;
             let position = assigned.position(&log, &self.config)?;
@@ -87,7 +89,7 @@ impl Consumer {
                 last.unwrap_or_default()
             );
         }
-        replace_summed(storage, &path, text)
+        replace(storage, &path, &FILE.encode(&text))
     }
 
     /// Continues in all assigned partitions at the positions that [`Consumer::save_positions`] saved. Returns `false`
@@ -104,17 +106,16 @@ impl Consumer {
     pub fn load_positions(&mut self, file: impl AsRef<Path>) -> Result<bool> {
         let (env, path) = self.positions_file(file.as_ref())?;
         let Some(bytes) = read_small(env.storage.as_ref(), &path)? else { return Ok(false) };
-        if !bytes.starts_with(NAME.as_bytes()) {
-            return Err(bad(path, "it contains no positions: choose a file of Consumer::save_positions"));
+        if !bytes.starts_with(FILE.0.as_bytes()) {
+            return Err(Error::bad_file(
+                &path,
+                "it contains no positions: choose a file of Consumer::save_positions",
+            ));
         }
-        let text = check_sum(&bytes).map_err(|_| {
-            bad(
-                path.clone(),
-                "the positions in it are damaged: restore or delete it, and seek to where to continue",
-            )
-        })?;
-        let saved =
-            parse(text).ok_or_else(|| bad(path.clone(), "it contains no positions of a known version"))?;
+        let damaged = "the positions in it are damaged: restore or delete it, and seek to where to continue";
+        let text = check_sum(&bytes).map_err(|_| Error::bad_file(&path, damaged))?;
+        let saved = parse(text)
+            .ok_or_else(|| Error::bad_file(&path, "it contains no positions of a known version"))?;
         self.follow_topics()?;
         let mut positions = Vec::new();
         for assigned in &mut self.assigned {
@@ -130,7 +131,7 @@ impl Consumer {
                     "{at} no longer has the record that was read at offset {last}, so the store was restored or has \
                      lost records: delete the file, and seek to where to continue"
                 );
-                return Err(bad(path, &why));
+                return Err(Error::bad_file(&path, why));
             }
             positions.push((assigned, log, position));
         }
@@ -166,10 +167,6 @@ impl Consumer {
     }
 }
 
-fn bad(file: PathBuf, why: &str) -> Error {
-    ErrorKind::BadFile { file, why: why.to_owned() }.into()
-}
-
 fn id_of(topic: &TopicInner) -> String {
     topic.id().map_or_else(|| "-".to_owned(), |id| id.to_string())
 }
@@ -178,12 +175,8 @@ fn id_of(topic: &TopicInner) -> String {
 type Saved<'t> = HashMap<&'t str, (&'t str, HashMap<i32, (Offset, Option<(Offset, u32)>)>)>;
 
 fn parse(text: &str) -> Option<Saved<'_>> {
-    let mut lines = text.lines();
-    if lines.next() != Some(VERSION_LINE) {
-        return None;
-    }
     let mut saved = Saved::new();
-    for line in lines {
+    for line in FILE.after_version(text).ok()? {
         let mut words = line.split(' ');
         let (topic, id) = (words.next()?, words.next()?);
         let (partition, offset) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);

@@ -142,6 +142,11 @@ impl Error {
         .into()
     }
 
+    #[cold]
+    pub(crate) fn bad_file(file: &Path, why: impl Into<String>) -> Self {
+        ErrorKind::BadFile { file: file.to_owned(), why: why.into() }.into()
+    }
+
     pub(crate) fn is_already_there(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::AlreadyExists, .. })
     }

@@ -28,10 +28,12 @@ pub(crate) enum Key {
 impl Key {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Key> {
         let mut reader = Reader::new(bytes);
-        Ok(match reader.i16()? {
-            0 | 1 => {
-                Key::Offset { group: reader.string()?, topic: reader.string()?, partition: reader.i32()? }
-            }
+        Ok(match reader.number::<i16>()? {
+            0 | 1 => Key::Offset {
+                group: reader.string()?,
+                topic: reader.string()?,
+                partition: reader.number::<i32>()?,
+            },
             2 => Key::Group { group: reader.string()? },
             other => Key::Other(other),
         })
@@ -126,11 +128,11 @@ impl OffsetValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<OffsetValue> {
         let mut reader = Reader::new(bytes);
         let version = reader.version(4, 4)?;
-        let offset = reader.i64()?;
-        let leader_epoch = if version >= 3 { reader.i32()? } else { -1 };
+        let offset = reader.number::<i64>()?;
+        let leader_epoch = if version >= 3 { reader.number::<i32>()? } else { -1 };
         let metadata = reader.string()?;
-        let commit_ms = reader.i64()?;
-        let expire_ms = if version == 1 { Some(reader.i64()?).filter(|ms| *ms >= 0) } else { None };
+        let commit_ms = reader.number::<i64>()?;
+        let expire_ms = if version == 1 { Some(reader.number::<i64>()?).filter(|ms| *ms >= 0) } else { None };
         reader.tags()?;
         Ok(OffsetValue { offset, leader_epoch, metadata, commit_ms, expire_ms })
     }
@@ -189,17 +191,17 @@ impl GroupValue {
         let mut reader = Reader::new(bytes);
         let version = reader.version(4, 4)?;
         let protocol_type = reader.string()?;
-        let generation = reader.i32()?;
+        let generation = reader.number::<i32>()?;
         let protocol = reader.nullable_string()?;
         let leader = reader.nullable_string()?;
-        let state_ms = if version >= 2 { reader.i64()? } else { -1 };
+        let state_ms = if version >= 2 { reader.number::<i64>()? } else { -1 };
         let mut members = Vec::new();
         for _ in 0..reader.count()? {
             let member_id = reader.string()?;
             let instance_id = if version >= 3 { reader.nullable_string()? } else { None };
             let (client_id, client_host) = (reader.string()?, reader.string()?);
-            let before = if version >= 1 { Some(reader.i32()?) } else { None };
-            let session_timeout_ms = reader.i32()?;
+            let before = if version >= 1 { Some(reader.number::<i32>()?) } else { None };
+            let session_timeout_ms = reader.number::<i32>()?;
             let (subscription, assignment) = (reader.bytes()?, reader.bytes()?);
             reader.tags()?;
             members.push(MemberValue {

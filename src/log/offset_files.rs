@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::sorted::SortedMap;
 use crate::storage::{Storage, read_small, replace};
 use crate::types::Offset;
@@ -34,15 +34,8 @@ pub(crate) fn read_offsets(storage: &dyn Storage, path: &Path) -> Result<Offsets
                 .map(|(p, o)| ((topic.to_owned(), p), o)),
             _ => None,
         };
-        let (key, offset) = entry.ok_or_else(|| {
-            bad(
-                path,
-                format!(
-                    "the line {line:?} does not have the form `topic partition \
-                     offset`"
-                ),
-            )
-        })?;
+        let why = || format!("the line {line:?} does not have the form `topic partition offset`");
+        let (key, offset) = entry.ok_or_else(|| Error::bad_file(path, why()))?;
         offsets.insert(key, offset);
     }
     Ok(offsets)
@@ -61,22 +54,13 @@ pub(crate) fn read_epochs(storage: &dyn Storage, path: &Path) -> Result<Vec<(i32
             [epoch, start] => epoch.parse().ok().zip(start.parse().ok()),
             _ => None,
         };
-        match entry {
-            Some((epoch, start))
-                if epoch >= 0 && start >= 0 && epochs.last().is_none_or(|l| l.0 < epoch && l.1 <= start) =>
-            {
-                epochs.push((epoch, start));
-            }
-            _ => {
-                return Err(bad(
-                    path,
-                    format!(
-                        "the line {line:?} does not have the form `epoch start-offset` \
-                         with increasing numbers"
-                    ),
-                ));
-            }
-        }
+        let follows = |&(epoch, start): &(i32, Offset)| {
+            epoch >= 0 && start >= 0 && epochs.last().is_none_or(|last| last.0 < epoch && last.1 <= start)
+        };
+        let why = || {
+            format!("the line {line:?} does not have the form `epoch start-offset` with increasing numbers")
+        };
+        epochs.push(entry.filter(follows).ok_or_else(|| Error::bad_file(path, why()))?);
     }
     Ok(epochs)
 }
@@ -86,24 +70,23 @@ pub(crate) fn epochs_text(epochs: &[(i32, Offset)]) -> String {
     text_of(epochs.iter().map(|(epoch, start)| format!("{epoch} {start}")))
 }
 
-fn bad(path: &Path, why: String) -> crate::error::Error {
-    ErrorKind::BadFile { file: path.to_owned(), why }.into()
-}
-
 /// Returns the lines after the version and the number of entries, as in Kafka's `CheckpointFile`.
 fn read_lines(storage: &dyn Storage, path: &Path) -> Result<Vec<String>> {
     let Some(bytes) = read_small(storage, path)? else { return Ok(Vec::new()) };
-    let text = String::from_utf8(bytes).map_err(|_| bad(path, "it is not UTF-8".to_owned()))?;
+    let text = String::from_utf8(bytes).map_err(|_| Error::bad_file(path, "it is not UTF-8"))?;
     let mut lines = text.lines().map(str::trim);
     match lines.next() {
         None => return Ok(Vec::new()),
         Some("0") => {}
-        Some(version) => return Err(bad(path, format!("its version {version:?} is unknown"))),
+        Some(version) => return Err(Error::bad_file(path, format!("its version {version:?} is unknown"))),
     }
     let count = lines.next().unwrap_or_default();
     let rest: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
     if count.parse() != Ok(rest.len()) {
-        return Err(bad(path, format!("it should have {count:?} entries, but has {}", rest.len())));
+        return Err(Error::bad_file(
+            path,
+            format!("it should have {count:?} entries, but has {}", rest.len()),
+        ));
     }
     Ok(rest)
 }

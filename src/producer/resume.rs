@@ -15,15 +15,15 @@
 //! Invariant: the topic gets more partitions only after the file durably contains every named producer that
 //! has stored something in it, and every open one that sends to it.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::str::Lines;
 
 use super::{Producer, ProducerShared};
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::producers::names;
 use crate::sorted::SortedMap;
-use crate::storage::{Storage, check_sum, read_small, replace_summed};
+use crate::storage::{Storage, TextFile, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
 use crate::topic::TopicInner;
 use crate::topic::partitioner::partition_of;
@@ -31,7 +31,7 @@ use crate::types::Offset;
 
 pub(crate) const FILE_NAME: &str = "logstead-spread";
 
-const VERSION_LINE: &str = "logstead-spread 1";
+const FILE: TextFile = TextFile(FILE_NAME);
 
 /// The state of a producer's entry in that file, for one topic.
 #[derive(Debug)]
@@ -209,12 +209,8 @@ pub(crate) fn save_partition_counts(topic: &TopicInner, open: &[Arc<ProducerShar
     if known == before {
         return Ok(());
     }
-    let mut text = format!("{VERSION_LINE}\n");
-    for (id, partitions) in known {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(text, "{id} {partitions}");
-    }
-    replace_summed(env.storage.as_ref(), &dir(topic).join(FILE_NAME), text)
+    let lines: String = known.iter().map(|(id, partitions)| format!("{id} {partitions}\n")).collect();
+    FILE.write(env.storage.as_ref(), &dir(topic), &lines)
 }
 
 fn dir(topic: &TopicInner) -> PathBuf {
@@ -227,23 +223,15 @@ fn read(topic: &TopicInner) -> Result<SortedMap<i64, u32>> {
 
 /// Reads the numbers of partitions by producer id from the directory of a topic's first partition.
 pub(crate) fn read_partition_counts(storage: &dyn Storage, dir: &Path) -> Result<SortedMap<i64, u32>> {
-    let path = dir.join(FILE_NAME);
-    let Some(bytes) = read_small(storage, &path)? else { return Ok(SortedMap::new()) };
-    parse(&bytes).map_err(|why| Error::from(ErrorKind::BadFile { file: path, why }))
+    Ok(FILE.read(storage, dir, counts_in)?.unwrap_or_default())
 }
 
-fn parse(bytes: &[u8]) -> Result<SortedMap<i64, u32>, String> {
-    let mut lines = check_sum(bytes)?.lines();
-    if lines.next() != Some(VERSION_LINE) {
-        return Err("it was written by a newer version of logstead".to_owned());
-    }
+fn counts_in(lines: Lines<'_>) -> Option<SortedMap<i64, u32>> {
     let line = |line: &str| {
         let (id, partitions) = line.split_once(' ')?;
         Some((id.parse().ok()?, partitions.parse().ok()?))
     };
-    lines
-        .map(|text| line(text).ok_or_else(|| format!("the line {text:?} does not describe a producer")))
-        .collect()
+    lines.map(line).collect()
 }
 
 #[cfg(test)]
@@ -252,6 +240,7 @@ mod tests {
 
     #[test]
     fn invalid_bytes_are_errors() {
+        let parse = |bytes: &[u8]| FILE.parse(bytes, counts_in);
         let good = |body: &str| format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
         assert_eq!(parse(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), SortedMap::from([(7, 2)]));
         for body in ["", "logstead-spread 2\n", "logstead-spread 1\n7\n", "logstead-spread 1\n7 -2\n"] {

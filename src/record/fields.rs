@@ -4,6 +4,8 @@
 
 use std::fmt;
 
+use super::input::{Input, Number};
+
 /// Why bytes could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Malformed {
@@ -87,18 +89,18 @@ impl Writer {
 /// Reads fields from the front of the bytes. In flexible versions, lengths are variable-length integers and structures
 /// end with tagged fields.
 pub(crate) struct Reader<'b> {
-    rest: &'b [u8],
+    rest: Input<'b>,
     flexible: bool,
 }
 
 impl<'b> Reader<'b> {
     pub(crate) fn new(bytes: &'b [u8]) -> Self {
-        Reader { rest: bytes, flexible: false }
+        Reader { rest: Input(bytes), flexible: false }
     }
 
     /// Reads the version, which must be at most `newest`. Those from `flexible_from` on are flexible.
     pub(crate) fn version(&mut self, newest: i16, flexible_from: i16) -> Result<i16> {
-        let version = self.i16()?;
+        let version = self.number::<i16>()?;
         if !(0..=newest).contains(&version) {
             return Err(Malformed::Version(version));
         }
@@ -107,35 +109,17 @@ impl<'b> Reader<'b> {
     }
 
     fn take(&mut self, len: usize) -> Result<&'b [u8]> {
-        let (taken, rest) = self.rest.split_at_checked(len).ok_or(Malformed::Short)?;
-        self.rest = rest;
-        Ok(taken)
+        self.rest.bytes(len).ok_or(Malformed::Short)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N]> {
-        self.take(N)?.try_into().map_err(|_| Malformed::Short)
-    }
-
-    pub(crate) fn i8(&mut self) -> Result<i8> {
-        Ok(i8::from_be_bytes(self.array()?))
-    }
-
-    pub(crate) fn i16(&mut self) -> Result<i16> {
-        Ok(i16::from_be_bytes(self.array()?))
-    }
-
-    pub(crate) fn i32(&mut self) -> Result<i32> {
-        Ok(i32::from_be_bytes(self.array()?))
-    }
-
-    pub(crate) fn i64(&mut self) -> Result<i64> {
-        Ok(i64::from_be_bytes(self.array()?))
+    pub(crate) fn number<T: Number>(&mut self) -> Result<T> {
+        self.rest.number().ok_or(Malformed::Short)
     }
 
     fn unsigned(&mut self) -> Result<u32> {
         let mut value = 0_u32;
         for shift in (0..32).step_by(7) {
-            let [byte] = self.array()?;
+            let byte: u8 = self.number()?;
             value |= u32::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Ok(value);
@@ -150,7 +134,7 @@ impl<'b> Reader<'b> {
         if self.flexible {
             return Ok(self.unsigned()?.checked_sub(1).map(|len| len as usize));
         }
-        let len = if wide { self.i32()? } else { self.i16()?.into() };
+        let len = if wide { self.number::<i32>()? } else { self.number::<i16>()?.into() };
         match len {
             -1 => Ok(None),
             len => usize::try_from(len).map(Some).map_err(|_| Malformed::Short),

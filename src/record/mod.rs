@@ -21,6 +21,7 @@ pub(crate) mod control;
 pub(crate) mod fields;
 mod header;
 mod header_buffer;
+mod input;
 mod iter;
 mod layout;
 mod legacy;
@@ -45,6 +46,7 @@ pub(crate) use checksum::crc32c;
 pub use control::ControlType;
 pub(crate) use control::EndMarker;
 pub(crate) use header::{BatchHeader, decrement_sequence, increment_sequence};
+pub(crate) use input::Input;
 pub(crate) use iter::RecordIter;
 #[cfg(feature = "cli")]
 pub(crate) use legacy::parse_zeroed;

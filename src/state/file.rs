@@ -7,7 +7,7 @@ use std::time::Duration;
 use parking_lot::{Condvar, Mutex};
 use redb::{BackendError, StorageBackend};
 
-use crate::storage::{File, Open};
+use crate::storage::{File, Open, remove_if_there};
 use crate::sync::Arc;
 use crate::topic::internal::PartitionDirectory;
 use crate::{Error, ErrorKind, Partition, Result};
@@ -42,12 +42,9 @@ pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
     if claimed.contains(&id(partition)) {
         return Ok(());
     }
-    let removed = dir.storage.remove_file(&dir.path.join(FILE_NAME));
+    let removed = remove_if_there(dir.storage.as_ref(), &dir.path.join(FILE_NAME));
     drop(claimed);
-    match removed {
-        Err(error) if !error.is_not_found() => Err(error),
-        _ => dir.storage.sync_dir(&dir.path),
-    }
+    removed.and_then(|_| dir.storage.sync_dir(&dir.path))
 }
 
 impl Claim {
@@ -73,10 +70,7 @@ impl Claim {
 
     pub(super) fn remove(&self) -> Result<()> {
         self.dir.check_writable()?;
-        match self.dir.storage.remove_file(&self.path) {
-            Err(error) if error.is_not_found() => Ok(()),
-            removed => removed,
-        }
+        remove_if_there(self.dir.storage.as_ref(), &self.path).map(drop)
     }
 
     pub(super) fn failure(&self) -> Option<Error> {

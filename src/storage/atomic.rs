@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::{Buffer, File, Open, Storage, bad_file, parent};
+use super::{Buffer, File, Open, Storage, parent};
 use crate::error::{Error, Result};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
@@ -34,27 +34,6 @@ pub(crate) fn write_new(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Res
     file.sync_data()
 }
 
-/// Returns `text` with an additional last line that contains its CRC-32.
-pub(crate) fn with_sum(mut text: String) -> String {
-    let sum = crc32fast::hash(text.as_bytes());
-    text.push_str(&format!("crc32 {sum:08x}\n"));
-    text
-}
-
-/// Replaces the content of `path` durably by `text` and a last line that contains its CRC-32.
-pub(crate) fn replace_summed(storage: &dyn Storage, path: &Path, text: String) -> Result<()> {
-    replace(storage, path, with_sum(text).as_bytes())
-}
-
-/// Returns the text that was passed to [`with_sum`], or the reason why `bytes` are not valid.
-pub(crate) fn check_sum(bytes: &[u8]) -> Result<&str, &'static str> {
-    let text = std::str::from_utf8(bytes).map_err(|_| "it is not UTF-8")?;
-    let end = text.trim_end_matches('\n').rfind('\n').map_or(0, |at| at + 1);
-    let (body, last) = text.split_at_checked(end).unwrap_or_default();
-    let sum = last.trim_end().strip_prefix("crc32 ").and_then(|hex| u32::from_str_radix(hex, 16).ok());
-    if sum == Some(crc32fast::hash(body.as_bytes())) { Ok(body) } else { Err("its checksum is wrong") }
-}
-
 /// Reads a whole small file. Returns `None` if it does not exist.
 pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<u8>>> {
     let file = match storage.open(path, Open::Read) {
@@ -64,7 +43,7 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
     };
     let len = file.len()?;
     let Some(len) = usize::try_from(len).ok().filter(|_| len <= SMALL_FILE_BYTES_MAX) else {
-        return Err(bad_file(
+        return Err(Error::bad_file(
             path,
             format!("it has {len} bytes, but at most {SMALL_FILE_BYTES_MAX} are allowed"),
         ));
@@ -73,6 +52,14 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
     let read = file.read_at(&mut bytes, 0)?;
     bytes.truncate(read);
     Ok(Some(bytes))
+}
+
+/// Removes a file if it exists. Returns whether it did.
+pub(crate) fn remove_if_there(storage: &dyn Storage, path: &Path) -> Result<bool> {
+    match storage.remove_file(path) {
+        Err(error) if error.is_not_found() => Ok(false),
+        removed => removed.map(|()| true),
+    }
 }
 
 /// Copies the bytes in `range` to the same position in another file. It is an error if some are missing.

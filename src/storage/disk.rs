@@ -13,9 +13,7 @@ use super::mmap::{self, MapPermit};
 use super::pool::{Pool, Slot};
 use super::retry::patiently;
 use super::tolerant::{RawStorage, Tolerant};
-use super::{
-    Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, bad_file, parent, sync_error, trash, watch,
-};
+use super::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, Watch, parent, sync_error, trash, watch};
 use crate::error::{Error, Result};
 use crate::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::sys::transfer::{self, SendTarget};
@@ -169,7 +167,7 @@ impl Storage for RawDisk {
             Ok(()) => self.pool.access.give_dir(&absolute(dir)?),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match std::fs::metadata(dir) {
                 Ok(meta) if meta.is_dir() => Ok(()),
-                _ => Err(bad_file(dir, "it is not a directory")),
+                _ => Err(Error::bad_file(dir, "it is not a directory")),
             },
             Err(error) => Err(Error::io(dir, "create directory", &error)),
         }
@@ -335,7 +333,7 @@ impl DiskFile {
             // The descriptor was closed and then reopened for reading only.
             let why = "a hard link to it was created while it was open, so it is not written any more; close \
                        the store and open it again, which copies the file";
-            return bad_file(&self.slot.path(), why);
+            return Error::bad_file(&self.slot.path(), why);
         }
         Error::io(&self.slot.path(), op, error)
     }
@@ -475,7 +473,7 @@ impl File for DiskFile {
                 "it has {found} bytes instead of {there}, because another program truncated it; \
                  restore the file"
             );
-            return Err(bad_file(&self.slot.path(), why));
+            return Err(Error::bad_file(&self.slot.path(), why));
         }
         // A map cannot be longer than its file there. A shorter one would keep recovery from cutting off the rest.
         if sys::HAS_WINDOWS_RULES && len != found {

@@ -17,8 +17,8 @@
 
 use std::path::Path;
 
-use super::{Open, Storage, bad_file, read_small, replace};
-use crate::error::Result;
+use super::{Open, Storage, read_small, replace};
+use crate::error::{Error, Result};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
 /// Files up to this length are always replaced as a whole, because older versions can read only such files.
@@ -49,7 +49,7 @@ impl Ledger {
     pub(crate) fn read(&mut self, storage: &dyn Storage, path: &Path) -> Result<Option<String>> {
         self.end = None;
         let Some(bytes) = read_small(storage, path)? else { return Ok(None) };
-        let (text, end) = parse(&bytes).map_err(|why| bad_file(path, why))?;
+        let (text, end) = parse(&bytes).map_err(|why| Error::bad_file(path, why))?;
         self.end = end;
         Ok(Some(text))
     }

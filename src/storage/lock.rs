@@ -14,7 +14,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{bad_file, parent, trash};
+use super::{parent, trash};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{AtomicU64, Mutex, OnceLock, Ordering, Process, Rank};
 use crate::sys::access::Access;
@@ -301,7 +301,7 @@ fn take(path: &Path, file: &File, info: &FileInfo) -> Result<()> {
 }
 
 fn check(path: &Path, info: &FileInfo) -> Result<()> {
-    if info.is_file { Ok(()) } else { Err(bad_file(path, "it is not a regular file")) }
+    if info.is_file { Ok(()) } else { Err(Error::bad_file(path, "it is not a regular file")) }
 }
 
 /// Describes the holder of a lock file. With several names, any of their directories may be in use.

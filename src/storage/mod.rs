@@ -32,6 +32,7 @@ mod snapshot;
 mod sim;
 #[cfg(test)]
 mod tests;
+mod text_file;
 mod tolerant;
 mod trash;
 mod watch;
@@ -45,9 +46,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::sync::Arc;
 
 pub use crate::sys::transfer::SendTarget;
-pub(crate) use atomic::{
-    check_sum, copy_range, cut, detach, read_small, replace, replace_summed, sum_of, with_sum, write_new,
-};
+pub(crate) use atomic::{copy_range, cut, detach, read_small, remove_if_there, replace, sum_of, write_new};
 pub(crate) use buffer::Buffer;
 pub(crate) use disk::Disk;
 pub(crate) use ledger::Ledger;
@@ -57,6 +56,7 @@ pub(crate) use region::Region;
 #[cfg_attr(not(feature = "testing"), allow(unused_imports, unreachable_pub))]
 pub use sim::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
 pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};
+pub(crate) use text_file::{TextFile, check_sum, with_sum};
 pub(crate) use tolerant::Tolerant;
 pub(crate) use watch::{Changes, Watch};
 
@@ -269,13 +269,6 @@ pub(crate) fn is_device_name(name: &str) -> bool {
 #[cold]
 fn sync_error(path: &Path, op: &'static str, error: &std::io::Error) -> Error {
     ErrorKind::Io { path: path.to_owned(), op, kind: error.kind(), code: error.raw_os_error() }.into()
-}
-
-/// Creates the error for a file that this crate would not have created, such as a symbolic link, a socket or
-/// a file that is too large.
-#[cold]
-fn bad_file(path: &Path, why: impl Into<String>) -> Error {
-    ErrorKind::BadFile { file: path.to_owned(), why: why.into() }.into()
 }
 
 /// Returns the directory that contains `path`. For a bare name, this is the current directory.

@@ -15,7 +15,6 @@ use std::io;
 use std::ops::{Bound, Deref};
 use std::path::{Path, PathBuf};
 
-use super::bad_file;
 use super::retry::patiently;
 use super::writer::Writer;
 use crate::error::{Error, ErrorKind, Result};
@@ -79,7 +78,7 @@ impl Slot {
     fn check(&self, path: &Path, file: &File) -> Result<u64> {
         match check(path, file, false)? {
             (id, links) if id == self.id => Ok(links),
-            _ => Err(bad_file(path, "it was replaced by another file while it was in use")),
+            _ => Err(Error::bad_file(path, "it was replaced by another file while it was in use")),
         }
     }
 
@@ -353,9 +352,10 @@ impl Pool {
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         match is_lost {
-            true => {
-                Err(bad_file(&path, "another program has deleted, moved or replaced it while it was in use"))
-            }
+            true => Err(Error::bad_file(
+                &path,
+                "another program has deleted, moved or replaced it while it was in use",
+            )),
             false => Ok(()),
         }
     }
@@ -417,7 +417,7 @@ impl Descriptors {
 
 fn open_raw(path: &Path, mode: OpenMode) -> Result<File> {
     sys::fs::open(path, mode).map_err(|error| match sys::fs::wrong_kind(&error) {
-        Some(why) => bad_file(path, why),
+        Some(why) => Error::bad_file(path, why),
         None => Error::io(path, "open", &error),
     })
 }
@@ -432,10 +432,13 @@ fn rename_raw(from: &Path, to: &Path) -> Result<()> {
 fn check(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u64)> {
     let info = sys::fs::info_of(file).map_err(|error| Error::io(path, "stat", &error))?;
     if !info.is_file {
-        return Err(bad_file(path, "it is not a regular file"));
+        return Err(Error::bad_file(path, "it is not a regular file"));
     }
     if info.links == 0 || writable && info.links > 1 {
-        return Err(bad_file(path, format!("it has {} hard links, but must have exactly one", info.links)));
+        return Err(Error::bad_file(
+            path,
+            format!("it has {} hard links, but must have exactly one", info.links),
+        ));
     }
     Ok((info.id, info.links))
 }

@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Entry, File, LockGuard, Map, Open, Storage, Watch, bad_file};
+use super::{Entry, File, LockGuard, Map, Open, Storage, Watch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sorted::SortedMap;
 use crate::sync::Arc;
@@ -92,7 +92,7 @@ impl Storage for SnapshotStorage {
                 Ok(file) if file.id() == found.entry.file => file,
                 Err(error) if !error.is_not_found() => return Err(error),
                 _ if matches!(found.kept, Kept::Spare) => return Err(gone(path)),
-                _ => return Err(bad_file(path, "another process has replaced it")),
+                _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },
         };
         Ok(Arc::new(PinnedFile::Part(file, found.entry.len)))

@@ -21,9 +21,6 @@ use crate::types::{Offset, TopicName};
 
 pub(crate) use super::meta::sync_above;
 
-/// The only entry in the marker of a restore that is not finished. No partition has this name.
-const RESTORING: &str = "restoring";
-
 pub(crate) struct ClosedStore {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
@@ -108,7 +105,7 @@ impl ClosedStore {
 
     /// See [`Marker::is_mixed`]. Verification does not report this while the store is locked.
     pub(crate) fn is_mixed(&self) -> bool {
-        matches!(Marker::read(self.storage.as_ref(), &self.root), Ok(Some(marker)) if marker.is_mixed())
+        matches!(Marker::read(self.storage.as_ref(), &self.root), Ok(Some(marker)) if marker.is_mixed)
     }
 
     fn has(&self, name: &str) -> Result<bool> {
@@ -126,7 +123,7 @@ impl ClosedStore {
     pub(crate) fn begin_restore(&self, wanted: &mut SortedSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
         let (storage, root) = (self.storage.as_ref(), &self.root);
         storage.use_for_copy(root);
-        let restoring = Marker { complete: false, tails: [(RESTORING.to_owned(), (0, 0))].into() };
+        let restoring = Marker { is_restoring: true, ..Marker::default() };
         let leftovers = || -> Result<_> {
             let mut entries = list_root(storage, root)?;
             entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
@@ -173,6 +170,6 @@ impl ClosedStore {
         let storage = self.storage.as_ref();
         write_new(storage, &self.root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
         storage.sync_dir(&self.root)?;
-        Marker { complete: true, tails }.write(storage, &self.root)
+        Marker { complete: true, tails, ..Marker::default() }.write(storage, &self.root)
     }
 }

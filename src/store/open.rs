@@ -135,7 +135,7 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
     }
     if let Some(marker) = marker {
         leave_checkpoint(env, &marker, &opened.catalog, &mut found)?;
-        if marker.is_mixed() && !env.is_read_only() {
+        if marker.is_mixed && !env.is_read_only() {
             let (topic, events) = (STATE_TOPIC.to_owned(), vec![RecoveryEvent::RefreshUnfinished]);
             opened.report.add([PartitionReport { topic, partition: 0, events }]);
         }

@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use super::dirs::METADATA;
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::log::compact::{self, Cleaned};
 use crate::log::encryption::TOPIC_KEYS;
 use crate::log::flush::committed_file;
@@ -80,7 +80,5 @@ impl SmallFile {
 
 fn check_summed(storage: &dyn Storage, path: &Path) -> Result<()> {
     let Some(bytes) = read_small(storage, path)? else { return Ok(()) };
-    check_sum(&bytes)
-        .map(drop)
-        .map_err(|why| ErrorKind::BadFile { file: path.to_owned(), why: why.into() }.into())
+    check_sum(&bytes).map(drop).map_err(|why| Error::bad_file(path, why))
 }

@@ -107,7 +107,7 @@ impl Root<'_> {
         // A refresh removes its lock file, also after an error.
         let is_refreshed =
             || entries.iter().any(|entry| entry.name == LOCK) && storage.may_be_locked(&root.join(LOCK));
-        if marker.as_ref().is_some_and(Marker::is_mixed) && !is_refreshed() {
+        if marker.as_ref().is_some_and(|marker| marker.is_mixed) && !is_refreshed() {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&root.join(marker::FILE_NAME), 0, why);
         }

@@ -27,7 +27,7 @@ use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::journal::{CATALOG_LINE as JOURNAL_LINE, CATALOG_NAME};
 use crate::sorted::SortedMap;
-use crate::storage::{Ledger, Storage, read_small};
+use crate::storage::{Ledger, Storage, read_small, remove_if_there};
 use crate::types::TopicName;
 
 pub(crate) const FILE_NAME: &str = CATALOG_NAME;
@@ -327,10 +327,8 @@ impl Catalog {
             self.copy.file.replace(storage, &path, text)?;
             self.copy.ids = Some(ids(&self.topics));
         } else if self.copy.ids.is_some() {
-            match storage.remove_file(&path) {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => storage.sync_dir(&self.root)?,
-            }
+            remove_if_there(storage, &path)?;
+            storage.sync_dir(&self.root)?;
             self.copy.ids = None;
         }
         self.copy.is_behind = false;

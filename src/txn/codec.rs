@@ -97,19 +97,20 @@ impl StateValue {
     pub(crate) fn decode(bytes: &[u8]) -> Result<StateValue> {
         let mut reader = Reader::new(bytes);
         reader.version(1, 1)?;
-        let (producer_id, epoch, timeout_ms) = (reader.i64()?, reader.i16()?, reader.i32()?);
-        let status = Status::of(reader.i8()?).ok_or(Malformed::Null)?;
+        let (producer_id, epoch, timeout_ms) =
+            (reader.number::<i64>()?, reader.number::<i16>()?, reader.number::<i32>()?);
+        let status = Status::of(reader.number::<i8>()?).ok_or(Malformed::Null)?;
         let mut partitions = Vec::new();
         for _ in 0..reader.nullable_count()?.unwrap_or(0) {
             let topic = reader.string()?;
             let mut numbers = Vec::new();
             for _ in 0..reader.count()? {
-                numbers.push(reader.i32()?);
+                numbers.push(reader.number::<i32>()?);
             }
             reader.tags()?;
             partitions.push((topic, numbers));
         }
-        let (updated_ms, started_ms) = (reader.i64()?, reader.i64()?);
+        let (updated_ms, started_ms) = (reader.number::<i64>()?, reader.number::<i64>()?);
         reader.tags()?;
         let first_offsets = Vec::new();
         Ok(StateValue {

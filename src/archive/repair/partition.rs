@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use super::markers::{Outcomes, outcomes};
 use super::survey::{Facts, OTHER_HISTORY, PlannedSegment, Seen, Survey};
 use super::{Loss, RepairReport, earlier};
-use crate::archive::indexes::{Indexer, LogFile, remove};
+use crate::archive::indexes::{Indexer, LogFile};
 use crate::archive::state::{PartitionId, Version};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
@@ -22,7 +22,7 @@ use crate::segment::name::{self, SegmentFile};
 use crate::segment::{DigestDraft, Digested};
 use crate::sorted::SortedMap;
 use crate::storage::{
-    File, Open, Storage, check_sum, copy_range, read_small, replace, sum_of, with_sum, write_new,
+    File, Open, Storage, check_sum, copy_range, read_small, remove_if_there, replace, sum_of, write_new,
 };
 use crate::store::{METADATA, Scope, SmallFile};
 use crate::types::Offset;
@@ -136,8 +136,7 @@ impl PartitionRepair<'_> {
         } else if self.is_damaged(&dir.join(start::FILE_NAME)) {
             wanted.push((start::FILE_NAME, None));
         }
-        let cleaned =
-            (survey.cleaned != Cleaned::default()).then(|| with_sum(survey.cleaned.text()).into_bytes());
+        let cleaned = (survey.cleaned != Cleaned::default()).then(|| survey.cleaned.encode());
         wanted.push((compact::FILE_NAME, cleaned));
         for &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let saved = backup.and_then(|backup| backup.summary.files.get(name));
@@ -151,7 +150,7 @@ impl PartitionRepair<'_> {
             match bytes {
                 _ if !self.writes => {}
                 Some(bytes) => replace(storage, &dir.join(name), &bytes)?,
-                None => remove(storage, &dir.join(name))?,
+                None => drop(remove_if_there(storage, &dir.join(name))?),
             }
         }
         Ok(())
@@ -169,7 +168,7 @@ impl PartitionRepair<'_> {
             let (base, path) = (segment.base, dir.join(name::log(segment.base)));
             self.describe(segment, &path);
             if self.writes && !segment.has_digest {
-                remove(storage, &dir.join(name::digest(base)))?;
+                remove_if_there(storage, &dir.join(name::digest(base)))?;
             }
             let gives_up = !segment.holes.is_empty()
                 && (self.accept_loss || segment.holes.iter().all(|it| it.offsets.is_empty()));
@@ -297,7 +296,7 @@ impl PartitionRepair<'_> {
             self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
         for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
             if has_given_up || self.is_damaged(&dir.join(&entry.name)) {
-                remove(storage, &dir.join(&entry.name))?;
+                remove_if_there(storage, &dir.join(&entry.name))?;
             }
         }
         Indexer { storage, dir, config: self.config, is_ours: topic_id.is_some(), names: self.names }
@@ -320,9 +319,8 @@ fn draft_of(path: &Path) -> PathBuf {
 }
 
 fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
-    // Retention uses this time if records have no timestamps. It is a little later than before, so that a checkpoint
-    // which has shared the damaged file replaces it.
-    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms.saturating_add(1)))?;
+    // Retention uses this time if records have no timestamps.
+    segment.file.modified_ms().ok().map_or(Ok(()), |ms| draft.set_modified_ms(ms))?;
     draft.sync_data()?;
     draft.drop_cache()
 }

@@ -6,12 +6,10 @@
 
 use std::path::Path;
 
-use crate::storage::{Open, Storage, check_sum, read_small, with_sum};
+use crate::storage::{Open, Storage, TextFile, read_small};
 use crate::types::Offset;
 
-const FILE_NAME: &str = "logstead-progress";
-
-const VERSION_LINE: &str = "logstead-progress 1";
+const FILE: TextFile = TextFile("logstead-progress");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Progress {
@@ -46,12 +44,12 @@ impl Progress {
 
     /// Returns `None` if the file cannot be read, or if segments were exchanged since it was written.
     pub(super) fn read(storage: &dyn Storage, dir: &Path, exchanges: u64) -> Option<Progress> {
-        Progress::parse(&read_small(storage, &dir.join(FILE_NAME)).ok()??, exchanges)
+        Progress::parse(&read_small(storage, &dir.join(FILE.0)).ok()??, exchanges)
     }
 
     fn parse(bytes: &[u8], exchanges: u64) -> Option<Progress> {
-        let mut lines = check_sum(bytes).ok()?.lines();
-        if lines.next()? != VERSION_LINE || lines.next()? != format!("exchanges {exchanges}") {
+        let mut lines = FILE.decode(bytes).ok()?;
+        if lines.next()? != format!("exchanges {exchanges}") {
             return None;
         }
         let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
@@ -67,23 +65,21 @@ impl Progress {
         Some(Progress { cleaned_to, first_horizon, paused })
     }
 
-    fn text(&self, exchanges: u64) -> String {
+    fn encode(&self, exchanges: u64) -> Vec<u8> {
         let Progress { cleaned_to, first_horizon, .. } = self;
-        let mut text = format!(
-            "{VERSION_LINE}\nexchanges {exchanges}\ncleaned-to {cleaned_to}\nhorizon {first_horizon}\n"
-        );
+        let mut text = format!("exchanges {exchanges}\ncleaned-to {cleaned_to}\nhorizon {first_horizon}\n");
         if let Some(Paused { end, rewritten_to, first_horizon }) = self.paused {
             text.push_str(&format!(
                 "paused-end {end}\npaused-at {rewritten_to}\npaused-horizon {first_horizon}\n"
             ));
         }
-        with_sum(text)
+        FILE.encode(&text)
     }
 
     /// If this fails, the next run only has more work.
     pub(super) fn write(&self, storage: &dyn Storage, dir: &Path, exchanges: u64) {
-        let file = storage.open(&dir.join(FILE_NAME), Open::Truncate);
-        let _ = file.and_then(|file| file.write_hint(self.text(exchanges).as_bytes(), 0));
+        let file = storage.open(&dir.join(FILE.0), Open::Truncate);
+        let _ = file.and_then(|file| file.write_hint(&self.encode(exchanges), 0));
     }
 }
 
@@ -96,7 +92,7 @@ mod tests {
         let paused = Paused { end: 90, rewritten_to: 40, first_horizon: i64::MAX };
         for paused in [None, Some(paused)] {
             let progress = Progress { cleaned_to: 70, first_horizon: i64::MIN, paused };
-            let bytes = progress.text(3).into_bytes();
+            let bytes = progress.encode(3);
             assert_eq!((Progress::parse(&bytes, 3), Progress::parse(&bytes, 4)), (Some(progress), None));
             assert!((0..bytes.len() - 1).all(|len| Progress::parse(&bytes[..len], 3).is_none()));
         }

@@ -21,16 +21,15 @@
 
 use std::ops::Range;
 use std::path::Path;
+use std::str::Lines;
 
-use crate::error::{ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, Scan, Step};
 use crate::sorted::{SortedSet, sort};
-use crate::storage::{
-    Entry, EntryKind, Open, Storage, check_sum, read_small, replace_summed, sum_of, with_sum, write_new,
-};
+use crate::storage::{Entry, EntryKind, Open, Storage, TextFile, replace, sum_of, write_new};
 use crate::types::Offset;
 
 /// The file in a partition's directory that describes its compactions.
@@ -39,7 +38,7 @@ pub(crate) const FILE_NAME: &str = "logstead-cleaned";
 /// The manifest of step 5, which is written in advance. So a full disk cannot stop an exchange that has begun.
 const DONE_NAME: &str = "logstead-cleaned.done.tmp";
 
-const VERSION_LINE: &str = "logstead-cleaned 1";
+const FILE: TextFile = TextFile(FILE_NAME);
 
 pub(crate) const CLEANED: &str = ".cleaned";
 pub(crate) const SWAP: &str = ".swap";
@@ -74,61 +73,50 @@ impl Cleaned {
     /// Reads the file in a partition's directory. If there was no compaction, returns the default. If the
     /// file is missing although there are compacted segments, returns an error, as for a damaged file.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
-        let path = dir.join(FILE_NAME);
-        let bytes = match read_small(storage, &path)? {
-            None if !has_digest(storage, dir)? => return Ok(Cleaned::default()),
+        let read = || FILE.read(storage, dir, Cleaned::of_lines);
+        let missing =
+            || Error::bad_file(&dir.join(FILE_NAME), "it is missing, although there are compacted segments");
+        match read()? {
+            Some(cleaned) => Ok(cleaned),
             // A writer in another process may just have created it for its first compaction.
-            None => read_small(storage, &path)?,
-            found => found,
-        };
-        let parsed = match &bytes {
-            None => Err("it is missing, although there are compacted segments"),
-            Some(bytes) => Self::parse(bytes),
-        };
-        parsed.map_err(|why| ErrorKind::BadFile { file: path, why: why.to_owned() }.into())
+            None if has_digest(storage, dir)? => read()?.ok_or_else(missing),
+            None => Ok(Cleaned::default()),
+        }
     }
 
     pub(crate) fn parse(bytes: &[u8]) -> Result<Cleaned, &'static str> {
-        const BAD: &str = "its content is invalid";
-        let mut lines = check_sum(bytes)?.lines();
-        if lines.next() != Some(VERSION_LINE) {
-            return Err("it was written by a newer version of logstead");
-        }
-        let number = |text: Option<&str>| text?.parse::<Offset>().ok().filter(|n| *n >= 0);
-        let mut field = |name: &str| number(lines.next()?.strip_prefix(name)?.strip_prefix(' '));
-        let sparse_below = field("sparse-below").ok_or(BAD)?;
-        let needed_to = field("needed-to").ok_or(BAD)?;
-        let exchanges = field("exchanges").and_then(|n| u64::try_from(n).ok()).ok_or(BAD)?;
-        let swap = match lines.next().map(|line| line.split(' ').collect::<Vec<_>>()) {
-            None => None,
-            Some(words) => match *words {
-                ["swap", base, end, bytes, sum] => Some(Swap {
-                    base: number(Some(base)).ok_or(BAD)?,
-                    end: number(Some(end)).ok_or(BAD)?,
-                    bytes: bytes.parse().map_err(|_| BAD)?,
-                    sum: u32::from_str_radix(sum, 16).map_err(|_| BAD)?,
-                }),
-                _ => return Err(BAD),
-            },
-        };
-        let good = lines.next().is_none() && swap.is_none_or(|swap| swap.base < swap.end);
-        if good { Ok(Cleaned { sparse_below, needed_to, exchanges, swap }) } else { Err(BAD) }
+        FILE.parse(bytes, Cleaned::of_lines)
     }
 
-    /// Returns the content without the checksum.
-    pub(crate) fn text(&self) -> String {
+    fn of_lines(mut lines: Lines<'_>) -> Option<Cleaned> {
+        let number = |text: &str| text.parse::<Offset>().ok().filter(|n| *n >= 0);
+        let mut field = |name: &str| number(lines.next()?.strip_prefix(name)?.strip_prefix(' ')?);
+        let (sparse_below, needed_to) = (field("sparse-below")?, field("needed-to")?);
+        let exchanges = field("exchanges")?.unsigned_abs();
+        let swap = match lines.next().map(|line| line.split(' ').collect::<Vec<_>>()).as_deref() {
+            None => None,
+            Some(["swap", base, end, bytes, sum]) => {
+                let (bytes, sum) = (bytes.parse().ok()?, u32::from_str_radix(sum, 16).ok()?);
+                Some(Swap { base: number(base)?, end: number(end)?, bytes, sum })
+            }
+            Some(_) => return None,
+        };
+        let is_valid = lines.next().is_none() && swap.is_none_or(|swap| swap.base < swap.end);
+        is_valid.then_some(Cleaned { sparse_below, needed_to, exchanges, swap })
+    }
+
+    /// Returns the content of the file.
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let Cleaned { sparse_below, needed_to, exchanges, .. } = self;
-        let mut text = format!(
-            "{VERSION_LINE}\nsparse-below {sparse_below}\nneeded-to {needed_to}\nexchanges {exchanges}\n"
-        );
+        let mut text = format!("sparse-below {sparse_below}\nneeded-to {needed_to}\nexchanges {exchanges}\n");
         if let Some(Swap { base, end, bytes, sum }) = self.swap {
             text.push_str(&format!("swap {base} {end} {bytes} {sum:08x}\n"));
         }
-        text
+        FILE.encode(&text)
     }
 
     pub(crate) fn write(&self, storage: &dyn Storage, dir: &Path) -> Result<()> {
-        replace_summed(storage, &dir.join(FILE_NAME), self.text())
+        replace(storage, &dir.join(FILE_NAME), &self.encode())
     }
 }
 
@@ -220,10 +208,9 @@ pub(super) fn exchange(
         files.remove_deleted(swap.base..swap.end)?;
         let new = dir.join(name::log(swap.base) + CLEANED);
         if !is_whole(storage, &new, swap)? {
-            let why = "its content differs from what was written".to_owned();
-            return Err(ErrorKind::BadFile { file: new, why }.into());
+            return Err(Error::bad_file(&new, "its content differs from what was written"));
         }
-        write_new(storage, &dir.join(DONE_NAME), with_sum(done.text()).as_bytes())
+        write_new(storage, &dir.join(DONE_NAME), &done.encode())
     };
     begin().map_err(Exchange::NotBegun)?;
     if let Err(error) = begun.write(storage, dir) {

@@ -19,11 +19,11 @@ use crate::log::{Log, LogCore, LogEnv, LogSnapshot};
 use crate::segment::name::SegmentFile;
 use crate::segment::{self, Scan, Step};
 use crate::sorted::{SortedSet, sort_by};
-use crate::storage::{Open, Storage, check_sum, read_small, replace_summed};
+use crate::storage::{Open, Storage, TextFile};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::types::TopicName;
 
-const VERSION_LINE: &str = "logstead-keys 1";
+const FILE: TextFile = TextFile(TOPIC_KEYS);
 
 /// The search for a known key ends when it has found this many unknown ones.
 const UNKNOWN_MAX: usize = 1_024;
@@ -105,8 +105,8 @@ pub(crate) fn record_newest(env: &LogEnv, topic: &TopicName) -> Result<()> {
     write(env, topic, LogCipher::new(&env.keyring, topic, 0).key_for(None)?.id())
 }
 
-fn path(env: &LogEnv, topic: &TopicName) -> PathBuf {
-    env.root.join(format!("{topic}-0")).join(TOPIC_KEYS)
+fn dir(env: &LogEnv, topic: &TopicName) -> PathBuf {
+    env.root.join(format!("{topic}-0"))
 }
 
 fn write(env: &LogEnv, topic: &TopicName, id: KeyId) -> Result<()> {
@@ -115,19 +115,17 @@ fn write(env: &LogEnv, topic: &TopicName, id: KeyId) -> Result<()> {
     if read(env, topic)? == Some(id) {
         return Ok(());
     }
-    replace_summed(env.storage.as_ref(), &path(env, topic), format!("{VERSION_LINE}\n{id}\n"))
+    FILE.write(env.storage.as_ref(), &dir(env, topic), &format!("{id}\n"))
 }
 
 /// Returns `None` if the file is missing or damaged.
 fn read(env: &LogEnv, topic: &TopicName) -> Result<Option<KeyId>> {
-    let bytes = match read_small(env.storage.as_ref(), &path(env, topic)) {
-        Err(error) if error.is_corrupt() || error.is_unreadable() => None,
-        bytes => bytes?,
-    };
-    Ok(bytes.and_then(|bytes| {
-        let id = check_sum(&bytes).ok()?.strip_prefix(VERSION_LINE)?.trim();
-        Some(KeyId::from_bytes(u64::from_str_radix(id, 16).ok()?.to_be_bytes()))
-    }))
+    match FILE
+        .read(env.storage.as_ref(), &dir(env, topic), |mut lines| u64::from_str_radix(lines.next()?, 16).ok())
+    {
+        Err(error) if error.is_corrupt() || error.is_unreadable() => Ok(None),
+        id => Ok(id?.map(|id| KeyId::from_bytes(id.to_be_bytes()))),
+    }
 }
 
 /// Looks for a key that the keyring knows. The methods return true when they have found one.

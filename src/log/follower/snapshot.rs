@@ -25,7 +25,7 @@ use crate::log::{Log, LogEnv, OpenHints, checkpoint};
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::SortedMap;
 use crate::storage::{
-    Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small, with_sum,
+    Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small,
 };
 use crate::sync::Arc;
 use crate::types::{Offset, ReadVisibility, TopicName};
@@ -159,7 +159,7 @@ impl DirectorySnapshot<'_> {
             files.push(SnapshotFile { entry: Entry { name: shown, ..entry }, name, kept });
         }
         let is_compacted = cleaned != Cleaned::default();
-        let cleaned = with_sum(Cleaned { swap: None, ..cleaned }.text()).into_bytes();
+        let cleaned = Cleaned { swap: None, ..cleaned }.encode();
         files.extend(is_compacted.then(|| small_file(compact::FILE_NAME, cleaned, 0)));
         let written_ms = if is_outlived { 0 } else { i64::MAX };
         files.extend(committed.map(|bytes| small_file(committed_file::FILE_NAME, bytes, written_ms)));

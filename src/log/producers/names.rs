@@ -27,7 +27,7 @@ use std::path::Path;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::sorted::SortedMap;
-use crate::storage::{Ledger, Storage};
+use crate::storage::{Ledger, Storage, TextFile};
 use crate::sync::{Arc, Mutex, Process, Rank};
 
 pub(crate) const FILE_NAME: &str = "logstead-producers";
@@ -35,7 +35,7 @@ pub(crate) const FILE_NAME: &str = "logstead-producers";
 /// The file that is used if [`FILE_NAME`] is lost.
 pub(crate) const SPARE_NAME: &str = "logstead-names";
 
-const VERSION_LINE: &str = "logstead-producers 1";
+const FILE: TextFile = TextFile(FILE_NAME);
 
 /// Follows a name that was removed.
 const GONE: &str = "gone";
@@ -327,7 +327,7 @@ fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Re
 
 fn text(known: &NameEntry) -> String {
     let lines = known.by_name.iter().map(|(name, identity)| line(name, Some(identity)));
-    format!("{VERSION_LINE}\n") + &lines.collect::<String>()
+    FILE.with_version(&lines.collect::<String>())
 }
 
 /// Returns the line for a name, or for its removal. Writing to a `String` cannot fail.
@@ -344,12 +344,8 @@ fn line(name: &str, identity: Option<&Identity>) -> String {
 }
 
 fn parse(text: &str) -> Result<NameEntry, String> {
-    let mut lines = text.lines();
-    if lines.next() != Some(VERSION_LINE) {
-        return Err("it was written by a newer version of logstead".to_owned());
-    }
     let mut known = NameEntry::default();
-    for line in lines {
+    for line in FILE.after_version(text)? {
         match line.split_once(' ') {
             Some((name, GONE)) => drop(known.remove(name)),
             _ => {
@@ -379,7 +375,7 @@ pub(crate) fn is_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::{SimDisk, replace_summed};
+    use crate::storage::SimDisk;
 
     #[test]
     fn a_name_keeps_its_id_and_gets_a_new_epoch_each_time() {
@@ -426,8 +422,7 @@ mod tests {
     fn after_the_last_epoch_a_name_gets_a_new_id_and_remembers_the_old_one() {
         let (disk, root) = (SimDisk::in_memory(), Path::new("/s"));
         disk.create_dir(root).unwrap();
-        let last = format!("{VERSION_LINE}\nimport 7 32767 3\n");
-        replace_summed(&disk, &root.join(FILE_NAME), last).unwrap();
+        FILE.write(&disk, root, "import 7 32767 3\n").unwrap();
         let names = ProducerNames::default();
         names.read(&disk, root).unwrap();
         let next = names.claim(&disk, root, "import").unwrap();

@@ -5,7 +5,7 @@
 //! 46 bytes per producer, with only its last batch.
 
 use crate::log::producers::state::{BatchMeta, NO_OFFSET, NO_SEQUENCE, ProducerEntry, ProducerState};
-use crate::record::crc32c;
+use crate::record::{Input, crc32c};
 use crate::sorted::{SortedSet, sort_by_key};
 use crate::types::Offset;
 
@@ -40,21 +40,20 @@ pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
 
 /// Returns the state in a file with this offset, or the reason why the file is not valid.
 pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'static str> {
-    let mut fields = Fields(bytes);
-    if fields.take() != Some(VERSION.to_be_bytes()) {
+    let mut fields = Input(bytes);
+    if fields.number() != Some(VERSION) {
         return Err("its version is unknown");
     }
-    let sum = fields.take().map(u32::from_be_bytes);
-    if sum != bytes.get(CHECKSUMMED..).map(crc32c) {
+    if fields.number() != bytes.get(CHECKSUMMED..).map(crc32c) {
         return Err("its checksum is wrong");
     }
-    let count = fields.take().map_or(0, u32::from_be_bytes) as usize;
+    let count = fields.number::<u32>().unwrap_or(0) as usize;
     if bytes.len().checked_sub(HEADER_BYTES) != count.checked_mul(ENTRY_BYTES) {
         return Err("it has another number of producers than it should");
     }
     let mut entries = Vec::with_capacity(count);
-    while let Some(id) = fields.take() {
-        let (id, entry) = (i64::from_be_bytes(id), fields.entry().ok_or("it ends too early")?);
+    while let Some(id) = fields.number::<i64>() {
+        let entry = entry(&mut fields).ok_or("it ends too early")?;
         let first = entry.last().map_or(0, BatchMeta::first_offset).min(entry.txn_first.unwrap_or(0));
         let last = entry.last().map_or(0, |last| last.last_offset).max(entry.txn_first.unwrap_or(0));
         if id < 0 || first < 0 || last >= offset.max(1) {
@@ -65,32 +64,18 @@ pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'st
     Ok(ProducerState::new(offset, entries))
 }
 
-struct Fields<'b>(&'b [u8]);
-
-impl Fields<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (field, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*field)
-    }
-
-    fn entry(&mut self) -> Option<ProducerEntry> {
-        let epoch = i16::from_be_bytes(self.take()?);
-        let last_sequence = i32::from_be_bytes(self.take()?);
-        let last_offset = i64::from_be_bytes(self.take()?);
-        let offset_delta = i32::from_be_bytes(self.take()?);
-        let timestamp = i64::from_be_bytes(self.take()?);
-        let coordinator_epoch = i32::from_be_bytes(self.take()?);
-        let txn_first = i64::from_be_bytes(self.take()?);
-        let last = BatchMeta { last_sequence, last_offset, offset_delta: offset_delta.max(0), timestamp };
-        let entry = ProducerEntry {
-            coordinator_epoch,
-            last_timestamp: timestamp,
-            txn_first: (txn_first >= 0).then_some(txn_first),
-            ..ProducerEntry::new(epoch)
-        };
-        Some(entry.with_last((last_offset >= 0).then_some(last)))
-    }
+fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
+    let (epoch, last_sequence, last_offset) = (fields.number()?, fields.number()?, fields.number()?);
+    let (offset_delta, timestamp) = (fields.number::<i32>()?, fields.number()?);
+    let (coordinator_epoch, txn_first) = (fields.number()?, fields.number()?);
+    let last = BatchMeta { last_sequence, last_offset, offset_delta: offset_delta.max(0), timestamp };
+    let entry = ProducerEntry {
+        coordinator_epoch,
+        last_timestamp: timestamp,
+        txn_first: (txn_first >= 0).then_some(txn_first),
+        ..ProducerEntry::new(epoch)
+    };
+    Some(entry.with_last((last_offset >= 0).then_some(last)))
 }
 
 /// Returns which of these snapshots must be removed when a log is opened that has these segments, start and

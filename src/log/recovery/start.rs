@@ -22,19 +22,19 @@
 use std::ops::Range;
 use std::path::Path;
 
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, epochs_text, read_epochs, read_offsets};
 use crate::log::recovery::classify::RecoveryEvent;
 use crate::log::recovery::open::Opening;
 use crate::segment::{Segment, name};
-use crate::storage::{Storage, check_sum, read_small, replace, with_sum};
+use crate::storage::{Storage, TextFile, remove_if_there, replace};
 use crate::sync::Arc;
 use crate::types::Offset;
 
 /// The file with a start inside a segment, in a partition's directory.
 pub(crate) const FILE_NAME: &str = "logstead-start";
 
-const VERSION_LINE: &str = "logstead-start 1";
+const FILE: TextFile = TextFile(FILE_NAME);
 
 /// Reads [`FILE_NAME`]. Returns `None` if it does not exist.
 pub(crate) fn read_start(storage: &dyn Storage, dir: &Path) -> Result<Option<Offset>> {
@@ -47,18 +47,11 @@ pub(in crate::log) fn read_without_records(storage: &dyn Storage, dir: &Path) ->
 }
 
 fn read(storage: &dyn Storage, dir: &Path) -> Result<Option<Range<Offset>>> {
-    let path = dir.join(FILE_NAME);
-    let Some(bytes) = read_small(storage, &path)? else { return Ok(None) };
-    let parse = || {
-        let mut lines = check_sum(&bytes)?.lines();
-        if lines.next() != Some(VERSION_LINE) {
-            return Err("it was written by a newer version of logstead");
-        }
+    FILE.read(storage, dir, |mut lines| {
         let mut offset = || lines.next()?.parse().ok().filter(|offset| *offset >= 0);
-        let start = offset().ok_or("its content is invalid")?;
-        Ok(offset().unwrap_or(start)..start)
-    };
-    parse().map(Some).map_err(|why| ErrorKind::BadFile { file: path, why: why.to_owned() }.into())
+        let start = offset()?;
+        Some(offset().unwrap_or(start)..start)
+    })
 }
 
 /// Writes [`FILE_NAME`], durably. The log starts at the end of `without_records`.
@@ -67,18 +60,13 @@ pub(in crate::log) fn write_start(
     dir: &Path,
     without_records: Range<Offset>,
 ) -> Result<()> {
-    let bytes = match without_records {
-        Range { start, end } if start < end => {
-            with_sum(format!("{VERSION_LINE}\n{end}\n{start}\n")).into_bytes()
-        }
-        Range { end, .. } => start_file(end),
-    };
-    replace(storage, &dir.join(FILE_NAME), &bytes)
+    let Range { start, end } = without_records;
+    FILE.write(storage, dir, &if start < end { format!("{end}\n{start}\n") } else { format!("{end}\n") })
 }
 
 /// The content of [`FILE_NAME`].
 pub(crate) fn start_file(start: Offset) -> Vec<u8> {
-    with_sum(format!("{VERSION_LINE}\n{start}\n")).into_bytes()
+    FILE.encode(&format!("{start}\n"))
 }
 
 /// The log's start according to each of the files.
@@ -164,10 +152,8 @@ impl Opening<'_> {
             for file in
                 found.iter().flat_map(|(base, _)| name::files_of(*base)).map(|name| self.dir.join(name))
             {
-                match storage.remove_file(&file) {
-                    Ok(()) => self.events.push(RecoveryEvent::LeftoverRemoved { file }),
-                    Err(error) if error.is_not_found() => {}
-                    Err(error) => return Err(error),
+                if remove_if_there(storage.as_ref(), &file)? {
+                    self.events.push(RecoveryEvent::LeftoverRemoved { file });
                 }
             }
             storage.sync_dir(&self.dir)?;

@@ -16,7 +16,7 @@ use crate::record::Invalid;
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, Open, read_small};
+use crate::storage::{Entry, EntryKind, Open, read_small, remove_if_there};
 use crate::sync::Arc;
 use crate::types::Offset;
 
@@ -235,10 +235,7 @@ impl Opening<'_> {
 
     fn remove_indexes(&self, base: Offset) -> Result<()> {
         for name in [name::offset_index(base), name::time_index(base), name::txn_index(base)] {
-            match self.env.storage.remove_file(&self.dir.join(name)) {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
-            }
+            remove_if_there(self.env.storage.as_ref(), &self.dir.join(name))?;
         }
         Ok(())
     }

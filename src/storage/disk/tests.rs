@@ -1,5 +1,5 @@
 use super::*;
-use crate::error::ErrorKind;
+use crate::error::{Error, ErrorKind};
 use std::cell::Cell;
 
 fn content(file: &dyn File) -> Vec<u8> {
@@ -400,7 +400,7 @@ fn without_free_descriptors_the_pool_closes_some() {
 fn the_time_of_a_hint_is_set_again_whenever_the_clock_has_moved_by_a_second() {
     let (time, mut set_at) = (HintTime::new(), Vec::new());
     // A failure does not count.
-    assert!(time.keep_current(5_000, || Err(bad_file(Path::new("hint"), "it fails"))).is_err());
+    assert!(time.keep_current(5_000, || Err(Error::bad_file(Path::new("hint"), "it fails"))).is_err());
     for now_ms in [5_000, 5_999, 6_000, 6_500, 90_000, 89_500, 7_000] {
         let set = || {
             set_at.push(now_ms);

@@ -12,7 +12,7 @@ use super::inner::SimInner;
 use super::state::{Child, FileOp, fail, parts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::tolerant::RawStorage;
-use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, bad_file, sync_error};
+use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, sync_error};
 use crate::sync::{Arc, Mutex};
 
 const FILE_BYTES_MAX: u64 = 1 << 36;
@@ -65,7 +65,7 @@ impl Storage for SimDisk {
         let found = inner.state.find(path, "open")?;
         let id = match (found, how) {
             (Some(_), Open::New) => return Err(fail(path, "open", io::ErrorKind::AlreadyExists)),
-            (Some(Child::Dir(_)), _) => return Err(bad_file(path, "it is not a regular file")),
+            (Some(Child::Dir(_)), _) => return Err(Error::bad_file(path, "it is not a regular file")),
             (Some(Child::File(id)), _) => {
                 match how {
                     Open::Read => inner.uses.check_open(id, path, "open")?,
@@ -74,7 +74,7 @@ impl Storage for SimDisk {
                 inner.begin_or_fail(FaultOp::Open, path, "open")?;
                 let links = inner.state.file(id).links;
                 if how != Open::Read && links > 1 {
-                    return Err(bad_file(
+                    return Err(Error::bad_file(
                         path,
                         format!("it has {links} hard links, but must have exactly one"),
                     ));
@@ -155,7 +155,7 @@ impl Storage for SimDisk {
         }
         match inner.state.find(path, "lock")? {
             Some(Child::File(_)) => inner.begin_or_fail(FaultOp::Open, path, "open")?,
-            Some(Child::Dir(_)) => return Err(bad_file(path, "it is not a regular file")),
+            Some(Child::Dir(_)) => return Err(Error::bad_file(path, "it is not a regular file")),
             None => {
                 inner.begin_or_fail(FaultOp::Create, path, "create")?;
                 inner.create(path)?;

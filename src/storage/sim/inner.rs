@@ -11,7 +11,7 @@ use super::image::Image;
 use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use super::windows::Uses;
 use crate::error::{Error, Result};
-use crate::storage::{bad_file, parent, sync_error};
+use crate::storage::{parent, sync_error};
 use crate::time::{Clock, SystemClock};
 
 /// The state that all clones of a disk share.
@@ -69,7 +69,7 @@ impl SimInner {
     pub(super) fn find_file(&self, path: &Path, op: &'static str) -> Result<u64> {
         match self.state.find(path, op)? {
             Some(Child::File(id)) => Ok(id),
-            Some(Child::Dir(_)) => Err(bad_file(path, "it is not a regular file")),
+            Some(Child::Dir(_)) => Err(Error::bad_file(path, "it is not a regular file")),
             None => Err(fail(path, op, io::ErrorKind::NotFound)),
         }
     }
@@ -133,7 +133,7 @@ impl SimInner {
     pub(super) fn create_dir(&mut self, dir: &Path) -> Result<()> {
         match self.state.find(dir, "create directory") {
             Ok(Some(Child::Dir(_))) => return Ok(()),
-            Ok(Some(Child::File(_))) => return Err(bad_file(dir, "it is not a directory")),
+            Ok(Some(Child::File(_))) => return Err(Error::bad_file(dir, "it is not a directory")),
             Ok(None) => {}
             Err(error) => return Err(error),
         }

@@ -20,7 +20,7 @@ use crate::log::offset_files::{
 use crate::log::{Log, LogSnapshot};
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
-use crate::storage::{EntryKind, Open, write_new};
+use crate::storage::{EntryKind, Open, remove_if_there, write_new};
 use crate::store::METADATA;
 use crate::store::Store;
 use crate::store::broker::{Broker, Found, SegmentCopier, SegmentSource, TransferReport};
@@ -243,10 +243,8 @@ impl Broker<'_> {
 
     fn exchange(&self, prepared: &[Prepared]) -> Result<()> {
         // Without the marker of a clean shutdown, the broker checks all files when it starts.
-        match self.storage.remove_file(&self.root.join(CLEAN_SHUTDOWN)) {
-            Err(error) if !error.is_not_found() => return Err(error),
-            _ => self.storage.sync_dir(&self.root)?,
-        }
+        remove_if_there(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
+        self.storage.sync_dir(&self.root)?;
         let starts = prepared.iter().filter(|one| one.inside);
         let starts = starts.map(|one| ((self.topic.to_string(), one.partition as i32), one.start)).collect();
         self.forget_offsets(&starts)?;

@@ -1,8 +1,7 @@
 //! `logstead-checkpoint`: marks a directory as a checkpoint of a store, and contains its state. The file is
 //! removed when the directory is opened for writing.
 //!
-//! It is a text file in the root directory, which is replaced as a whole. The last line is the CRC-32 of all
-//! lines before it:
+//! It is a text file in the root directory:
 //! ```text
 //! logstead-checkpoint 1
 //! complete
@@ -10,10 +9,9 @@
 //! crc32 0a1b2c3d
 //! ```
 //! There is one line per partition. It contains the base offset of the last segment, and how many bytes of
-//! that segment are known to be correct. A line `logstead-topics <time> 0` says when this file of the store was
-//! written. A line `logstead-mixed 0 0` says that a store with transactions has begun a refresh and not finished it.
-//! A line `<partition>:damaged 0 0` says that the partition was copied with damage.
-//! Lines whose first word has a `/` are the [renames](super::renames) of a refresh.
+//! that segment are known to be correct. The other fields of [`Marker`] have lines of the same form:
+//! `logstead-topics <time> 0`, `logstead-mixed 0 0`, `restoring 0 0`, `<partition>:damaged 0 0` and
+//! `<partition>/<file> <end> 0`.
 //!
 //! Invariants:
 //! - While the file says `incomplete`, the directory cannot be used as a store.
@@ -22,13 +20,13 @@
 //! - Opening the directory for writing first makes it an independent store: it gets a new `directory.id`, and
 //!   this file is removed. So a later checkpoint cannot overwrite it by mistake.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::str::Lines;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::checkpoint::INCOMPLETE;
-use crate::sorted::SortedMap;
-use crate::storage::{Storage, check_sum, read_small, replace, replace_summed};
+use crate::sorted::{SortedMap, SortedSet};
+use crate::storage::{Storage, TextFile, read_small, replace};
 use crate::store::dirs::remove_partition_dir;
 use crate::store::meta;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
@@ -36,18 +34,13 @@ use crate::types::{Offset, TopicName};
 
 pub(in crate::store) use crate::log::checkpoint::MARKER as FILE_NAME;
 
-/// The entry with the time of the store's catalog, in milliseconds since 1970. No partition has this name.
-pub(super) const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
+const FILE: TextFile = TextFile(FILE_NAME);
 
-/// The entry that says that some partitions may be newer than others.
-pub(super) const MIXED: &str = "logstead-mixed";
-
-/// Returns the entry that says that the partition with this directory was copied with damage.
-pub(super) fn damaged(dir: &str) -> String {
-    format!("{dir}:damaged")
-}
-
-const VERSION_LINE: &str = "logstead-checkpoint 1";
+// The first words of the lines that are no tails. No partition has such a name.
+const CATALOG_TIME: &str = crate::topic::catalog::FILE_NAME;
+const MIXED: &str = "logstead-mixed";
+const RESTORING: &str = "restoring";
+const DAMAGED: &str = ":damaged";
 
 /// The base offset of a partition's last segment, and how many of its bytes are known to be correct.
 pub(in crate::store) type Tail = (Offset, u64);
@@ -57,34 +50,42 @@ pub(in crate::store) struct Marker {
     pub(in crate::store) complete: bool,
     /// By the name of the partition's directory.
     pub(in crate::store) tails: SortedMap<String, Tail>,
+    /// The directories of the partitions that were copied with damage.
+    pub(in crate::store) damaged: SortedSet<String>,
+    /// The [renames](super::renames) of a refresh: `<partition>/<temporary name>`, and the end of what it replaces.
+    pub(in crate::store) renames: SortedMap<String, Offset>,
+    /// When the catalog of the store was written, in milliseconds since 1970.
+    pub(in crate::store) catalog_ms: Option<i64>,
+    /// Some partitions may have a transaction that others lack.
+    pub(in crate::store) is_mixed: bool,
+    /// A restore is filling the directory.
+    pub(in crate::store) is_restoring: bool,
 }
 
 impl Marker {
     pub(in crate::store) fn read(storage: &dyn Storage, root: &Path) -> Result<Option<Marker>> {
-        let path = root.join(FILE_NAME);
-        let Some(bytes) = read_small(storage, &path)? else { return Ok(None) };
-        match parse(&bytes) {
-            Some(marker) => Ok(Some(marker)),
-            None => {
-                let why = "it is damaged, or was written by a newer version of logstead".to_owned();
-                Err(ErrorKind::BadFile { file: path, why }.into())
-            }
-        }
+        FILE.read(storage, root, parse)
     }
 
     pub(in crate::store) fn write(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
-        let state = if self.complete { "complete" } else { INCOMPLETE };
-        let mut text = format!("{VERSION_LINE}\n{state}\n");
-        for (dir, (base, bytes)) in &self.tails {
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "{dir} {base} {bytes}");
-        }
-        replace_summed(storage, &root.join(FILE_NAME), text)
+        let mut lines = self.tails.clone();
+        lines.extend(self.damaged.iter().map(|dir| (format!("{dir}{DAMAGED}"), (0, 0))));
+        lines.extend(self.renames.iter().map(|(file, end)| (file.clone(), (*end, 0))));
+        lines.extend(self.catalog_ms.map(|ms| (CATALOG_TIME.to_owned(), (ms, 0))));
+        lines.extend(self.is_mixed.then(|| (MIXED.to_owned(), (0, 0))));
+        lines.extend(self.is_restoring.then(|| (RESTORING.to_owned(), (0, 0))));
+        let lines: String =
+            lines.iter().map(|(name, (base, bytes))| format!("{name} {base} {bytes}\n")).collect();
+        FILE.write(
+            storage,
+            root,
+            &format!("{}\n{lines}", if self.complete { "complete" } else { INCOMPLETE }),
+        )
     }
 
     /// Returns the directory of the partition whose files are being renamed.
     pub(in crate::store) fn renamed_partition(&self) -> Option<&str> {
-        let (dir, _) = self.tails.keys().find_map(|name| name.split_once('/'))?;
+        let (dir, _) = self.renames.keys().next()?.split_once('/')?;
         let (topic, number) = dir.rsplit_once('-')?;
         (TopicName::new(topic).is_ok() && number.parse::<u32>().is_ok()).then_some(dir)
     }
@@ -101,11 +102,6 @@ impl Marker {
         ErrorKind::NotAStore { path: root.to_owned(), why }.into()
     }
 
-    /// Returns `true` if some partitions may have a transaction that others lack.
-    pub(in crate::store) fn is_mixed(&self) -> bool {
-        self.tails.contains_key(MIXED)
-    }
-
     /// Returns `true` if an interrupted checkpoint has left the directory of this partition.
     pub(in crate::store) fn is_leftover(&self, catalog: &Catalog, topic: &TopicName, partition: u32) -> bool {
         // The catalog does not tell which partitions of a broker's topic exist. Only the directories do.
@@ -117,23 +113,22 @@ impl Marker {
     }
 }
 
-fn parse(bytes: &[u8]) -> Option<Marker> {
-    let mut lines = check_sum(bytes).ok()?.lines();
-    if lines.next() != Some(VERSION_LINE) {
-        return None;
-    }
-    let complete = match lines.next()? {
-        "complete" => true,
-        INCOMPLETE => false,
-        _ => return None,
-    };
-    let mut tails = SortedMap::new();
+fn parse(mut lines: Lines<'_>) -> Option<Marker> {
+    let state = lines.next().filter(|state| ["complete", INCOMPLETE].contains(state))?;
+    let mut marker = Marker { complete: state != INCOMPLETE, ..Marker::default() };
     for line in lines {
         let mut words = line.split(' ');
-        let (dir, base, bytes) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        tails.insert(dir.to_owned(), (base, bytes));
+        let (name, base, bytes) = (words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?);
+        match (name, name.strip_suffix(DAMAGED)) {
+            (CATALOG_TIME, _) => marker.catalog_ms = Some(base),
+            (MIXED, _) => marker.is_mixed = true,
+            (RESTORING, _) => marker.is_restoring = true,
+            (_, Some(dir)) => drop(marker.damaged.insert(dir.to_owned())),
+            _ if name.contains('/') => drop(marker.renames.insert(name.to_owned(), base)),
+            _ => drop(marker.tails.insert(name.to_owned(), (base, bytes))),
+        }
     }
-    Some(Marker { complete, tails })
+    Some(marker)
 }
 
 /// Durably turns a checkpoint into an independent store, before anything is written to it.
@@ -166,7 +161,7 @@ mod tests {
         for complete in [false, true] {
             let tails =
                 SortedMap::from([("orders-0".to_owned(), (1500, 4158)), ("a-b-12".to_owned(), (0, 0))]);
-            let marker = Marker { complete, tails };
+            let marker = Marker { complete, tails, ..Marker::default() };
             marker.write(&disk, root).unwrap();
             assert_eq!(Marker::read(&disk, root).unwrap(), Some(marker));
         }

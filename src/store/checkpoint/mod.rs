@@ -43,6 +43,7 @@ use crate::topic::{TopicInner, Topics};
 use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 pub(crate) use cut::{ChangingPartitions, Cut};
+use marker::Marker;
 use partition::PartitionCopier;
 use target::{Ends, Target, resolved};
 
@@ -159,7 +160,8 @@ struct CheckpointWriter<'s> {
     target: Target<'s>,
     copier: PartitionCopier<'s>,
     ends: Ends,
-    tails: SortedMap<String, marker::Tail>,
+    /// The marker that completes the checkpoint.
+    marker: Marker,
     /// Files to remove at the end.
     stale: Vec<PathBuf>,
     /// The directories of the partitions that keep their state from the previous copy.
@@ -172,10 +174,11 @@ impl CheckpointWriter<'_> {
     /// Keeps the state of a partition from the previous copy.
     fn leave(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
+        let before = &self.target.marker;
+        self.marker.tails.extend(before.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
+        self.marker.damaged.extend(before.damaged.contains(&dir).then(|| dir.clone()));
         // The other partitions can have transactions that this one lacks.
-        for entry in [dir.clone(), marker::damaged(&dir), marker::MIXED.to_owned()] {
-            self.tails.extend(self.target.marker.tails.get(&entry).map(|tail| (entry, *tail)));
-        }
+        self.marker.is_mixed |= before.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
         self.left.push(dir);
     }
@@ -184,7 +187,8 @@ impl CheckpointWriter<'_> {
     fn forget(&mut self, topic: &TopicInner) {
         let is_other =
             |dir: &String| dir.rsplit_once('-').is_none_or(|(name, _)| name != topic.name.as_str());
-        self.tails.retain(|dir, _| is_other(dir));
+        self.marker.tails.retain(|dir, _| is_other(dir));
+        self.marker.damaged.retain(is_other);
         self.left.retain(is_other);
         self.ends.forget(&topic.name);
     }
@@ -207,15 +211,15 @@ impl CheckpointWriter<'_> {
             id,
             snapshot,
             known,
-            self.target.marker.tails.contains_key(&marker::damaged(&dir)),
+            self.target.marker.damaged.contains(&dir),
         )?;
         let key = (topic.name.to_string(), partition);
         self.ends.ends.insert(key.clone(), snapshot.end);
         if snapshot.log_start > 0 {
             self.ends.log_starts.insert(key, snapshot.log_start);
         }
-        self.tails.extend(copied.damage.is_some().then(|| (marker::damaged(&dir), (0, 0))));
-        self.tails.insert(dir, (snapshot.last.base(), snapshot.position));
+        self.marker.damaged.extend(copied.damage.is_some().then(|| dir.clone()));
+        self.marker.tails.insert(dir, (snapshot.last.base(), snapshot.position));
         self.stale.extend(copied.stale);
         self.damage = self.damage.take().or(copied.damage);
         Ok(())
@@ -295,8 +299,9 @@ impl<'s> Checkpointer<'s> {
         self.env.producers.names.copy(target.storage, &target.root)?;
         let root = target.root.clone();
         let copier = PartitionCopier::new(target.storage, &root);
-        let (ends, tails, stale, left, damage) = Default::default();
-        let mut writer = CheckpointWriter { target, copier, ends, tails, stale, left, damage };
+        let (ends, stale, left, damage) = Default::default();
+        let marker = Marker { complete: true, catalog_ms, ..Marker::default() };
+        let mut writer = CheckpointWriter { target, copier, ends, marker, stale, left, damage };
         let is_offsets = |topic: &TopicInner| topic.name.as_str() == OFFSETS_TOPIC;
         sort_by_key(&mut topics, |(topic, _)| is_offsets(topic));
         for (topic, snapshots) in topics {
@@ -340,9 +345,8 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
-        let CheckpointWriter { mut target, copier, ends, mut tails, stale, left, damage } = writer;
-        tails.extend(catalog_ms.map(|ms| (marker::CATALOG_TIME.to_owned(), (ms, 0))));
-        target.finish(&catalog, &ends, tails, clean)?;
+        let CheckpointWriter { mut target, copier, ends, marker, stale, left, damage } = writer;
+        target.finish(&catalog, &ends, marker, clean)?;
         target.remove(&stale, &left)?;
         damage.map_or(Ok(Some(copier.done)), Err)
     }
@@ -397,8 +401,7 @@ impl<'s> Checkpointer<'s> {
             return refuse(name, "the topic has fewer partitions than in the checkpoint".to_owned());
         }
         let Some(gone) = target.catalog.topics.keys().find(|name| !stays(name)) else { return Ok(()) };
-        let copied_ms = target.marker.tails.get(marker::CATALOG_TIME);
-        if self.catalog_ms()?.zip(copied_ms).is_some_and(|(now, (then, _))| now < *then) {
+        if self.catalog_ms()?.zip(target.marker.catalog_ms).is_some_and(|(now, then)| now < then) {
             let why =
                 "the store lacks this topic, and its logstead-topics is older than at the last checkpoint";
             return refuse(gone, why.to_owned());

@@ -31,7 +31,9 @@ use crate::log::recovery::start;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Digested, IndexBytes, Segment, txn_index};
 use crate::sorted::SortedSet;
-use crate::storage::{Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, write_new};
+use crate::storage::{
+    Entry, EntryKind, Open, Storage, check_sum, copy_range, read_small, remove_if_there, write_new,
+};
 use crate::store::checkpoint::Checkpoint;
 use crate::store::checkpoint::marker::{Marker, Tail};
 use crate::store::checkpoint::renames::{self, Renames};
@@ -421,10 +423,7 @@ impl PartitionCopy<'_, '_> {
         let tmp = format!("{name}.cleaned");
         let path = self.to.join(&tmp);
         if self.there.contains_key(&tmp) {
-            match self.storage().remove_file(&path) {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => {}
-            }
+            remove_if_there(self.storage(), &path)?;
         }
         Ok(path)
     }

@@ -36,7 +36,7 @@ impl Renames {
     ) -> Result<()> {
         storage.sync_dir(dir)?;
         let dir = file_name(dir);
-        marker.tails.extend(self.0.into_iter().map(|(file, end)| (format!("{dir}/{file}"), (end, 0))));
+        marker.renames.extend(self.0.into_iter().map(|(file, end)| (format!("{dir}/{file}"), end)));
         marker.tails.insert(dir, tail);
         marker.complete = false;
         marker.write(storage, root)?;
@@ -57,7 +57,7 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
     // Exchanges come first, because they remove all files of the old segments.
     for wants_exchanges in [true, false] {
         for file in storage.list(&dir)? {
-            let Some((end, _)) = marker.tails.get(&format!("{partition}/{}", file.name)) else { continue };
+            let Some(end) = marker.renames.get(&format!("{partition}/{}", file.name)) else { continue };
             let path = dir.join(&file.name);
             match name::split_suffix(&file.name).filter(|(base, ..)| base < end) {
                 Some((base, ..)) => compact::exchange_for(storage, &dir, base..*end)?,
@@ -67,7 +67,7 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
         }
     }
     storage.sync_dir(&dir)?;
-    marker.tails.retain(|name, _| !name.contains('/'));
+    marker.renames.clear();
     marker.complete = true;
     marker.write(storage, root)
 }

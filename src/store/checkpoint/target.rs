@@ -2,13 +2,13 @@
 
 use std::path::{Component, Path, PathBuf};
 
-use super::marker::{self, Marker};
+use super::marker::Marker;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Storage, read_small, replace};
+use crate::storage::{Storage, read_small, remove_if_there, replace};
 use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
 use crate::store::open::{CLEAN_MARK, CLEAN_SHUTDOWN};
@@ -111,10 +111,10 @@ impl<'s> Target<'s> {
 
     /// Notes in a complete checkpoint that its partitions are of different times until [`Target::finish`].
     pub(super) fn mark_mixed(&mut self) -> Result<()> {
-        if !self.marker.complete || self.marker.is_mixed() {
+        if !self.marker.complete || self.marker.is_mixed {
             return Ok(());
         }
-        self.marker.tails.insert(marker::MIXED.to_owned(), (0, 0));
+        self.marker.is_mixed = true;
         self.marker.write(self.storage, &self.root)
     }
 
@@ -156,7 +156,7 @@ impl<'s> Target<'s> {
         &mut self,
         source: &Entries,
         ends: &Ends,
-        tails: SortedMap<String, marker::Tail>,
+        marker: Marker,
         clean: bool,
     ) -> Result<()> {
         // Removes topics that were deleted in the meantime.
@@ -177,7 +177,6 @@ impl<'s> Target<'s> {
         if clean && !storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
             replace(storage, &root.join(CLEAN_SHUTDOWN), CLEAN_MARK)?;
         }
-        let marker = Marker { complete: true, tails };
         if self.marker != marker {
             marker.write(storage, root)?;
             self.marker = marker;
@@ -189,10 +188,8 @@ impl<'s> Target<'s> {
     pub(super) fn remove(&self, stale: &[PathBuf], left: &[String]) -> Result<()> {
         let mut dirs = SortedSet::new();
         for path in stale {
-            match self.storage.remove_file(path) {
-                Err(error) if !error.is_not_found() => return Err(error),
-                _ => dirs.extend(path.parent()),
-            }
+            remove_if_there(self.storage, path)?;
+            dirs.extend(path.parent());
         }
         dirs.into_iter().try_for_each(|dir| self.storage.sync_dir(dir))?;
         let entries = self.storage.list(&self.root)?;
@@ -263,14 +260,16 @@ mod tests {
         catalog.topics.insert(name.clone(), CatalogEntry { id, state: TopicState::Ready, config });
         catalog.write(&sim).unwrap();
         let tails = SortedMap::from([("t-0".to_owned(), (0, 0))]);
-        let marker = Marker { complete: true, tails };
+        let marker = Marker { complete: true, tails, ..Marker::default() };
         marker.write(&sim, root).unwrap();
         let ends = Ends::default();
         let mut target = Target { storage: &sim, root: root.to_owned(), marker, catalog, ends };
         // The topic was deleted after it was copied.
         let source = Entries::new();
         sim.record_states(true);
-        target.finish(&source, &Ends::default(), SortedMap::new(), false).unwrap();
+        target
+            .finish(&source, &Ends::default(), Marker { complete: true, ..Marker::default() }, false)
+            .unwrap();
         let (mut there, mut gone) = (0, 0);
         for state in sim.crash_points().iter().flat_map(|point| point.states(100, 1)) {
             let vouched = Marker::read(&state, root).unwrap().unwrap().tails.contains_key("t-0");

@@ -190,7 +190,8 @@ impl DirectoryPair<'_> {
         let is_shared = there.zip(here).is_some_and(|(there, here)| there.file == here.file);
         let below = |offset| logs.partition_point(|(other, _)| *other < offset);
         let covered = below(end) - below(base);
-        let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms >= here.modified_ms);
+        // A copy is written after its source. Another file of the same time was shared before the store replaced it.
+        let is_newer = |there: &Entry| here.is_none_or(|here| there.modified_ms > here.modified_ms);
         let step = if is_last {
             let is_own = there.is_some_and(|there| there.links == 1);
             if self.known == Some((base, len)) && is_own && has_indexes { Step::Keep } else { Step::Put }
