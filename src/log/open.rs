@@ -17,9 +17,10 @@ use super::settings::Settings;
 use super::sizes::span_ms;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::metrics::TrafficCounter;
+use crate::segment::Segment;
 use crate::sync::{Arc, Mutex, Rank, Waiters};
 use crate::time::CheckedTime;
 use crate::types::{Durability, Offset, TopicName};
@@ -55,24 +56,10 @@ impl Log {
         let log_start = opening.log_start(&segments);
         let leader_epoch = opening.leader_epoch();
         let producers = opening.producers(&segments, log_start, next_offset)?;
-        let Opening { dir, hints, events, slot, cleaned, proven, has_markers, .. } = opening;
-        let Some(active) = segments.last().map(Arc::clone) else {
-            return Err(ErrorKind::Damaged {
-                topic: topic.to_string(),
-                partition,
-                why: "it has no segment file".to_owned(),
-            }
-            .into());
-        };
+        let active =
+            segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
+        let Opening { dir, hints, mut events, slot, cleaned, proven, has_markers, .. } = opening;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
-        if !env.is_read_only() && config.cleanup.compact {
-            compaction.load_progress(env.storage.as_ref(), &dir);
-        }
-        if !env.is_read_only() && active.written() > 0 {
-            // Appends use the wall clock as it is.
-            let ages = Ages::new(env, &dir, CheckedTime { now_ms: env.clock.now_ms(), ahead_ms: 0 });
-            active.set_began(ages.began(&active, span_ms(config).unwrap_or(config.segment_ms))?);
-        }
         let (segments, ends) =
             (Arc::new(Segments::new(segments)), Arc::new(Ends::new(log_start, next_offset)));
         let producers = Producers::new(env, &dir, hints.contiguous, &segments, &ends, producers);
@@ -104,35 +91,53 @@ impl Log {
             follow: env.is_read_only().then(Box::default),
             encryption: config.encrypted.then(|| Box::new(Encryption::new(&env.keyring, topic, partition))),
         });
-        if has_markers && !hints.clean && !env.is_read_only() {
-            log.producers.recover_aborted()?;
-        }
-        if config.durability == Durability::Disk && !env.is_read_only() {
-            log.flush.committed_file.open(&log);
-            // Written at once, for readers in other processes.
-            log.flush.committed_file.write(&active, active.written(), next_offset);
-        } else if slot.is_some() && !env.is_read_only() {
-            // The topic was a `Disk` one before, and a crash came before this file was cleared.
-            log.flush.committed_file.open(&log);
-            log.clear_committed_file();
-        }
-        log.follower().map_or(Ok(()), |follower| follower.begin())?;
-        if !env.is_read_only() && config.index.is_on() {
-            env.cleaner.request(CleanerWork::Index);
-        }
-        if let Some(span_ms) = span_ms(config).filter(|_| !env.is_read_only()) {
-            // The deadline of a partition that is not open does not allow for new records.
-            env.cleaner.request_check(log.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
-        }
-        let mut events = events;
-        if !log.contiguous && !env.is_read_only() {
-            // These transactions belong to producers of a broker, which cannot continue here.
-            let open = log.producers.open_transactions()?.into_iter();
-            events.extend(open.map(|(producer_id, first_offset)| RecoveryEvent::OpenTransaction {
-                producer_id,
-                first_offset,
-            }));
+        match log.follower() {
+            Some(follower) => follower.begin()?,
+            None => events.extend(log.begin_writing(&active, has_markers && !hints.clean, slot.is_some())?),
         }
         Ok((log, events))
+    }
+
+    /// Prepares a recovered log for appends, and returns what else the report of its recovery has to say.
+    /// `may_lack_aborts` is true if a crash may have left the indexes of aborted transactions incomplete.
+    fn begin_writing(
+        self: &Arc<Self>,
+        active: &Arc<Segment>,
+        may_lack_aborts: bool,
+        has_committed_end: bool,
+    ) -> Result<Vec<RecoveryEvent>> {
+        let (env, config) = (&self.env, self.config());
+        if config.cleanup.compact {
+            self.compaction.load_progress(env.storage.as_ref(), &self.dir);
+        }
+        if active.written() > 0 {
+            // Appends use the wall clock as it is.
+            let ages = Ages::new(env, &self.dir, CheckedTime { now_ms: env.clock.now_ms(), ahead_ms: 0 });
+            active.set_began(ages.began(active, span_ms(&config).unwrap_or(config.segment_ms))?);
+        }
+        if may_lack_aborts {
+            self.producers.recover_aborted()?;
+        }
+        if config.durability == Durability::Disk {
+            self.flush.committed_file.open(self);
+            // Written at once, for readers in other processes.
+            self.flush.committed_file.write(active, active.written(), self.log_end());
+        } else if has_committed_end {
+            // The topic was a `Disk` one before, and a crash came before this file was cleared.
+            self.flush.committed_file.open(self);
+            self.clear_committed_file();
+        }
+        if config.index.is_on() {
+            env.cleaner.request(CleanerWork::Index);
+        }
+        if let Some(span_ms) = span_ms(&config) {
+            // The deadline of a partition that is not open does not allow for new records.
+            env.cleaner.request_check(self.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
+        }
+        // The transactions in a broker's log belong to its producers, which cannot continue here.
+        let open = if self.contiguous { Vec::new() } else { self.producers.open_transactions()? };
+        let event =
+            |(producer_id, first_offset)| RecoveryEvent::OpenTransaction { producer_id, first_offset };
+        Ok(open.into_iter().map(event).collect())
     }
 }

@@ -25,48 +25,8 @@ impl Opening<'_> {
     pub(in crate::log) fn survey(&mut self) -> Result<Vec<(Offset, u64)>> {
         let storage = Arc::clone(&self.env.storage);
         (self.in_flux, self.stand_in) = (None, None);
-        self.cleaned = match self.env.is_read_only() {
-            true => compact::readable(storage.as_ref(), &self.dir)?,
-            false => {
-                let ours = self.hints.contiguous;
-                match compact::settle(storage.as_ref(), &self.dir, ours, &mut self.events) {
-                    Ok(cleaned) => cleaned,
-                    Err(Unsettled::Disk(error)) => return Err(error),
-                    Err(Unsettled::Neither(why)) => return Err(self.damaged(why)),
-                }
-            }
-        };
-        if let Some(limit) = &mut self.limit {
-            // The committed end that was read may be from before a crash.
-            *limit = (*limit).max(self.cleaned.needed_to);
-        }
-        let mut entries = storage.list(&self.dir)?;
-        if self.env.is_read_only() {
-            // A segment's length is read after the next segment was seen, so it is complete.
-            let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
-            let seen: HashSet<String> = entries.into_iter().filter(is_log).map(|entry| entry.name).collect();
-            entries = self.env.storage.list(&self.dir)?;
-            entries.retain(|entry| !is_log(entry) || seen.contains(&entry.name));
-            let mut moves = false;
-            if let Some(swap) = self.cleaned.swap {
-                // Files that are renamed during a listing may appear twice or not at all.
-                let names = |entries: &[Entry]| -> SortedSet<_> {
-                    entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
-                };
-                let all = storage.list(&self.dir)?;
-                moves = names(&storage.list(&self.dir)?) != names(&all);
-                entries = all;
-                let moving = compact::see_exchange(swap, &mut entries);
-                // The other new files get their regular names after the `.log`.
-                let log = name::log(swap.base);
-                let is_begun =
-                    entries.iter().all(|entry| entry.name.strip_suffix(compact::CLEANED) != Some(&log));
-                self.stand_in = moving.or(is_begun.then_some(log)).map(|log| (swap.base, log.into()));
-            }
-            if moves || compact::readable(storage.as_ref(), &self.dir)? != self.cleaned {
-                self.in_flux = Some(compact::FILE_NAME.to_owned());
-            }
-        }
+        let entries =
+            if self.env.is_read_only() { self.list_beside_writer()? } else { self.settle_and_list()? };
         self.shared.clear();
         self.snapshots.clear();
         self.indexes.clear();
@@ -109,14 +69,13 @@ impl Opening<'_> {
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
-                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() && self.env.is_read_only() => {
-                    self.in_flux = Some(entry.name.clone());
-                }
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
-                Some(SegmentFile::Swap) => {}
-                None => {}
+                Some(SegmentFile::Swap) if self.cleaned.swap.is_none() => {
+                    self.in_flux = Some(entry.name.clone())
+                }
+                Some(SegmentFile::Swap) | None => {}
             }
         }
         sort(&mut logs);
@@ -143,6 +102,51 @@ impl Opening<'_> {
             self.env.storage.sync_dir(&self.dir)?;
         }
         Ok(logs)
+    }
+
+    /// Completes an interrupted exchange of segments, and lists the directory.
+    fn settle_and_list(&mut self) -> Result<Vec<Entry>> {
+        let storage = self.env.storage.as_ref();
+        self.cleaned = match compact::settle(storage, &self.dir, self.hints.contiguous, &mut self.events) {
+            Ok(cleaned) => cleaned,
+            Err(Unsettled::Disk(error)) => return Err(error),
+            Err(Unsettled::Neither(why)) => return Err(self.damaged(why)),
+        };
+        storage.list(&self.dir)
+    }
+
+    /// Lists the directory while a writer in another process may change it.
+    fn list_beside_writer(&mut self) -> Result<Vec<Entry>> {
+        let storage = self.env.storage.as_ref();
+        self.cleaned = compact::readable(storage, &self.dir)?;
+        // The committed end that was read may be from before a crash.
+        self.limit = self.limit.map(|limit| limit.max(self.cleaned.needed_to));
+        let mut entries = storage.list(&self.dir)?;
+        // A segment's length is read after the next segment was seen, so it is complete.
+        let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
+        let seen: HashSet<String> = entries.into_iter().filter(is_log).map(|entry| entry.name).collect();
+        entries = storage.list(&self.dir)?;
+        entries.retain(|entry| !is_log(entry) || seen.contains(&entry.name));
+        let mut moves = false;
+        if let Some(swap) = self.cleaned.swap {
+            // Files that are renamed during a listing may appear twice or not at all.
+            let names = |entries: &[Entry]| -> SortedSet<_> {
+                entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
+            };
+            let all = storage.list(&self.dir)?;
+            moves = names(&storage.list(&self.dir)?) != names(&all);
+            entries = all;
+            let moving = compact::see_exchange(swap, &mut entries);
+            // The other new files get their regular names after the `.log`.
+            let log = name::log(swap.base);
+            let is_begun =
+                entries.iter().all(|entry| entry.name.strip_suffix(compact::CLEANED) != Some(&log));
+            self.stand_in = moving.or(is_begun.then_some(log)).map(|log| (swap.base, log.into()));
+        }
+        if moves || compact::readable(storage, &self.dir)? != self.cleaned {
+            self.in_flux = Some(compact::FILE_NAME.to_owned());
+        }
+        Ok(entries)
     }
 
     /// Returns what is known about the log's producers. Snapshots that do not belong to it are removed.
