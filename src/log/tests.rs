@@ -9,7 +9,7 @@ mod compaction;
 use super::*;
 use crate::config::TopicConfig;
 use crate::record::{BatchBuilder, Compression, Sealed, TimestampType};
-use crate::storage::{Disk, EntryKind, File, Open, SimDisk, Storage, read_small};
+use crate::storage::{Disk, EntryKind, File, Open, SimDisk, Storage, forward, read_small};
 use crate::sync::{AtomicBool, Mutex, OnceLock, Ordering};
 use crate::time::{Clock, ManualClock};
 use crate::types::{Durability, ReadVisibility, TopicName};
@@ -130,45 +130,27 @@ impl std::fmt::Debug for Hooked {
 }
 
 impl Storage for Hooked {
-    fn list(&self, dir: &Path) -> Result<Vec<crate::storage::Entry>> {
-        self.disk.list(dir)
-    }
-
-    fn create_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.create_dir(dir)
-    }
-
-    fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
-        self.disk.open(path, how)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.disk.rename(from, to)
-    }
-
-    fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
-        self.disk.hard_link(from, to)
-    }
-
-    fn canonical(&self, path: &Path) -> Result<PathBuf> {
-        self.disk.canonical(path)
-    }
-
-    fn remove_file(&self, path: &Path) -> Result<()> {
-        self.disk.remove_file(path)
-    }
-
-    fn remove_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.remove_dir(dir)
-    }
-
     fn sync_dir(&self, dir: &Path) -> Result<()> {
         (self.hook)();
         self.disk.sync_dir(dir)
     }
 
-    fn lock(&self, path: &Path) -> Result<Box<dyn crate::storage::LockGuard>> {
-        self.disk.lock(path)
+    forward! { disk:
+        fn list(dir: &Path) -> Result<Vec<crate::storage::Entry>>;
+        fn create_dir(dir: &Path) -> Result<()>;
+        fn open(path: &Path, how: Open) -> Result<Arc<dyn File>>;
+        fn rename(from: &Path, to: &Path) -> Result<()>;
+        fn hard_link(from: &Path, to: &Path) -> Result<bool>;
+        fn canonical(path: &Path) -> Result<PathBuf>;
+        fn remove_file(path: &Path) -> Result<()>;
+        fn remove_dir(dir: &Path) -> Result<()>;
+        fn lock(path: &Path) -> Result<Box<dyn crate::storage::LockGuard>>;
+        fn may_be_locked(path: &Path) -> bool;
+        fn has_restarted_since(written_ms: i64) -> bool;
+        fn has_windows_rules() -> bool;
+        fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
+        fn check_process() -> Result<()>;
+        fn free_bytes(dir: &Path) -> Option<u64>;
     }
 }
 

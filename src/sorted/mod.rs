@@ -1,8 +1,8 @@
 //! A sorted map, a sorted set and a sort that are cheap to compile.
 //!
 //! The compiler generates `BTreeMap` again for each type of key and value, and the standard sort for each closure. With
-//! a hundred small maps, that would be almost half of the code of this crate. These generate a fraction of it. Take
-//! those of the standard library only where a benchmark shows a difference, or where a program gets the map.
+//! those, the first debug build of a program (`benches/first-build.sh`) takes a fifth more processor time. Take them
+//! only where a benchmark shows a difference, or where a program gets the map.
 
 mod map;
 mod set;

@@ -18,6 +18,7 @@
 
 mod atomic;
 mod buffer;
+mod contents;
 mod disk;
 mod ledger;
 mod lock;
@@ -48,6 +49,7 @@ use crate::sync::Arc;
 pub use crate::sys::transfer::SendTarget;
 pub(crate) use atomic::{copy_range, cut, detach, read_small, remove_if_there, replace, sum_of, write_new};
 pub(crate) use buffer::Buffer;
+pub(crate) use contents::Contents;
 pub(crate) use disk::Disk;
 pub(crate) use ledger::Ledger;
 pub(crate) use mmap::{Map, prefetch};
@@ -59,6 +61,16 @@ pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};
 pub(crate) use text_file::{TextFile, check_sum, with_sum};
 pub(crate) use tolerant::Tolerant;
 pub(crate) use watch::{Changes, Watch};
+
+/// Implements methods of [`Storage`] or [`File`] for a wrapper, by calling those of one of its fields.
+macro_rules! forward {
+    ($field:ident: $(fn $name:ident($($argument:ident: $type:ty),*) $(-> $result:ty)?;)*) => {$(
+        fn $name(&self, $($argument: $type),*) $(-> $result)? {
+            self.$field.$name($($argument),*)
+        }
+    )*};
+}
+pub(crate) use forward;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
@@ -106,7 +118,8 @@ pub(crate) enum Open {
 /// The lock file in the directory of a store, with the same name as a broker's.
 pub(crate) const LOCK_FILE: &str = ".lock";
 
-/// A disk. It is used as a trait object; hot paths call it at most once per batch.
+/// A disk. It is used as a trait object; hot paths call it at most once per batch. Only hints and resources that a
+/// disk may lack have defaults, so no implementation can skip a check by accident.
 pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// Returns all names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> Result<Vec<Entry>>;
@@ -142,38 +155,25 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>>;
     /// Returns false only if it is certain that nobody has this lock now. Takes no lock.
-    fn may_be_locked(&self, _path: &Path) -> bool {
-        true
-    }
+    fn may_be_locked(&self, path: &Path) -> bool;
     /// Returns true if the machine may have restarted since `written_ms` (milliseconds since 1970). Only then
     /// can data that was written but not synced be missing: the death of a process loses nothing that the
     /// operating system already has.
-    fn has_restarted_since(&self, written_ms: i64) -> bool {
-        let _ = written_ms;
-        true
-    }
+    fn has_restarted_since(&self, written_ms: i64) -> bool;
     /// Returns true if a mapped file cannot be cut, and if names such as `aux.log` are those of devices.
-    fn has_windows_rules(&self) -> bool {
-        false
-    }
+    fn has_windows_rules(&self) -> bool;
     /// Returns the user and the group that own the files of a locked directory, if this process cannot create
     /// files for them.
-    fn foreign_owner(&self, _dir: &Path) -> Result<Option<(u32, u32)>> {
-        Ok(None)
-    }
+    fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>>;
     /// Says that a directory gets a backup, or a store that is made of one. A process of root gives new files there the
     /// owner of their directory. And it may be on a file server that cannot sync directories.
     fn use_for_copy(&self, _dir: &Path) {}
     /// Returns an error in a process that was forked from the one that opened the disk. Such a process has
     /// neither the lock of the directory nor the other threads, so it must not write. Calls that write, and
     /// drops, check this before they lock anything: see [`Process`](crate::sync::Process).
-    fn check_process(&self) -> Result<()> {
-        Ok(())
-    }
+    fn check_process(&self) -> Result<()>;
     /// Returns how many bytes this process can still write to the file system of a directory, if that is known.
-    fn free_bytes(&self, _dir: &Path) -> Option<u64> {
-        None
-    }
+    fn free_bytes(&self, dir: &Path) -> Option<u64>;
     /// Returns the number of open descriptors. A disk in memory has none.
     fn open_files(&self) -> usize {
         0
@@ -202,18 +202,16 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     }
     /// Returns an error if another program has removed the file's name, or given it to another file. The content
     /// would then be gone once the file is closed.
-    fn check_name(&self) -> Result<()> {
-        Ok(())
-    }
+    fn check_name(&self) -> Result<()>;
     /// Returns `true` if the file has no name any more. This is faster than [`File::check_name`].
-    fn is_unlinked(&self) -> Result<bool> {
-        Ok(false)
-    }
+    fn is_unlinked(&self) -> Result<bool>;
     /// Reads from `position` until `into` is full or the file ends. Returns the number of bytes read.
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize>;
     /// Writes all of `bytes` at `position`. The file grows if necessary. After an error, any part may have
     /// been written.
-    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()>;
+    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
+        self.write_all_at(&[bytes], position)
+    }
     /// Writes several buffers, one after the other, as a single operation.
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()>;
     /// Like `write_at`, for bytes that may be lost: they do not count as unsynced.
@@ -249,9 +247,7 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     /// `read_at` then. Windows maps only whole files.
     fn map(&self, there: u64, len: u64) -> Result<Option<Arc<Map>>>;
     /// Returns whether this process has a map of the file, created through any handle of any store.
-    fn is_mapped(&self) -> bool {
-        false
-    }
+    fn is_mapped(&self) -> bool;
 }
 
 /// Returns true if Windows takes a file or directory with this name for a device. It looks at the part before the first
@@ -269,6 +265,12 @@ pub(crate) fn is_device_name(name: &str) -> bool {
 #[cold]
 fn sync_error(path: &Path, op: &'static str, error: &std::io::Error) -> Error {
     ErrorKind::Io { path: path.to_owned(), op, kind: error.kind(), code: error.raw_os_error() }.into()
+}
+
+/// Creates the error of [`File::check_name`].
+#[cold]
+fn name_lost(path: &Path) -> Error {
+    Error::bad_file(path, "another program has deleted, moved or replaced it while it was in use")
 }
 
 /// Returns the directory that contains `path`. For a bare name, this is the current directory.

@@ -351,13 +351,7 @@ impl Pool {
             Ok(found) => found.id != slot.id,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
-        match is_lost {
-            true => Err(Error::bad_file(
-                &path,
-                "another program has deleted, moved or replaced it while it was in use",
-            )),
-            false => Ok(()),
-        }
+        if is_lost { Err(super::name_lost(&path)) } else { Ok(()) }
     }
 
     pub(super) fn open_count(&self) -> usize {

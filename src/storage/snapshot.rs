@@ -7,7 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::{Entry, File, LockGuard, Map, Open, Storage, Watch};
+use super::{Contents, Entry, File, LockGuard, Open, Storage, Watch, forward};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sorted::SortedMap;
 use crate::sync::Arc;
@@ -123,10 +123,6 @@ impl Storage for SnapshotStorage {
         self.disk.rename(from, to)
     }
 
-    fn canonical(&self, path: &Path) -> Result<PathBuf> {
-        self.disk.canonical(path)
-    }
-
     fn remove_file(&self, path: &Path) -> Result<()> {
         self.check_outside(path)?;
         self.disk.remove_file(path)
@@ -135,10 +131,6 @@ impl Storage for SnapshotStorage {
     fn remove_dir(&self, dir: &Path) -> Result<()> {
         self.check_outside(dir)?;
         self.disk.remove_dir(dir)
-    }
-
-    fn sync_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.sync_dir(dir)
     }
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
@@ -151,28 +143,17 @@ impl Storage for SnapshotStorage {
         true
     }
 
-    fn has_restarted_since(&self, written_ms: i64) -> bool {
-        self.disk.has_restarted_since(written_ms)
-    }
-
-    fn has_windows_rules(&self) -> bool {
-        self.disk.has_windows_rules()
-    }
-
-    fn check_process(&self) -> Result<()> {
-        self.disk.check_process()
-    }
-
-    fn open_files(&self) -> usize {
-        self.disk.open_files()
-    }
-
-    fn max_open_files(&self) -> usize {
-        self.disk.max_open_files()
-    }
-
-    fn watch(&self) -> Box<dyn Watch> {
-        self.disk.watch()
+    forward! { disk:
+        fn canonical(path: &Path) -> Result<PathBuf>;
+        fn sync_dir(dir: &Path) -> Result<()>;
+        fn has_restarted_since(written_ms: i64) -> bool;
+        fn has_windows_rules() -> bool;
+        fn check_process() -> Result<()>;
+        fn open_files() -> usize;
+        fn max_open_files() -> usize;
+        fn watch() -> Box<dyn Watch>;
+        fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
+        fn free_bytes(dir: &Path) -> Option<u64>;
     }
 }
 
@@ -185,33 +166,16 @@ enum PinnedFile {
     Part(Arc<dyn File>, u64),
 }
 
-impl PinnedFile {
-    fn refuse<T>(&self) -> Result<T> {
-        Err(Error::io(
-            Path::new("a file of a frozen directory"),
-            "write",
-            &std::io::ErrorKind::PermissionDenied.into(),
-        ))
-    }
-}
-
-impl File for PinnedFile {
-    fn len(&self) -> Result<u64> {
-        Ok(match self {
+impl Contents for PinnedFile {
+    fn size(&self) -> u64 {
+        match self {
             PinnedFile::Bytes(bytes, _) => bytes.len() as u64,
             PinnedFile::Part(_, len) => *len,
-        })
-    }
-
-    fn id(&self) -> (u64, u64) {
-        match self {
-            PinnedFile::Bytes(..) => (0, 0),
-            PinnedFile::Part(file, _) => file.id(),
         }
     }
 
-    fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
-        let left = usize::try_from(self.len()?.saturating_sub(position)).unwrap_or(usize::MAX);
+    fn read(&self, into: &mut [u8], position: u64) -> Result<usize> {
+        let left = usize::try_from(self.size().saturating_sub(position)).unwrap_or(usize::MAX);
         let len = left.min(into.len());
         let into = into.get_mut(..len).unwrap_or_default();
         match self {
@@ -224,41 +188,14 @@ impl File for PinnedFile {
         }
     }
 
-    fn write_at(&self, _bytes: &[u8], _position: u64) -> Result<()> {
-        self.refuse()
+    fn source(&self) -> Option<&dyn File> {
+        if let PinnedFile::Part(file, _) = self { Some(file.as_ref()) } else { None }
     }
 
-    fn write_all_at(&self, _parts: &[&[u8]], _position: u64) -> Result<()> {
-        self.refuse()
-    }
-
-    fn set_len(&self, _len: u64) -> Result<()> {
-        self.refuse()
-    }
-
-    fn sync_data(&self) -> Result<()> {
-        match self {
-            PinnedFile::Bytes(..) => Ok(()),
-            PinnedFile::Part(file, _) => file.sync_data(),
-        }
-    }
-
-    fn drop_cache(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn modified_ms(&self) -> Result<i64> {
+    fn written_ms(&self) -> Result<i64> {
         match self {
             PinnedFile::Bytes(_, modified_ms) => Ok(*modified_ms),
             PinnedFile::Part(file, _) => file.modified_ms(),
         }
-    }
-
-    fn set_modified_ms(&self, _ms: i64) -> Result<()> {
-        self.refuse()
-    }
-
-    fn map(&self, _there: u64, _len: u64) -> Result<Option<Arc<Map>>> {
-        Ok(None)
     }
 }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::retry::{PAUSES, is_mapped, may_be_in_use, while_in_use};
-use super::{Entry, EntryKind, File, LockGuard, Open, Storage, Watch, detach, parent, trash};
+use super::{Entry, EntryKind, File, LockGuard, Open, Storage, Watch, detach, forward, parent, trash};
 use crate::error::{Error, ErrorKind, Result};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak};
 
@@ -225,10 +225,6 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         }
     }
 
-    fn create_dir(&self, dir: &Path) -> Result<()> {
-        self.raw.create_dir(dir)
-    }
-
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         if how != Open::Read {
             self.settle(path)?;
@@ -278,10 +274,6 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         self.patiently(|| self.raw.hard_link(from, to))
     }
 
-    fn canonical(&self, path: &Path) -> Result<PathBuf> {
-        self.raw.canonical(path)
-    }
-
     fn remove_file(&self, path: &Path) -> Result<()> {
         self.settle(path)?;
         match self.raw.has_windows_rules() && self.kind(path)? == Some(EntryKind::File) {
@@ -303,10 +295,6 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         waiting.into_iter().map(freed).sum()
     }
 
-    fn sync_dir(&self, dir: &Path) -> Result<()> {
-        self.raw.sync_dir(dir)
-    }
-
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let (raw, dir) = (self.patiently(|| self.raw.lock(path))?, Arc::from(parent(path)));
         let mut locked = self.locked.lock();
@@ -315,44 +303,20 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         Ok(Box::new(Guard { _dir: dir, _raw: raw }))
     }
 
-    fn may_be_locked(&self, path: &Path) -> bool {
-        self.raw.may_be_locked(path)
-    }
-
-    fn has_restarted_since(&self, written_ms: i64) -> bool {
-        self.raw.has_restarted_since(written_ms)
-    }
-
-    fn has_windows_rules(&self) -> bool {
-        self.raw.has_windows_rules()
-    }
-
-    fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
-        self.raw.foreign_owner(dir)
-    }
-
-    fn use_for_copy(&self, dir: &Path) {
-        self.raw.use_for_copy(dir);
-    }
-
-    fn check_process(&self) -> Result<()> {
-        self.raw.check_process()
-    }
-
-    fn free_bytes(&self, dir: &Path) -> Option<u64> {
-        self.raw.free_bytes(dir)
-    }
-
-    fn open_files(&self) -> usize {
-        self.raw.open_files()
-    }
-
-    fn max_open_files(&self) -> usize {
-        self.raw.max_open_files()
-    }
-
-    fn watch(&self) -> Box<dyn Watch> {
-        self.raw.watch()
+    forward! { raw:
+        fn create_dir(dir: &Path) -> Result<()>;
+        fn canonical(path: &Path) -> Result<PathBuf>;
+        fn sync_dir(dir: &Path) -> Result<()>;
+        fn may_be_locked(path: &Path) -> bool;
+        fn has_restarted_since(written_ms: i64) -> bool;
+        fn has_windows_rules() -> bool;
+        fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
+        fn use_for_copy(dir: &Path);
+        fn check_process() -> Result<()>;
+        fn free_bytes(dir: &Path) -> Option<u64>;
+        fn open_files() -> usize;
+        fn max_open_files() -> usize;
+        fn watch() -> Box<dyn Watch>;
     }
 }
 

@@ -1,13 +1,11 @@
 //! A segment as it will be after its repair: its own bytes, and in some ranges those of the backup. It is read like a
 //! file, so the plan is checked with the code that checks segments, before anything is written.
 
-use std::io;
 use std::ops::Range;
-use std::path::Path;
 
 use super::backup::{BackupSegment, Fetched};
-use crate::error::{Error, Result};
-use crate::storage::{File, Map};
+use crate::error::Result;
+use crate::storage::{Contents, File};
 use crate::sync::{Arc, Mutex};
 
 /// What a device reads at once. If that fails, only these bytes are lost.
@@ -90,20 +88,16 @@ fn part_in(buffer: &mut [u8], position: u64, range: Range<u64>) -> Option<(&mut 
         .then(|| Some((buffer.get_mut((start - position) as usize..(end - position) as usize)?, start)))?
 }
 
-fn refuse<T>() -> Result<T> {
-    Err(Error::io(Path::new("a planned segment"), "write", &io::ErrorKind::Unsupported.into()))
-}
-
-impl File for Patched<'_> {
-    fn len(&self) -> Result<u64> {
-        Ok(self.len)
+impl Contents for Patched<'_> {
+    fn size(&self) -> u64 {
+        self.len
     }
 
-    fn id(&self) -> (u64, u64) {
-        self.own.as_ref().map_or((0, 0), |own| own.id())
+    fn source(&self) -> Option<&dyn File> {
+        self.own.as_deref()
     }
 
-    fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
+    fn read(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let Some((into, _)) = part_in(into, position, 0..self.len) else { return Ok(0) };
         into.fill(0);
         self.read_own(into, position)?;
@@ -124,37 +118,5 @@ impl File for Patched<'_> {
             }
         }
         Ok(into.len())
-    }
-
-    fn write_at(&self, _: &[u8], _: u64) -> Result<()> {
-        refuse()
-    }
-
-    fn write_all_at(&self, _: &[&[u8]], _: u64) -> Result<()> {
-        refuse()
-    }
-
-    fn set_len(&self, _: u64) -> Result<()> {
-        refuse()
-    }
-
-    fn sync_data(&self) -> Result<()> {
-        refuse()
-    }
-
-    fn drop_cache(&self) -> Result<()> {
-        Ok(())
-    }
-
-    fn modified_ms(&self) -> Result<i64> {
-        self.own.as_ref().map_or_else(refuse, |own| own.modified_ms())
-    }
-
-    fn set_modified_ms(&self, _: i64) -> Result<()> {
-        refuse()
-    }
-
-    fn map(&self, _: u64, _: u64) -> Result<Option<Arc<Map>>> {
-        Ok(None)
     }
 }

@@ -18,7 +18,7 @@ use crate::error::Result;
 use crate::log::flush::committed_file::{self, Committed};
 use crate::segment::name::LOG_SUFFIX;
 use crate::sorted::SortedMap;
-use crate::storage::{self, File, LOCK_FILE, LockGuard, Map, Open, SendTarget, Storage, Watch};
+use crate::storage::{self, File, LOCK_FILE, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
 
 /// A disk on which the partitions of one store have what its journal has.
@@ -242,72 +242,25 @@ impl Storage for JournalView {
         if is_patched { Ok(false) } else { self.disk.hard_link(from, to) }
     }
 
-    fn create_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.create_dir(dir)
-    }
-
-    fn rename(&self, from: &Path, to: &Path) -> Result<()> {
-        self.disk.rename(from, to)
-    }
-
-    fn canonical(&self, path: &Path) -> Result<PathBuf> {
-        self.disk.canonical(path)
-    }
-
-    fn remove_file(&self, path: &Path) -> Result<()> {
-        self.disk.remove_file(path)
-    }
-
-    fn remove_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.remove_dir(dir)
-    }
-
-    fn empty_trash(&self) -> u64 {
-        self.disk.empty_trash()
-    }
-
-    fn sync_dir(&self, dir: &Path) -> Result<()> {
-        self.disk.sync_dir(dir)
-    }
-
-    fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
-        self.disk.lock(path)
-    }
-
-    fn may_be_locked(&self, path: &Path) -> bool {
-        self.disk.may_be_locked(path)
-    }
-
-    fn has_restarted_since(&self, written_ms: i64) -> bool {
-        self.disk.has_restarted_since(written_ms)
-    }
-
-    fn has_windows_rules(&self) -> bool {
-        self.disk.has_windows_rules()
-    }
-
-    fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
-        self.disk.foreign_owner(dir)
-    }
-
-    fn use_for_copy(&self, dir: &Path) {
-        self.disk.use_for_copy(dir);
-    }
-
-    fn check_process(&self) -> Result<()> {
-        self.disk.check_process()
-    }
-
-    fn open_files(&self) -> usize {
-        self.disk.open_files()
-    }
-
-    fn max_open_files(&self) -> usize {
-        self.disk.max_open_files()
-    }
-
-    fn watch(&self) -> Box<dyn Watch> {
-        self.disk.watch()
+    forward! { disk:
+        fn create_dir(dir: &Path) -> Result<()>;
+        fn rename(from: &Path, to: &Path) -> Result<()>;
+        fn canonical(path: &Path) -> Result<PathBuf>;
+        fn remove_file(path: &Path) -> Result<()>;
+        fn remove_dir(dir: &Path) -> Result<()>;
+        fn empty_trash() -> u64;
+        fn sync_dir(dir: &Path) -> Result<()>;
+        fn lock(path: &Path) -> Result<Box<dyn LockGuard>>;
+        fn may_be_locked(path: &Path) -> bool;
+        fn has_restarted_since(written_ms: i64) -> bool;
+        fn has_windows_rules() -> bool;
+        fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
+        fn use_for_copy(dir: &Path);
+        fn check_process() -> Result<()>;
+        fn open_files() -> usize;
+        fn max_open_files() -> usize;
+        fn watch() -> Box<dyn Watch>;
+        fn free_bytes(dir: &Path) -> Option<u64>;
     }
 }
 
@@ -364,59 +317,21 @@ impl File for ViewedFile {
         if self.patch().is_some() { Ok(None) } else { self.file.map(there, len) }
     }
 
-    fn id(&self) -> (u64, u64) {
-        self.file.id()
-    }
-
-    fn stay_open(&self) -> Result<()> {
-        self.file.stay_open()
-    }
-
-    fn check_name(&self) -> Result<()> {
-        self.file.check_name()
-    }
-
-    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
-        self.file.write_at(bytes, position)
-    }
-
-    fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
-        self.file.write_all_at(parts, position)
-    }
-
-    fn set_len(&self, len: u64) -> Result<()> {
-        self.file.set_len(len)
-    }
-
-    fn sync_data(&self) -> Result<()> {
-        self.file.sync_data()
-    }
-
-    fn drop_cache(&self) -> Result<()> {
-        self.file.drop_cache()
-    }
-
-    fn read_ahead(&self, range: Range<u64>) {
-        self.file.read_ahead(range);
-    }
-
-    fn uncached(&self, range: Range<u64>) -> Vec<Range<u64>> {
-        self.file.uncached(range)
-    }
-
-    fn release(&self, range: Range<u64>) {
-        self.file.release(range);
-    }
-
-    fn modified_ms(&self) -> Result<i64> {
-        self.file.modified_ms()
-    }
-
-    fn set_modified_ms(&self, ms: i64) -> Result<()> {
-        self.file.set_modified_ms(ms)
-    }
-
-    fn is_mapped(&self) -> bool {
-        self.file.is_mapped()
+    forward! { file:
+        fn id() -> (u64, u64);
+        fn stay_open() -> Result<()>;
+        fn check_name() -> Result<()>;
+        fn write_at(bytes: &[u8], position: u64) -> Result<()>;
+        fn write_all_at(parts: &[&[u8]], position: u64) -> Result<()>;
+        fn set_len(len: u64) -> Result<()>;
+        fn sync_data() -> Result<()>;
+        fn drop_cache() -> Result<()>;
+        fn read_ahead(range: Range<u64>);
+        fn uncached(range: Range<u64>) -> Vec<Range<u64>>;
+        fn release(range: Range<u64>);
+        fn modified_ms() -> Result<i64>;
+        fn set_modified_ms(ms: i64) -> Result<()>;
+        fn is_mapped() -> bool;
+        fn is_unlinked() -> Result<bool>;
     }
 }

@@ -12,7 +12,7 @@ use super::inner::SimInner;
 use super::state::{Child, FileOp, fail, parts};
 use crate::error::{Error, ErrorKind, Result};
 use crate::storage::tolerant::RawStorage;
-use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, sync_error};
+use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, name_lost, sync_error};
 use crate::sync::{Arc, Mutex};
 
 const FILE_BYTES_MAX: u64 = 1 << 36;
@@ -118,6 +118,16 @@ impl Storage for SimDisk {
         self.0.lock().state.has_windows_rules
     }
 
+    /// All files have one owner.
+    fn foreign_owner(&self, _dir: &Path) -> Result<Option<(u32, u32)>> {
+        Ok(None)
+    }
+
+    /// A forked process has a copy of the disk, which it may change.
+    fn check_process(&self) -> Result<()> {
+        Ok(())
+    }
+
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.0.lock().rename(from, to)
     }
@@ -219,6 +229,15 @@ impl File for SimFile {
         (0, self.id)
     }
 
+    fn check_name(&self) -> Result<()> {
+        let is_lost = self.disk.lock().lost_files.contains(&self.id);
+        if is_lost { Err(name_lost(&self.path)) } else { Ok(()) }
+    }
+
+    fn is_unlinked(&self) -> Result<bool> {
+        Ok(self.disk.lock().state.file(self.id).links == 0)
+    }
+
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let mut inner = self.disk.lock();
         inner.begin_or_fail(FaultOp::Read, &self.path, "read")?;
@@ -226,10 +245,6 @@ impl File for SimFile {
             return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
         }
         Ok(inner.image(self.id).map_or(0, |image| image.read(into, position)))
-    }
-
-    fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
-        self.write_all_at(&[bytes], position)
     }
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
@@ -300,7 +315,9 @@ impl File for SimFile {
                 }
             }
         }
+        drop(inner);
         match struck {
+            None if self.is_unlinked()? => self.check_name(),
             None => Ok(()),
             Some(struck) => Err(sync_error(&self.path, "sync", &struck.kind.error())),
         }

@@ -24,6 +24,8 @@ pub(super) struct SimInner {
     pub(super) faults: Faults,
     /// The states before each operation, if they are recorded.
     pub(super) points: Option<Vec<CrashPoint>>,
+    /// The files that another program has deleted.
+    pub(super) lost_files: Vec<u64>,
     pub(super) capacity: Option<u64>,
     pub(super) locks: HashSet<Vec<String>>,
     pub(super) time_ms: Option<i64>,

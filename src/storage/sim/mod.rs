@@ -58,6 +58,7 @@ impl SimDisk {
             counts: OpCounts::default(),
             faults: Faults::default(),
             points: None,
+            lost_files: Vec::new(),
             capacity: None,
             locks: HashSet::new(),
             time_ms: None,
@@ -212,6 +213,14 @@ impl SimDisk {
         let file = inner.state.file(id);
         file.unreadable = file.now.len() > 0;
         Ok(())
+    }
+
+    /// Deletes a file as another program would. A store that has it open gets an error when it syncs the file.
+    pub fn delete_file(&self, path: impl AsRef<Path>) -> Result<()> {
+        let mut inner = self.0.lock();
+        let id = inner.find_file(path.as_ref(), "remove")?;
+        inner.lost_files.push(id);
+        inner.remove(path.as_ref(), false)
     }
 
     /// Returns the paths of all files, sorted.
