@@ -407,7 +407,7 @@ impl Shared {
             let (mut waiting, is_last) = (std::mem::take(&mut control.waiting), is_last(&control));
             drop(control);
             if waiting.doubts {
-                writer.doubt();
+                writer.request_check();
             }
             if is_last || is_due(due) || !waiting.ordinary.is_empty() {
                 due = due.and(interval).filter(|_| !is_last).and_then(|it| Instant::now().checked_add(it));

@@ -14,7 +14,7 @@ use crate::log::producers::snapshot;
 use crate::log::producers::state::ProducerState;
 use crate::record::{BatchHeader, EndMarker};
 use crate::segment::{
-    DigestDraft, Digested, IndexDraft, Scan, SegmentConfig, Step, digest_reader, name, txn_index,
+    DigestDraft, Digested, IndexDraft, Origin, Scan, SegmentConfig, Step, digest_reader, name, txn_index,
 };
 use crate::storage::{Open, Storage, read_small, remove_if_there, write_new};
 use crate::types::Offset;
@@ -123,8 +123,11 @@ impl Indexer<'_> {
 
     fn segment_config(&self, log: &LogFile) -> SegmentConfig {
         SegmentConfig {
-            ours: self.is_ours,
-            contiguous: log.version == Version::Contiguous,
+            origin: match log.version {
+                Version::Contiguous => Origin::Appends,
+                _ if self.is_ours => Origin::Compaction,
+                _ => Origin::Broker,
+            },
             followed: false,
             index_interval_bytes: self.config.index_interval_bytes,
             segment_index_bytes: self.config.segment_index_bytes,

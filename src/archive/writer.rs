@@ -146,7 +146,7 @@ impl Writer {
     }
 
     /// Lets the next round look for all objects that the last one needs.
-    pub(super) fn doubt(&mut self) {
+    pub(super) fn request_check(&mut self) {
         self.audited = None;
     }
 
@@ -161,7 +161,7 @@ impl Writer {
         // Without an interval nothing else looks for lost objects.
         let is_old = |audited| self.now().saturating_sub(audited) >= CHECK_INTERVAL;
         if self.common.config.interval.is_none() && self.audited.is_some_and(is_old) {
-            self.doubt();
+            self.request_check();
         }
         let outcome = self.repeat(|writer, end| writer.try_round(end, wanted, pace));
         self.is_unconfirmed = false;

@@ -16,7 +16,7 @@ use std::ops::{Deref, Range};
 use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Scope, decode_into};
 use super::kinds::Selector;
 use super::others::Touched;
-use super::turns::Turn;
+use super::turns::CommandTurn;
 use super::wait::{Wait, on_this_thread};
 use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
 use crate::sorted::SortedSet;
@@ -311,7 +311,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    async fn take_turns(&self, others: &SortedSet<String>, wait: Wait) -> Result<Vec<Turn<'a>>> {
+    async fn take_turns(&self, others: &SortedSet<String>, wait: Wait) -> Result<Vec<CommandTurn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
         let before = |own| others.iter().filter(|other| other.as_str() < own).count();

@@ -27,15 +27,15 @@ struct Queue {
 }
 
 /// The place of a command in its queue. Dropping it gives up the place or the turn.
-pub(super) struct Turn<'t> {
+pub(super) struct CommandTurn<'t> {
     turns: &'t Turns,
     query: Arc<Query>,
     ticket: Ticket,
 }
 
 impl Turns {
-    pub(super) async fn take(&self, query: Arc<Query>, wait: Wait) -> Turn<'_> {
-        let turn = Turn { turns: self, query, ticket: Ticket::default() };
+    pub(super) async fn take(&self, query: Arc<Query>, wait: Wait) -> CommandTurn<'_> {
+        let turn = CommandTurn { turns: self, query, ticket: Ticket::default() };
         match wait {
             _ if turn.join() => {}
             Wait::Task => turn.ticket.receive().await,
@@ -47,7 +47,7 @@ impl Turns {
     }
 }
 
-impl Turn<'_> {
+impl CommandTurn<'_> {
     /// Returns `true` if no other command has the turn.
     fn join(&self) -> bool {
         let (mut queues, ticket) = (self.turns.0.lock(), Arc::clone(&self.ticket));
@@ -75,7 +75,7 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for CommandTurn<'_> {
     fn drop(&mut self) {
         let mut queues = self.turns.0.lock();
         let Some(queue) = queues.get_mut(&self.query) else { return };

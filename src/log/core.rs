@@ -12,8 +12,8 @@ use super::settings::Settings;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::TrafficCounter;
-use crate::segment::SegmentConfig;
 use crate::segment::name::SegmentFile;
+use crate::segment::{Origin, SegmentConfig};
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
 use crate::time::ClockFreeze;
 use crate::types::{Durability, Offset, TopicName};
@@ -201,8 +201,7 @@ impl LogCore {
     /// The settings of a segment that was never compacted. `ours` is true if this crate has created the log.
     pub(super) fn segment_config(config: &TopicConfig, ours: bool) -> SegmentConfig {
         SegmentConfig {
-            ours,
-            contiguous: ours,
+            origin: if ours { Origin::Appends } else { Origin::Broker },
             followed: false,
             index_interval_bytes: config.index_interval_bytes,
             segment_index_bytes: config.segment_index_bytes,

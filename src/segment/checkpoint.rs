@@ -89,7 +89,7 @@ impl Segment {
     /// the segment is still growing.
     pub(crate) fn index_below(&self, position: u64, end: Offset) -> Result<IndexBytes> {
         let room = self.config.segment_index_bytes;
-        let growing = match &*self.index.read() {
+        let growing = match &*self.index.entries.read() {
             Index::Growing(growing) if position > 0 => Some((
                 OffsetIndex::from_bytes(self.base, growing.offsets.bytes().to_vec(), room),
                 TimeIndex::from_bytes(self.base, growing.times.bytes().to_vec(), room),

@@ -256,28 +256,28 @@ fn load(
 impl Segment {
     /// Returns the digest if there is a valid one. It is read only once.
     pub(super) fn digest(&self) -> Result<Option<&Digest>> {
-        if self.config.contiguous || !self.is_sealed() {
+        if self.is_contiguous() || !self.is_sealed() {
             return Ok(None);
         }
-        if let Some(digest) = self.digest.get() {
+        if let Some(digest) = self.compacted.digest.get() {
             return Ok(digest.as_deref());
         }
         let path = self.current_path(name::digest(self.base));
-        let len = self.compacted_len.map_or(self.written(), u64::from);
+        let len = self.compacted.len.map_or(self.written(), u64::from);
         let digest = load(self.storage.as_ref(), &path, self.base, len, self.config.maps)?;
-        Ok(self.digest.get_or_init(|| digest.map(Box::new)).as_deref())
+        Ok(self.compacted.digest.get_or_init(|| digest.map(Box::new)).as_deref())
     }
 
     /// Returns whether it is noticed if no batch begins at a position. In a segment that was never compacted,
     /// positions stay valid.
     pub(crate) fn can_check_positions(&self) -> bool {
-        self.config.contiguous || matches!(self.digest(), Ok(Some(_)))
+        self.is_contiguous() || matches!(self.digest(), Ok(Some(_)))
     }
 
     /// Compares the start of a batch at `position` with the digest.
     #[inline]
     pub(crate) fn check_digest(&self, position: u64, batch: &[u8]) -> Result<(), Fault> {
-        if self.config.contiguous {
+        if self.is_contiguous() {
             return Ok(());
         }
         match self.digest()? {
@@ -293,7 +293,7 @@ impl Segment {
 
     /// Returns true if the digest contains a batch with this header, or if there is no digest.
     pub(super) fn knows(&self, position: u64, header: &BatchHeader) -> Result<bool> {
-        if self.config.contiguous {
+        if self.is_contiguous() {
             return Ok(true);
         }
         let Some(digest) = self.digest()? else { return Ok(true) };

@@ -147,13 +147,13 @@ impl Index {
 
 impl Segment {
     pub(crate) fn fill(&self) -> Fill {
-        self.index.read().fill()
+        self.index.entries.read().fill()
     }
 
     /// Changes the index settings of an active segment. With the old ones, its index files could become
     /// larger than a broker with the new settings accepts.
     pub(crate) fn set_index_settings(&self, interval_bytes: u64, index_bytes_max: u64) {
-        if let Index::Growing(growing) = &mut *self.index.write() {
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.interval_bytes = interval_bytes;
             growing.offsets.set_limit(index_bytes_max);
             growing.times.set_limit(index_bytes_max);
@@ -162,12 +162,12 @@ impl Segment {
 
     /// Starts empty indexes for a segment without files, which a read-only log may have.
     pub(crate) fn begin_index(&self) {
-        *self.index.write() = Index::Growing(GrowingIndex::new(self.base, &self.config));
+        *self.index.entries.write() = Index::Growing(GrowingIndex::new(self.base, &self.config));
     }
 
     /// Adds the last time entry: the record with the largest timestamp.
     pub(crate) fn end_index(&self) {
-        if let Index::Growing(growing) = &mut *self.index.write() {
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.times.append_last(growing.max_timestamp, growing.max_timestamp_offset);
         }
     }
@@ -175,7 +175,7 @@ impl Segment {
     /// Removes the index of a sealed segment from memory. It is loaded again when it is needed.
     pub(crate) fn forget_index(&self) {
         if self.is_sealed() {
-            *self.index.write() = Index::NotLoaded;
+            *self.index.entries.write() = Index::NotLoaded;
             self.forget_aborted();
         }
     }
@@ -183,7 +183,7 @@ impl Segment {
     /// Writes the index of a sealed segment to its files and removes it from memory.
     pub(crate) fn close_index(&self) {
         if self.settle_index() {
-            *self.index.write() = Index::NotLoaded;
+            *self.index.entries.write() = Index::NotLoaded;
         }
     }
 
@@ -192,7 +192,7 @@ impl Segment {
     pub(crate) fn close_recovered_index(&self) {
         self.end_index();
         if self.sync_equal_index().unwrap_or(false) {
-            *self.index.write() = Index::NotLoaded;
+            *self.index.entries.write() = Index::NotLoaded;
         } else {
             self.close_index();
         }
@@ -201,7 +201,7 @@ impl Segment {
     /// Syncs the index files if they have the same content as the index in memory. Returns `false` if they
     /// must be written.
     fn sync_equal_index(&self) -> Result<bool> {
-        let index = self.index.read();
+        let index = self.index.entries.read();
         let Index::Growing(growing) = &*index else { return Ok(false) };
         let files = [
             (name::time_index(self.base), growing.times.bytes()),
@@ -223,7 +223,7 @@ impl Segment {
         self.end_index();
         let is_written = self.sync_index().is_ok();
         match is_written {
-            true => self.lacks_index.store(false, Ordering::Release),
+            true => self.index.lacks_files.store(false, Ordering::Release),
             false => self.remove_index_files(),
         }
         is_written
@@ -231,8 +231,8 @@ impl Segment {
 
     /// Removes the index files. [`Segment::complete_index`] and [`Segment::sync_index`] write them again.
     pub(crate) fn remove_index_files(&self) {
-        self.lacks_index.store(true, Ordering::Release);
-        match &mut *self.index.write() {
+        self.index.lacks_files.store(true, Ordering::Release);
+        match &mut *self.index.entries.write() {
             Index::Growing(growing) => growing.flushed = (0, 0),
             // A map would keep the space of its file.
             other => *other = Index::NotLoaded,
@@ -246,16 +246,16 @@ impl Segment {
     /// Writes the index files of a sealed segment if an earlier attempt has failed. Returns false if they are still
     /// missing.
     pub(crate) fn complete_index(&self) -> bool {
-        let is_missing = || self.is_sealed() && self.lacks_index.load(Ordering::Acquire);
+        let is_missing = || self.is_sealed() && self.index.lacks_files.load(Ordering::Acquire);
         !is_missing() || self.repair_index().is_ok() && !is_missing()
     }
 
     /// Writes index entries that are only in memory to the files, if there are many or `all` is set.
     pub(crate) fn flush_index(&self, all: bool) -> Result<()> {
-        if !all && !self.index_is_due.load(Ordering::Relaxed) {
+        if !all && !self.index.is_due.load(Ordering::Relaxed) {
             return Ok(());
         }
-        let (offsets, times, flushed) = match &*self.index.read() {
+        let (offsets, times, flushed) = match &*self.index.entries.read() {
             Index::Growing(growing) if all || growing.has_many_unflushed() => (
                 growing.offsets.bytes().get(growing.flushed.0..).unwrap_or_default().to_vec(),
                 growing.times.bytes().get(growing.flushed.1..).unwrap_or_default().to_vec(),
@@ -265,9 +265,9 @@ impl Segment {
         };
         self.write_index(&name::time_index(self.base), &times, flushed.1)?.sync_data()?;
         self.write_index(&name::offset_index(self.base), &offsets, flushed.0)?;
-        if let Index::Growing(growing) = &mut *self.index.write() {
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.flushed = (flushed.0 + offsets.len(), flushed.1 + times.len());
-            self.index_is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
+            self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
         Ok(())
     }
@@ -291,10 +291,10 @@ impl Segment {
     /// Returns the largest timestamp of the segment, or -1 if no record has one. In a damaged segment it is
     /// not known, so the result is `i64::MAX`.
     pub(crate) fn max_timestamp(&self) -> Result<i64, Fault> {
-        if self.damaged.load(Ordering::Acquire) {
+        if self.index.damaged.load(Ordering::Acquire) {
             return Ok(i64::MAX);
         }
-        if let Index::Growing(growing) = &*self.index.read() {
+        if let Index::Growing(growing) = &*self.index.entries.read() {
             return Ok(growing.max_timestamp);
         }
         let last = self.with_index(|_, times| time_index::last(times, self.base))?;
@@ -303,7 +303,7 @@ impl Segment {
             None if self.visible() == 0 => Ok(-1),
             _ => {
                 self.rebuild_index()?;
-                if self.damaged.load(Ordering::Acquire) {
+                if self.index.damaged.load(Ordering::Acquire) {
                     return Ok(i64::MAX);
                 }
                 Ok(self
@@ -316,14 +316,14 @@ impl Segment {
     /// Like [`Segment::max_timestamp`], for repeated calls: the result for a closed segment is remembered,
     /// and its index does not stay in memory.
     pub(crate) fn youngest(&self) -> Result<i64, Fault> {
-        let known = self.youngest.load(Ordering::Relaxed);
+        let known = self.age.youngest.load(Ordering::Relaxed);
         if known != NOT_ASKED {
             return Ok(known);
         }
         let is_loaded = self.has_index_in_memory();
         let youngest = self.max_timestamp()?;
-        if self.is_sealed() && !self.damaged.load(Ordering::Acquire) {
-            self.youngest.store(youngest, Ordering::Relaxed);
+        if self.is_sealed() && !self.index.damaged.load(Ordering::Acquire) {
+            self.age.youngest.store(youngest, Ordering::Relaxed);
         }
         if !is_loaded {
             self.forget_index();
@@ -333,27 +333,27 @@ impl Segment {
 
     /// Notes that the last record was found where it should be.
     pub(crate) fn set_complete(&self) {
-        self.complete.store(true, Ordering::Relaxed);
+        self.age.complete.store(true, Ordering::Relaxed);
     }
 
     /// Returns the largest timestamp if it is known and no records are missing. Never reads from the disk.
     pub(crate) fn known_youngest(&self) -> Option<i64> {
-        let youngest = self.youngest.load(Ordering::Relaxed);
-        (youngest != NOT_ASKED && self.complete.load(Ordering::Relaxed)).then_some(youngest)
+        let youngest = self.age.youngest.load(Ordering::Relaxed);
+        (youngest != NOT_ASKED && self.age.complete.load(Ordering::Relaxed)).then_some(youngest)
     }
 
     pub(crate) fn has_index_in_memory(&self) -> bool {
-        !matches!(&*self.index.read(), Index::NotLoaded)
+        !matches!(&*self.index.entries.read(), Index::NotLoaded)
     }
 
     /// Returns true if damaged bytes were found, so that not all timestamps are known.
     pub(crate) fn is_damaged(&self) -> bool {
-        self.damaged.load(Ordering::Acquire)
+        self.index.damaged.load(Ordering::Acquire)
     }
 
     /// Returns where a search for `timestamp` can start: earlier batches have smaller timestamps.
     pub(crate) fn offset_before(&self, timestamp: i64) -> Result<Offset, Fault> {
-        if self.damaged.load(Ordering::Acquire) {
+        if self.index.damaged.load(Ordering::Acquire) {
             return Ok(self.base);
         }
         let hint = self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
@@ -364,7 +364,7 @@ impl Segment {
             Some(_) if !self.is_sealed() => Ok(self.base),
             Some(_) => {
                 self.rebuild_index()?;
-                if self.damaged.load(Ordering::Acquire) {
+                if self.index.damaged.load(Ordering::Acquire) {
                     return Ok(self.base);
                 }
                 let again = self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
@@ -390,7 +390,7 @@ impl Segment {
 
     /// Like [`Segment::with_index`], but returns `None` if the index is not in memory.
     pub(super) fn with_loaded_index<T>(&self, ask: impl Fn(&[u8], &[u8]) -> T) -> Option<T> {
-        match &*self.index.read() {
+        match &*self.index.entries.read() {
             Index::Growing(growing) => Some(ask(growing.offsets.bytes(), growing.times.bytes())),
             Index::Sealed { offsets, times } => Some(ask(offsets.bytes(), times.bytes())),
             Index::NotLoaded => None,
@@ -407,7 +407,7 @@ impl Segment {
                     && time_index::is_sane(times.bytes(), self.base)
                     && self.times_reach_the_end(offsets.bytes(), times.bytes())? =>
             {
-                *self.index.write() = Index::Sealed { offsets, times };
+                *self.index.entries.write() = Index::Sealed { offsets, times };
                 Ok(())
             }
             _ => self.rebuild_index(),
@@ -438,7 +438,7 @@ impl Segment {
     /// Rebuilds the index of a sealed segment in memory from its batches, skipping damage.
     pub(super) fn rebuild_index(&self) -> Result<(), Fault> {
         let growing = self.made_anew()?;
-        *self.index.write() = Index::Sealed {
+        *self.index.entries.write() = Index::Sealed {
             offsets: Region::heap(growing.offsets.bytes().to_vec()),
             times: Region::heap(growing.times.bytes().to_vec()),
         };
@@ -459,8 +459,8 @@ impl Segment {
         }
         let growing = self.made_anew()?;
         // An incomplete index is not written, because the files cannot say that it is incomplete.
-        if !self.damaged.load(Ordering::Acquire) {
-            *self.index.write() = Index::Growing(growing);
+        if !self.index.damaged.load(Ordering::Acquire) {
+            *self.index.entries.write() = Index::Growing(growing);
             self.close_index();
         }
         Ok(())
@@ -536,7 +536,7 @@ impl Segment {
             self.cut_index(&name::offset_index(self.base), lens.0, growing.flushed.0)?;
             self.cut_index(&name::time_index(self.base), lens.1, growing.flushed.1)?;
         }
-        *self.index.write() = Index::Growing(growing);
+        *self.index.entries.write() = Index::Growing(growing);
         Ok(resume)
     }
 
@@ -614,13 +614,13 @@ impl Segment {
 
     /// Notes that the index was built without some of the batches.
     pub(crate) fn set_damaged(&self) {
-        self.damaged.store(true, Ordering::Release);
+        self.index.damaged.store(true, Ordering::Release);
     }
 
     /// Counts a batch that recovery has found.
     pub(crate) fn note(&self, position: u64, header: &BatchHeader) {
         self.ends_before(header.next_offset());
-        if let Index::Growing(growing) = &mut *self.index.write() {
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
             growing.note(position, header);
         }
     }

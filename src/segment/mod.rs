@@ -54,16 +54,35 @@ pub(crate) use verify::{Disagreement, IndexCheck};
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SegmentConfig {
-    /// This crate has written the segment, so it has no old message formats.
-    pub(crate) ours: bool,
-    /// Offsets have no gaps: this crate has written the segment, and it was never compacted.
-    pub(crate) contiguous: bool,
+    pub(crate) origin: Origin,
     /// Another process writes the segment and may replace its files.
     pub(crate) followed: bool,
     pub(crate) index_interval_bytes: u64,
     pub(crate) segment_index_bytes: u64,
     /// Only this process cuts the files, so they may be mapped.
     pub(crate) maps: bool,
+}
+
+/// What has written a segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// The appends of this crate, so its offsets have no gaps.
+    Appends,
+    /// A compaction of this crate.
+    Compaction,
+    /// A broker, so it may have gaps and old message formats.
+    Broker,
+}
+
+impl SegmentConfig {
+    /// Returns the settings of a segment of the same log whose offsets may have gaps.
+    pub(crate) fn with_gaps(self) -> Self {
+        if self.origin == Origin::Broker {
+            self
+        } else {
+            SegmentConfig { origin: Origin::Compaction, ..self }
+        }
+    }
 }
 
 /// Why a read failed: an error of the disk, or invalid bytes.
@@ -104,7 +123,7 @@ pub(crate) struct FoundBatch {
 pub(crate) const END_IS_MISSING: Invalid =
     Invalid::Field { name: "length", why: "records at the end of the file, or the next file, are missing" };
 
-/// The value of [`Segment::youngest`] until it is needed. No record has this timestamp.
+/// The value of [`Age::youngest`] until it is needed. No record has this timestamp.
 const NOT_ASKED: i64 = i64::MIN;
 
 #[derive(Debug)]
@@ -118,48 +137,76 @@ pub(crate) struct Segment {
     log: OnceLock<Arc<dyn File>>,
     map: LogMap,
     requests: OnceLock<Box<Requests>>,
-    index: RwLock<Index>,
-    /// For a closed segment whose offsets may have gaps.
-    digest: OnceLock<Option<Box<Digest>>>,
-    /// The length with which a compaction has written the file, if it has another one now.
-    compacted_len: Option<u32>,
-    /// See [`Segment::lost_from`]. -1 if nothing is lost.
-    lost_from: AtomicI64,
-    /// Whether many entries of the growing index are not in its files yet.
-    index_is_due: AtomicBool,
-    /// Whether the index files were removed, because they could not be written.
-    lacks_index: AtomicBool,
-    aborted: RwLock<Aborted>,
-    /// Whether aborted transactions are known that are not in the index file yet.
-    aborted_is_due: AtomicBool,
-    /// The entries of `aborted` for the markers from this offset on are known to agree with the log.
-    compared_from: AtomicI64,
-    findings: RwLock<Option<Arc<Findings>>>,
-    /// The number of bytes written to the file. Only the holder of the append lock changes it.
-    written: AtomicU64,
-    visible: AtomicU64,
-    /// The length of the file when the segment was opened. This process has written everything after it.
-    found: AtomicU64,
-    /// The offset after the last batch, or -1 if it is not known.
-    next_offset: AtomicI64,
+    index: IndexState,
+    aborted: AbortedState,
+    compacted: Compacted,
+    ends: Ends,
+    age: Age,
     sealed: AtomicBool,
-    /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
-    damaged: AtomicBool,
-    /// The largest timestamp, once it was needed and can no longer change.
-    youngest: AtomicI64,
-    /// Set if the segment is closed and its last record was found where it should be.
-    complete: AtomicBool,
-    /// The number of bytes that are known to be synced in the file.
-    synced: AtomicU64,
-    /// The end of the segment's last entry in the journal.
-    journaled: AtomicU64,
     ahead: Preallocation,
     /// Whether the name of the file is durable.
     entry_synced: AtomicBool,
     /// Counts the memory that readers keep alive.
     pins: Arc<Pins>,
+}
+
+/// The offset index and the time index.
+#[derive(Debug)]
+struct IndexState {
+    entries: RwLock<Index>,
+    /// Whether many entries of the growing index are not in its files yet.
+    is_due: AtomicBool,
+    /// Whether the index files were removed, because they could not be written.
+    lacks_files: AtomicBool,
+    /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
+    damaged: AtomicBool,
+}
+
+/// The transactions that were aborted in the segment.
+#[derive(Debug)]
+struct AbortedState {
+    entries: RwLock<Aborted>,
+    /// Whether some are not in the index file yet.
+    is_due: AtomicBool,
+    /// The entries for the markers from this offset on are known to agree with the log.
+    compared_from: AtomicI64,
+    findings: RwLock<Option<Arc<Findings>>>,
+}
+
+/// What shows a loss in a closed segment whose offsets may have gaps.
+#[derive(Debug)]
+struct Compacted {
+    digest: OnceLock<Option<Box<Digest>>>,
+    /// The length with which a compaction has written the file, if it has another one now.
+    len: Option<u32>,
+    /// See [`Segment::lost_from`]. -1 if nothing is lost.
+    lost_from: AtomicI64,
+}
+
+/// How far the `.log` reaches.
+#[derive(Debug, Default)]
+struct Ends {
+    /// The number of bytes written to the file. Only the holder of the append lock changes it.
+    written: AtomicU64,
+    visible: AtomicU64,
+    /// The length of the file when the segment was opened. This process has written everything after it.
+    found: AtomicU64,
+    /// The number of bytes that are known to be synced in the file.
+    synced: AtomicU64,
+    /// The end of the segment's last entry in the journal.
+    journaled: AtomicU64,
+    /// The offset after the last batch, or -1 if it is not known.
+    next_offset: AtomicI64,
+}
+
+#[derive(Debug)]
+struct Age {
     /// When the first batch was written, by the wall clock, or [`NOT_ASKED`].
     began_ms: AtomicI64,
+    /// The largest timestamp, once it was needed and can no longer change.
+    youngest: AtomicI64,
+    /// Set if the segment is closed and its last record was found where it should be.
+    complete: AtomicBool,
 }
 
 impl Drop for Segment {
@@ -186,8 +233,8 @@ impl Segment {
         // previous segment would grow beyond its base offset.
         let log = storage.open(&dir.join(name::log(base)), Open::Truncate)?;
         let segment = Segment::existing(storage, dir, base, config, pins);
-        *segment.index.write() = Index::Growing(GrowingIndex::new(base, &config));
-        *segment.aborted.write() = Aborted::none();
+        *segment.index.entries.write() = Index::Growing(GrowingIndex::new(base, &config));
+        *segment.aborted.entries.write() = Aborted::none();
         segment.set_compared(base, None);
         segment.entry_synced.store(false, Ordering::Release);
         // This cannot fail, because the segment was just created.
@@ -212,30 +259,25 @@ impl Segment {
             log: OnceLock::new(),
             map: LogMap::default(),
             requests: OnceLock::new(),
-            index: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
-            digest: OnceLock::new(),
-            compacted_len: None,
-            lost_from: AtomicI64::new(-1),
-            index_is_due: AtomicBool::new(false),
-            lacks_index: AtomicBool::new(false),
-            aborted: RwLock::new(Aborted::InFile),
-            aborted_is_due: AtomicBool::new(false),
-            compared_from: AtomicI64::new(Offset::MAX),
-            findings: RwLock::new(None),
-            written: AtomicU64::new(0),
-            visible: AtomicU64::new(0),
-            found: AtomicU64::new(0),
-            next_offset: AtomicI64::new(-1),
+            index: IndexState {
+                entries: RwLock::ranked(Rank::SegmentIndex, Index::NotLoaded),
+                is_due: false.into(),
+                lacks_files: false.into(),
+                damaged: false.into(),
+            },
+            aborted: AbortedState {
+                entries: RwLock::new(Aborted::InFile),
+                is_due: false.into(),
+                compared_from: Offset::MAX.into(),
+                findings: RwLock::new(None),
+            },
+            compacted: Compacted { digest: OnceLock::new(), len: None, lost_from: AtomicI64::new(-1) },
+            ends: Ends { next_offset: AtomicI64::new(-1), ..Ends::default() },
+            age: Age { began_ms: NOT_ASKED.into(), youngest: NOT_ASKED.into(), complete: false.into() },
             sealed: AtomicBool::new(false),
-            damaged: AtomicBool::new(false),
-            complete: AtomicBool::new(false),
-            youngest: AtomicI64::new(NOT_ASKED),
-            synced: AtomicU64::new(0),
-            journaled: AtomicU64::new(0),
             ahead: Preallocation::default(),
             entry_synced: AtomicBool::new(true),
             pins: Arc::clone(pins),
-            began_ms: AtomicI64::new(NOT_ASKED),
         }
     }
 
@@ -267,46 +309,42 @@ impl Segment {
 
     /// Says that a compaction has written the file with this other length. Only the batches of that file count.
     pub(crate) fn compacted_to(mut self, len: Option<u64>) -> Self {
-        self.compacted_len = len.and_then(|len| u32::try_from(len).ok());
+        self.compacted.len = len.and_then(|len| u32::try_from(len).ok());
         self
     }
 
     /// In a segment whose offsets may have gaps: returns an offset from which records before the next segment are lost.
     pub(crate) fn lost_from(&self) -> Option<Offset> {
-        Some(self.lost_from.load(Ordering::Acquire)).filter(|from| *from >= 0)
+        Some(self.compacted.lost_from.load(Ordering::Acquire)).filter(|from| *from >= 0)
     }
 
     /// Returns the base for [`Digested::write_without_gaps`] if this segment is in the compacted part of a log: its
     /// own if it has no gaps, or that of a lost segment after it.
     pub(crate) fn base_to_note(&self) -> Option<Offset> {
-        if self.config.contiguous {
-            Some(self.base)
-        } else {
-            self.lost_from().filter(|from| *from > self.base)
-        }
+        if self.is_contiguous() { Some(self.base) } else { self.lost_from().filter(|from| *from > self.base) }
     }
 
     pub(crate) fn set_lost_from(&self, from: Offset) {
-        self.lost_from.store(from, Ordering::Release);
+        self.compacted.lost_from.store(from, Ordering::Release);
     }
 
     /// Returns true if records are missing between `end`, the offset after the last batch, and the next segment.
     pub(crate) fn lacks_end(&self, end: Offset, next_base: Offset) -> bool {
-        end < next_base && (self.config.contiguous || self.lost_from().is_some())
+        end < next_base && (self.is_contiguous() || self.lost_from().is_some())
     }
 
     pub(crate) fn is_contiguous(&self) -> bool {
-        self.config.contiguous
+        self.config.origin == Origin::Appends
     }
 
     /// Returns the number of bytes written to the file.
     pub(crate) fn written(&self) -> u64 {
-        self.written.load(Ordering::Acquire)
+        self.ends.written.load(Ordering::Acquire)
     }
 
     /// Returns the number of bytes that readers may see.
     pub(crate) fn visible(&self) -> u64 {
-        self.visible.load(Ordering::Acquire)
+        self.ends.visible.load(Ordering::Acquire)
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -324,7 +362,7 @@ impl Segment {
 
     /// Returns true if written data or the name of the file is not synced yet.
     pub(crate) fn is_dirty(&self) -> bool {
-        self.synced.load(Ordering::Acquire) < self.written()
+        self.ends.synced.load(Ordering::Acquire) < self.written()
             || !self.entry_synced.load(Ordering::Acquire)
             || self.ahead.has_unsynced_cut()
     }
@@ -333,33 +371,33 @@ impl Segment {
     pub(crate) fn needs_only_data_sync(&self) -> bool {
         self.entry_synced.load(Ordering::Acquire)
             && !self.ahead.has_unsynced_cut()
-            && !self.aborted_is_due.load(Ordering::Acquire)
+            && !self.aborted.is_due.load(Ordering::Acquire)
     }
 
     /// Returns the number of bytes that are synced in the file or in the journal.
     pub(crate) fn durable(&self) -> u64 {
-        self.synced.load(Ordering::Acquire).max(self.journaled.load(Ordering::Acquire))
+        self.ends.synced.load(Ordering::Acquire).max(self.ends.journaled.load(Ordering::Acquire))
     }
 
     pub(crate) fn set_journaled(&self, end: u64) {
-        self.journaled.fetch_max(end, Ordering::AcqRel);
+        self.ends.journaled.fetch_max(end, Ordering::AcqRel);
     }
 
     /// Sets the length that recovery has found. All of it counts as synced.
     pub(crate) fn set_end(&self, end: u64) {
-        self.found.store(end, Ordering::Release);
-        self.written.store(end, Ordering::Release);
-        self.synced.store(end, Ordering::Release);
+        self.ends.found.store(end, Ordering::Release);
+        self.ends.written.store(end, Ordering::Release);
+        self.ends.synced.store(end, Ordering::Release);
         self.show(end);
     }
 
     pub(crate) fn ends_before(&self, next_offset: Offset) {
-        self.next_offset.store(next_offset, Ordering::Release);
+        self.ends.next_offset.store(next_offset, Ordering::Release);
     }
 
     /// Lets readers see the bytes below `end`.
     pub(crate) fn show(&self, end: u64) {
-        self.visible.fetch_max(end, Ordering::AcqRel);
+        self.ends.visible.fetch_max(end, Ordering::AcqRel);
     }
 
     /// Returns the `.log`, which is opened on first use.
@@ -400,11 +438,11 @@ impl Segment {
 
     /// Returns when the first batch was written, if this is known.
     pub(crate) fn began_ms(&self) -> Option<i64> {
-        Some(self.began_ms.load(Ordering::Relaxed)).filter(|ms| *ms != NOT_ASKED)
+        Some(self.age.began_ms.load(Ordering::Relaxed)).filter(|ms| *ms != NOT_ASKED)
     }
 
     pub(crate) fn set_began(&self, ms: i64) {
-        self.began_ms.store(ms, Ordering::Relaxed);
+        self.age.began_ms.store(ms, Ordering::Relaxed);
     }
 
     /// Counts written batches: adds them to the indexes, then raises the written length. Returns how full the
@@ -415,16 +453,16 @@ impl Segment {
         headers: impl IntoIterator<Item = &'h BatchHeader>,
     ) -> Fill {
         let mut at = position;
-        let mut index = self.index.write();
+        let mut index = self.index.entries.write();
         if let Index::Growing(growing) = &mut *index {
             for header in headers {
                 growing.note(at, header);
                 at += header.size() as u64;
                 self.ends_before(header.next_offset());
             }
-            self.index_is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
+            self.index.is_due.store(growing.has_many_unflushed(), Ordering::Relaxed);
         }
-        self.written.store(at, Ordering::Release);
+        self.ends.written.store(at, Ordering::Release);
         index.fill()
     }
 
@@ -467,11 +505,11 @@ impl Segment {
         self.sync_name()?;
         // Without these entries, readers would see records of aborted transactions.
         self.flush_aborted(true)?;
-        let unsynced = written.saturating_sub(self.synced.load(Ordering::Acquire));
+        let unsynced = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
         let cuts = self.ahead.cuts();
         if unsynced > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
-            self.synced.fetch_max(written, Ordering::AcqRel);
+            self.ends.synced.fetch_max(written, Ordering::AcqRel);
             self.ahead.record_sync(unsynced, cuts);
         }
         Ok(())
@@ -628,9 +666,9 @@ impl Segment {
     /// In other logs the checksum must match, because the header has few fields that can be checked.
     #[cold]
     fn check_legacy(&self, position: u64, header: &BatchHeader) -> Result<(), Fault> {
-        let checked = match self.config.ours {
-            true => Err(Invalid::Magic(header.magic)),
-            false => verify_crc(self.read(position, header.size() as u64)?.bytes(), header),
+        let checked = match self.config.origin {
+            Origin::Appends | Origin::Compaction => Err(Invalid::Magic(header.magic)),
+            Origin::Broker => verify_crc(self.read(position, header.size() as u64)?.bytes(), header),
         };
         checked.map_err(|why| Fault::Bytes { position, why })
     }
@@ -655,8 +693,8 @@ impl Segment {
         next_offset: Offset,
         follows: bool,
     ) -> Result<Batches<'s>> {
-        let end = Some(self.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
-        let range = OffsetRange { base: self.base, contiguous: self.config.contiguous, next_base: None, end };
+        let end = Some(self.ends.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
+        let range = OffsetRange { base: self.base, contiguous: self.is_contiguous(), next_base: None, end };
         let digest = self.digest()?;
         let knows = digest
             .map(|digest| -> BatchCheck<'s> { Box::new(|position, batch| digest.knows(position, batch)) });
@@ -667,7 +705,7 @@ impl Segment {
     /// Scans the batches of `file`, the `.log`, without comparing their offsets.
     pub(crate) fn scan<'f>(&self, file: &'f dyn File, position: u64, end: u64) -> Scan<'f> {
         let scan = Scan::new(file, position, end);
-        if self.config.ours { scan } else { scan.of_broker(self.base) }
+        if self.config.origin == Origin::Broker { scan.of_broker(self.base) } else { scan }
     }
 
     /// Returns the position and the first offset of the next batch after the damaged bytes at `position`.

@@ -204,7 +204,7 @@ impl Segment {
     /// Returns whether this process wrote the batch at `position` after it opened the segment. If the
     /// checksum of such a batch is correct, the structure of its records is too.
     pub(crate) fn is_written_here(&self, position: u64) -> bool {
-        !self.config.followed && position >= self.found.load(Ordering::Acquire)
+        !self.config.followed && position >= self.ends.found.load(Ordering::Acquire)
     }
 
     /// Returns `len` visible bytes at `position`, as a part of the map if there is one.

@@ -140,22 +140,22 @@ impl Segment {
 
     /// Notes that the entries for the markers from this offset on agree with the log.
     pub(crate) fn set_compared(&self, from: Offset, findings: Option<Findings>) {
-        *self.findings.write() = findings.map(Arc::new);
-        self.compared_from.fetch_min(from, Ordering::AcqRel);
+        *self.aborted.findings.write() = findings.map(Arc::new);
+        self.aborted.compared_from.fetch_min(from, Ordering::AcqRel);
     }
 
     /// Returns true if the entries are right for a reader of the offsets from this one on.
     pub(crate) fn is_compared_from(&self, offset: Offset) -> bool {
-        self.compared_from.load(Ordering::Acquire) <= offset.max(self.base)
+        self.aborted.compared_from.load(Ordering::Acquire) <= offset.max(self.base)
     }
 
     /// Returns true if, besides that, there are no findings.
     pub(crate) fn has_no_findings_from(&self, offset: Offset) -> bool {
-        self.is_compared_from(offset) && self.findings.read().is_none()
+        self.is_compared_from(offset) && self.aborted.findings.read().is_none()
     }
 
     pub(crate) fn findings(&self) -> Option<Arc<Findings>> {
-        self.findings.read().clone()
+        self.aborted.findings.read().clone()
     }
 
     /// Adds the transactions that overlap the offsets `from..upper` to `into`, like Kafka's
@@ -184,7 +184,7 @@ impl Segment {
 
     /// Returns true if there are aborted transactions, or if that is not known yet.
     pub(crate) fn may_have_aborted(&self) -> bool {
-        !matches!(&*self.aborted.read(), Aborted::Known { bytes, .. } if bytes.is_empty())
+        !matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.is_empty())
     }
 
     fn with_aborted<T>(&self, ask: impl FnOnce(&[u8]) -> T) -> Result<T> {
@@ -194,13 +194,13 @@ impl Segment {
     /// Calls `ask` with the entries, and whether all of them can be right. Those of a closed segment stay in memory if
     /// they have up to `kept_max` bytes.
     fn with_entries<T>(&self, kept_max: usize, ask: impl FnOnce(&[u8], bool) -> T) -> Result<T> {
-        if let Aborted::Known { bytes, is_sane, .. } = &*self.aborted.read() {
+        if let Aborted::Known { bytes, is_sane, .. } = &*self.aborted.entries.read() {
             return Ok(ask(bytes, *is_sane));
         }
         // The file is never mapped, because a repair may cut it.
         let file = read_small(self.storage.as_ref(), &self.current_path(name::txn_index(self.base)))?;
         let bytes = file.unwrap_or_default();
-        let mut aborted = self.aborted.write();
+        let mut aborted = self.aborted.entries.write();
         if let Aborted::Known { bytes, is_sane, .. } = &*aborted {
             return Ok(ask(bytes, *is_sane));
         }
@@ -208,7 +208,7 @@ impl Segment {
         let answer = ask(&bytes, is_sane);
         if !self.is_sealed() || bytes.len() <= kept_max {
             let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
-            self.aborted_is_due.store(in_file.is_none(), Ordering::Release);
+            self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
         }
         Ok(answer)
@@ -217,7 +217,7 @@ impl Segment {
     /// Keeps the entries in memory from now on, because the file is going to be removed or replaced.
     pub(super) fn hold_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
-        match &mut *self.aborted.write() {
+        match &mut *self.aborted.entries.write() {
             Aborted::Known { in_file, .. } => *in_file = None,
             aborted => *aborted = Aborted::known(bytes, None, self.base),
         }
@@ -226,7 +226,7 @@ impl Segment {
 
     /// Removes the entries from memory if the file has all of them.
     pub(super) fn forget_aborted(&self) {
-        let mut aborted = self.aborted.write();
+        let mut aborted = self.aborted.entries.write();
         if matches!(&*aborted, Aborted::Known { bytes, in_file, .. } if *in_file == Some(bytes.len())) {
             *aborted = Aborted::InFile;
         }
@@ -238,19 +238,19 @@ impl Segment {
         let mut kept = self.aborted()?;
         kept.retain(|txn| txn.last_offset < end);
         let len = kept.len() * ENTRY_BYTES;
-        if !matches!(&*self.aborted.read(), Aborted::Known { bytes, .. } if bytes.len() == len) {
+        if !matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.len() == len) {
             self.set_aborted(&kept)?;
         }
-        self.compared_from.fetch_min(end, Ordering::AcqRel);
+        self.aborted.compared_from.fetch_min(end, Ordering::AcqRel);
         Ok(())
     }
 
     pub(crate) fn add_aborted(&self, txn: &AbortedTxn) {
-        if let Aborted::Known { bytes, is_sane: were_sane, .. } = &mut *self.aborted.write() {
+        if let Aborted::Known { bytes, is_sane: were_sane, .. } = &mut *self.aborted.entries.write() {
             let last = (bytes.len() / ENTRY_BYTES).saturating_sub(1) * ENTRY_BYTES;
             bytes.extend_from_slice(&txn.encode());
             *were_sane &= is_sane(&bytes[last..], self.base);
-            self.aborted_is_due.store(true, Ordering::Release);
+            self.aborted.is_due.store(true, Ordering::Release);
         }
     }
 
@@ -263,8 +263,8 @@ impl Segment {
             Err(error) if !error.is_unreadable() && !error.is_corrupt() => return Err(error),
             _ => None,
         };
-        self.aborted_is_due.store(in_file != Some(bytes.len()), Ordering::Release);
-        *self.aborted.write() = Aborted::known(bytes, in_file, self.base);
+        self.aborted.is_due.store(in_file != Some(bytes.len()), Ordering::Release);
+        *self.aborted.entries.write() = Aborted::known(bytes, in_file, self.base);
         Ok(())
     }
 
@@ -280,18 +280,18 @@ impl Segment {
                     Err(error) if error.is_full() => None,
                     Err(error) => return Err(error),
                 };
-            *self.aborted.write() = Aborted::known(bytes, in_file, self.base);
-            self.aborted_is_due.store(in_file.is_none(), Ordering::Release);
+            *self.aborted.entries.write() = Aborted::known(bytes, in_file, self.base);
+            self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
         }
         self.flush_aborted(true)
     }
 
     /// Writes entries that are only in memory to the file. If `sync` is false, a crash may lose them.
     pub(crate) fn flush_aborted(&self, sync: bool) -> Result<()> {
-        if !self.aborted_is_due.load(Ordering::Acquire) {
+        if !self.aborted.is_due.load(Ordering::Acquire) {
             return Ok(());
         }
-        let (bytes, at) = match &*self.aborted.read() {
+        let (bytes, at) = match &*self.aborted.entries.read() {
             Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
                 (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)
             }
@@ -321,12 +321,12 @@ impl Segment {
             }
             false => file.write_hint(&bytes, from as u64)?,
         }
-        if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.write()
+        if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.entries.write()
             && sync
             && *in_file == at
         {
             *in_file = Some(from + bytes.len());
-            self.aborted_is_due.store(known.len() != from + bytes.len(), Ordering::Release);
+            self.aborted.is_due.store(known.len() != from + bytes.len(), Ordering::Release);
         }
         Ok(())
     }

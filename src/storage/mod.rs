@@ -184,7 +184,7 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     }
     /// Returns a watch that reports changes made by other processes, as far as the system supports that.
     fn watch(&self) -> Box<dyn Watch> {
-        Box::new(watch::Timer::default())
+        Box::new(watch::NoReports::default())
     }
 }
 

@@ -38,12 +38,12 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
 
 /// The implementation for systems where no directory can be watched: a wait that `wake` or a timeout ends.
 #[derive(Debug, Default)]
-pub(super) struct Timer {
+pub(super) struct NoReports {
     woken: Mutex<bool>,
     wakes: Condvar,
 }
 
-impl Watch for Timer {
+impl Watch for NoReports {
     fn watch(&self, _dir: &Path) -> Option<i32> {
         None
     }
@@ -80,7 +80,7 @@ impl Watch for Notifier {
 pub(super) fn of_the_system() -> Box<dyn Watch> {
     match Notifier::new() {
         Some(notifier) => Box::new(notifier),
-        None => Box::new(Timer::default()),
+        None => Box::new(NoReports::default()),
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn a_wake_ends_the_current_wait_or_the_next_one() {
-        for watch in [Box::<Timer>::default() as Box<dyn Watch>, of_the_system()] {
+        for watch in [Box::<NoReports>::default() as Box<dyn Watch>, of_the_system()] {
             watch.wake();
             assert_eq!(watch.wait(None), Changes::In(vec![]));
             let (asleep, sleeps) = mpsc::channel();

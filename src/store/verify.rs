@@ -265,7 +265,7 @@ impl Root<'_> {
         for base in lost {
             self.report.damage(&dir.join(name::log(base)), 0, WITHOUT_LOG);
         }
-        let found = if said.clean { told.difference(&bases) } else { told.doubt(&bases) };
+        let found = if said.clean { told.difference(&bases) } else { told.unconfirmed(&bases) };
         if let Some((file, why)) = found {
             let dir = if file == LOG_STARTS { self.root } else { dir };
             self.report.damage(&dir.join(file), 0, why);

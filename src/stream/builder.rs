@@ -6,6 +6,7 @@ use std::fmt;
 use super::fault::StepResult;
 use super::graph::{Graph, Source, StepKind, Topology};
 use super::ids::{StepId, TopicId};
+use super::semantics::Semantics;
 use super::task::{Memory, Task};
 use crate::{ErrorKind, Result};
 
@@ -72,7 +73,7 @@ impl Builder {
     #[doc(hidden)]
     #[must_use]
     pub fn with_kafkas_faults(self) -> Self {
-        self.graph().has_kafkas_faults = true;
+        self.graph().semantics = Semantics::Kafka;
         self
     }
 

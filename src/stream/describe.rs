@@ -67,7 +67,7 @@ fn step(graph: &Graph, id: StepId) -> Step {
     let kind = match this.kind {
         StepKind::Source(topic) => Kind::Source(graph.topic_name(topic)),
         StepKind::Sink(topic) => Kind::Sink(graph.topic_name(topic)),
-        StepKind::Processor => {
+        StepKind::Processor | StepKind::Custom | StepKind::TableOfTopic | StepKind::TableChange => {
             let states = graph.states.iter().filter(|state| state.step == id);
             Kind::Processor(states.map(|state| state.name.clone()).collect())
         }

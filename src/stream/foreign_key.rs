@@ -129,7 +129,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         });
         let subscriptions = {
             let mut graph = app.graph();
-            let step = graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step]);
+            let step =
+                graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step], StepKind::TableChange);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
             *known.get_or_init(|| {
                 Rows::new(graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step))
@@ -157,7 +158,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             results.replace(task, &key, &result, time)
         });
         let after = [source, self.step];
-        let step = app.graph().join("KTABLE-FK-JOIN-OUTPUT", &after);
+        let step = app.graph().join("KTABLE-FK-JOIN-OUTPUT", &after, StepKind::TableChange);
         Table::replaced_by_records(app, step, node)
     }
 }

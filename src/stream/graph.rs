@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
+use super::semantics::Semantics;
 use super::serde::Stored;
 use super::state::{Layout, RowChange, is_row};
 use super::task::Task;
@@ -23,9 +24,20 @@ impl Step {
     }
 }
 
+/// How the name of a [`StepKind::Custom`] begins, and so the stored meaning of its state.
+pub(super) const CUSTOM_STEP: &str = "KSTREAM-PROCESSOR";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum StepKind {
     Source(TopicId),
+    /// A step for records that is none of the three below.
     Processor,
+    /// Calls a [`Processor`](super::Processor) of the program.
+    Custom,
+    /// Makes a table of the records of a topic.
+    TableOfTopic,
+    /// Turns the changes of tables into the changes of another one.
+    TableChange,
     Sink(TopicId),
 }
 
@@ -105,7 +117,7 @@ pub(super) enum TimerClock {
 /// Acts at the given time.
 pub(super) type Fire = dyn Fn(&mut Task, i64) -> StepResult + Send + Sync;
 
-pub(super) struct Timer {
+pub(super) struct TimerSpec {
     /// The state of the step that acts. The timer runs in the tasks that have it.
     pub(super) state: StateId,
     pub(super) clock: TimerClock,
@@ -133,7 +145,7 @@ pub(super) struct Graph {
     pub(super) typed_sources: Vec<StepId>,
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
-    pub(super) timers: Vec<Timer>,
+    pub(super) timers: Vec<TimerSpec>,
     pub(super) releases: Vec<Release>,
     /// The steps whose inputs have to meet by key.
     pub(super) joins: Vec<StepId>,
@@ -143,8 +155,7 @@ pub(super) struct Graph {
     pub(super) memories: usize,
     /// Whether results get the headers of their input.
     pub(super) passes_headers: bool,
-    /// See [`Builder::with_kafkas_faults`](super::Builder::with_kafkas_faults).
-    pub(super) has_kafkas_faults: bool,
+    pub(super) semantics: Semantics,
     /// The first mistake that was found while the topology was built.
     pub(super) mistake: Option<String>,
 }
@@ -159,8 +170,8 @@ impl Graph {
     }
 
     /// Adds a step where the records of several steps meet by key.
-    pub(super) fn join(&mut self, prefix: &str, after: &[StepId]) -> StepId {
-        let step = self.step(prefix, after, StepKind::Processor);
+    pub(super) fn join(&mut self, prefix: &str, after: &[StepId], kind: StepKind) -> StepId {
+        let step = self.step(prefix, after, kind);
         self.joins.push(step);
         step
     }
@@ -225,12 +236,6 @@ impl Graph {
         let state = &mut self.states[state.0];
         state.shares_time = true;
         state.close = Some(Box::new(close));
-    }
-
-    /// How much longer than its length a period lasts whose last millisecond belongs to it, as that of sliding windows,
-    /// sessions and joins does. Kafka Streams ends it at the beginning of that millisecond.
-    pub(super) fn last_ms(&self) -> i64 {
-        i64::from(!self.has_kafkas_faults)
     }
 
     /// Gives a state the name that the user chose.

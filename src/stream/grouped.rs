@@ -75,11 +75,28 @@ type Add<K, V, R> = dyn Fn(&<K as Data>::Inner, &V, Option<R>) -> StepResult<Opt
 /// Combines two values.
 pub(super) type Reduce<V> = Arc<dyn Fn(V, &V) -> V + Send + Sync>;
 
+/// The method that the program has called. Applications store its name.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Method {
+    Count,
+    Reduce,
+    Aggregate,
+}
+
+impl Method {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Method::Count => "count",
+            Method::Reduce => "reduce",
+            Method::Aggregate => "aggregate",
+        }
+    }
+}
+
 /// How a record changes the result of its group. `K` and `V` are the types of the stream, and `R` that of the
 /// result.
 pub(super) struct Fold<K: Data, V, R> {
-    /// The name of the method that the program has called.
-    pub(super) name: &'static str,
+    pub(super) method: Method,
     /// Returns the new result. A missing result means that the group has none.
     pub(super) add: Box<Add<K, V, R>>,
     /// Returns the result of no records. Kafka Streams sends it as the old value of a new row.
@@ -89,7 +106,7 @@ pub(super) struct Fold<K: Data, V, R> {
 impl<K: Data, V: Data> Fold<K, V, u64> {
     pub(super) fn count() -> Self {
         let add = |_: &K::Inner, _: &V, count: Option<u64>| Ok(Some(count.unwrap_or(0) + 1));
-        Fold { name: "count", add: Box::new(add), first: Box::new(|| Some(0)) }
+        Fold { method: Method::Count, add: Box::new(add), first: Box::new(|| Some(0)) }
     }
 }
 
@@ -107,7 +124,7 @@ impl<K: Data, V: Data> Fold<K, V, V::Inner> {
             Some(result) => Ok(reduce(data(Some(result))?, value).into_inner()),
             None => stored(value.inner().map(copy).transpose()),
         };
-        Fold { name: "reduce", add: Box::new(add), first: Box::new(|| None) }
+        Fold { method: Method::Reduce, add: Box::new(add), first: Box::new(|| None) }
     }
 }
 
@@ -121,7 +138,7 @@ impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
             let result = if result.is_some() { data(result)? } else { init() };
             Ok(add(key, value, result).into_inner())
         };
-        Fold { name: "aggregate", add: Box::new(add), first: Box::new(move || first().into_inner()) }
+        Fold { method: Method::Aggregate, add: Box::new(add), first: Box::new(move || first().into_inner()) }
     }
 }
 
@@ -178,12 +195,12 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
 
     pub(super) fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, K::Inner, R> {
         let app = self.stream.app;
-        let name = if fold.name == "reduce" { "KSTREAM-REDUCE" } else { "KSTREAM-AGGREGATE" };
+        let name = if fold.method == Method::Reduce { "KSTREAM-REDUCE" } else { "KSTREAM-AGGREGATE" };
         let step = app.graph().step(name, &[self.stream.step], StepKind::Processor);
         let node = TableNode::new();
         let rows = node.keep_rows(app, step);
-        app.graph().states[rows.state().0].method = fold.name.to_owned();
-        let (results, has_kafkas_faults) = (Arc::clone(&node), app.graph().has_kafkas_faults);
+        app.graph().states[rows.state().0].method = fold.method.name().to_owned();
+        let (results, semantics) = (Arc::clone(&node), app.graph().semantics);
         self.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
@@ -191,7 +208,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,
-                None => has_kafkas_faults.then(&fold.first).flatten(),
+                None if semantics.has_exact_old_values() => None,
+                None => (fold.first)(),
             };
             let new = (fold.add)(key, value, before.map(|(result, _)| result))?;
             rows.put(task, key, &new, time)?;

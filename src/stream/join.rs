@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::builder::Builder;
 use super::fault::StepResult;
+use super::graph::StepKind;
 use super::paired_join::Join;
 use super::serde::{Data, Stored};
 use super::steps::Stream;
@@ -114,7 +115,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             other.send_old(true);
         }
         let (left, right) = (self.getter(), other.getter());
-        let step = self.app.graph().join("KTABLE-JOIN", &[self.step, other.step]);
+        let step = self.app.graph().join("KTABLE-JOIN", &[self.step, other.step], StepKind::TableChange);
         if self.needs_pairs(other) {
             return self.paired_join(other, step, join);
         }

@@ -50,6 +50,7 @@ mod pair;
 mod paired_join;
 mod partial_counts;
 mod processor;
+mod semantics;
 mod serde;
 mod session;
 mod sliding;

@@ -61,7 +61,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// Returns true if a join with `other` has to store its pairs. The getters of both tables were made.
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
-        !graph.has_kafkas_faults
+        graph.semantics.stores_pairs()
             && (self.windows.and(other.windows).is_some()
                 || TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
                 || reads_input_of(&graph, self.step, other.step)

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::edge::{Edge, Records};
 use super::fault::{Fault, StepResult};
-use super::graph::{StepKind, Timer, TimerClock};
+use super::graph::{CUSTOM_STEP, StepKind, TimerClock, TimerSpec};
 use super::serde::{Stored, bytes_of, row_bytes};
 use super::state::{Layout, Rows};
 use super::steps::Stream;
@@ -219,7 +219,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         let out = Edge::new();
         let (step, state) = {
             let mut graph = app.graph();
-            let step = graph.step("KSTREAM-PROCESSOR", &[self.step], StepKind::Processor);
+            let step = graph.step(CUSTOM_STEP, &[self.step], StepKind::Custom);
             if every.every == 0 {
                 graph.mistake("a processor acts at intervals of 0 ms".to_owned());
             }
@@ -236,7 +236,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         self.out.add(Box::new(move |task, key, value, time| {
             node.call(task, |processor: &mut P, output| processor.process(key, value, time, output))
         }));
-        app.graph().timers.push(Timer {
+        app.graph().timers.push(TimerSpec {
             state: state.state(),
             clock: every.clock,
             every: every.every.max(1),

@@ -9,6 +9,7 @@ use super::fault::StepResult;
 use super::graph::StepKind;
 use super::grouped::{Fold, GroupedStream, Reduce, data};
 use super::ids::StateId;
+use super::semantics::Semantics;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Layout, Span, Spans, SpansOf};
 use super::table::{Table, TableNode, TableWindows};
@@ -129,18 +130,15 @@ where
 
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>, merge: Merge<R>) -> Table<'b, Windowed<K::Inner>, R> {
         let app = self.grouped.stream.app;
-        let (last_ms, has_kafkas_faults) = {
-            let graph = app.graph();
-            (graph.last_ms(), graph.has_kafkas_faults)
-        };
-        let retention = self.retention.max(self.session.gap + self.session.grace + last_ms);
+        let semantics = app.graph().semantics;
+        let retention = self.retention.max(self.session.gap + self.session.grace + semantics.last_ms());
         let (step, state) = {
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention };
             let state = graph.state::<K::Inner, R>(layout, step);
             graph.states[state.0].method =
-                format!("{} in sessions with a gap of {} ms", fold.name, self.session.gap);
+                format!("{} in sessions with a gap of {} ms", fold.method.name(), self.session.gap);
             (step, state)
         };
         let rows = Spans::<K::Inner, R>::new(state, retention);
@@ -157,7 +155,7 @@ where
             gap,
             closes_after: gap + grace,
             on_close: self.on_close,
-            has_kafkas_faults,
+            semantics,
         });
         if self.on_close {
             let aggregator = Arc::clone(&aggregator);
@@ -167,8 +165,7 @@ where
             let Some(key) = key.inner() else { return Ok(()) };
             let closed = task.clock(state).advance(time, gap + grace)?;
             let add = |task: &mut Task| aggregator.add(task, key, value, time, closed);
-            let rows =
-                add_and_close(task, has_kafkas_faults, add, |task| aggregator.take_closed(task, closed))?;
+            let rows = add_and_close(task, semantics, add, |task| aggregator.take_closed(task, closed))?;
             aggregator.emit_closed(task, rows)
         }));
         let getter =
@@ -177,7 +174,7 @@ where
         table.fed_by(self.grouped.fed_by);
         Table {
             windows: Some(TableWindows {
-                closes_after: gap + grace + last_ms,
+                closes_after: gap + grace + semantics.last_ms(),
                 shared: None,
                 held_for: self.on_close.then_some(0),
             }),
@@ -198,7 +195,7 @@ where
     gap: i64,
     closes_after: i64,
     on_close: bool,
-    has_kafkas_faults: bool,
+    semantics: Semantics,
 }
 
 impl<K: Data, V: Data, R: Stored> SessionAggregator<K, V, R>
@@ -208,7 +205,7 @@ where
     /// Sessions that end before `closed` are closed.
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed: i64) -> StepResult {
         // A closed session is final, however long it is kept.
-        let first = if self.has_kafkas_faults { time - self.gap } else { closed.max(time - self.gap) };
+        let first = if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
         let mut merged = self.rows.of_key(task, key, first, i64::MAX)?;
         merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let (mut start, mut end) = (time, time);
@@ -231,8 +228,10 @@ where
         let mut merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
         let result = (self.fold.add)(key, value, result)?;
         let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
-        let replaced =
-            merged.pop_if(|_| !deletes).and_then(|(_, old)| old).filter(|_| !self.has_kafkas_faults);
+        let replaced = merged
+            .pop_if(|_| !deletes)
+            .and_then(|(_, old)| old)
+            .filter(|_| self.semantics.has_exact_old_values());
         if !merged.is_empty() {
             // Nothing undoes the result of a timer. If it fails, the sessions that it would have merged must stay.
             result.iter().try_for_each(|result| self.rows.check(task, result))?;

@@ -50,7 +50,7 @@ where
             return self.add_early(task, added);
         }
         let add = |task: &mut Task| self.add_late(task, added);
-        let rows = add_and_close(task, self.results.has_kafkas_faults, add, |task| self.take_closed(task))?;
+        let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task))?;
         self.results.emit_closed(task, rows)
     }
 
@@ -170,7 +170,7 @@ where
         // If the window after the previous record ends with this one, Kafka Streams creates it here and again below.
         if let Some(previous) = previous
             && !exists.contains(&(previous + 1))
-            && previous + size + i64::from(self.results.has_kafkas_faults) >= time
+            && previous + size + 1 >= time + self.results.semantics.last_ms()
         {
             self.update(task, added, previous + 1, None)?;
         }

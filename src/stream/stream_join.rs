@@ -10,6 +10,7 @@ use super::edge::{Edge, Records};
 use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::StateId;
+use super::semantics::Semantics;
 use super::serde::{Data, Stored, copied, row_bytes};
 use super::state::{Layout, Rows, Span, Spans, SpansOf, StateLookup};
 use super::steps::Stream;
@@ -81,7 +82,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             None => other.by_key(keep_all).0,
         };
         let JoinWithin { before, after, grace } = within;
-        let retention = before + after + grace + app.graph().last_ms();
+        let retention = before + after + grace + app.graph().semantics.last_ms();
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
             let mut graph = app.graph();
@@ -91,7 +92,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.state::<K::Inner, V::Inner>(layout, this),
                 graph.state::<K::Inner, V2::Inner>(layout, that),
             ];
-            let step = graph.join("KSTREAM-MERGE", &[this, that]);
+            let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
             let waiting = alone[0].then(|| {
                 let state = graph.state::<Waiting<K::Inner>, Vec<u8>>(Layout::Plain, step);
                 // The bytes are values of both sides.
@@ -114,7 +115,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             later: [before, after],
             shortest: if alone[1] { before.min(after) } else { after },
             grace,
-            has_kafkas_faults: app.graph().has_kafkas_faults,
+            semantics: app.graph().semantics,
         });
         if alone[0] {
             let context = Arc::clone(&context);
@@ -171,7 +172,7 @@ struct JoinContext<K: Data, R> {
     /// The least of these for a side whose records wait.
     shortest: i64,
     grace: i64,
-    has_kafkas_faults: bool,
+    semantics: Semantics,
 }
 
 /// The key of a waiting record. The records leave in the order of these keys.
@@ -230,7 +231,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let clock = task.clock(context.clock);
         clock.advance(time, context.grace)?;
         let now = clock.now;
-        if !context.has_kafkas_faults {
+        if context.semantics.ends_joins_in_time() {
             context.emit_expired(task, now, context.shortest)?;
         }
         let Some(value) = value else { return Ok(()) };
@@ -238,7 +239,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
             return if self.alone { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
         let [earlier, later] = [!self.is_left, self.is_left].map(|side| context.later[usize::from(side)]);
-        if context.has_kafkas_faults && time == now {
+        if !context.semantics.ends_joins_in_time() && time == now {
             context.emit_expired(task, now, later)?;
         }
         let number = self.mine.add(task, row_key, time, value)?;
@@ -320,11 +321,9 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             |row: Waiting<K::Inner>, value: Vec<u8>, _| {
                 let (time, side) = (row.time, usize::from(row.is_left));
                 let stays = time + self.later[side] + self.grace >= now;
-                let goes_on = match self.has_kafkas_faults {
-                    true => open != [true; 2],
-                    false => time + later + self.grace < now,
-                };
-                if self.has_kafkas_faults || stays && open == [false; 2] {
+                let is_in_time = self.semantics.ends_joins_in_time();
+                let goes_on = if is_in_time { time + later + self.grace < now } else { open != [true; 2] };
+                if !is_in_time || stays && open == [false; 2] {
                     oldest = time;
                 }
                 open[side] |= stays;

@@ -11,6 +11,7 @@ use super::fault::{Refusal, StepResult};
 use super::graph::StepKind;
 use super::ids::StepId;
 use super::pair::Pair;
+use super::semantics::Semantics;
 use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode, TableWindows};
@@ -85,11 +86,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 
     fn suppress(&self, rule: EmitRule<K>) -> Table<'b, K, V> {
-        let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::Processor);
+        let step = self.app.graph().step("KTABLE-SUPPRESS", &[self.step], StepKind::TableChange);
         let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
-        let (node, has_kafkas_faults) = (TableNode::new(), self.app.graph().has_kafkas_faults);
+        let (node, semantics) = (TableNode::new(), self.app.graph().semantics);
         let (queue, wait) = (self.app.memory(), rule.wait);
-        let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, has_kafkas_faults });
+        let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, semantics });
         let closing = Arc::clone(&buffer);
         self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
         self.node.out.add(Box::new(move |task, key, change, time| {
@@ -131,7 +132,7 @@ struct Buffer<K, V> {
     queue: Memory<Queue>,
     table: Arc<TableNode<K, V>>,
     rule: EmitRule<K>,
-    has_kafkas_faults: bool,
+    semantics: Semantics,
 }
 
 impl<K: Stored, V: Stored> Buffer<K, V> {
@@ -148,7 +149,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
         let first = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
         let (mark, second) = match self.rows.value(task, key)? {
-            Some(row) if self.has_kafkas_faults => (row.mark, old()?),
+            Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
             Some(row) => (row.mark, row.second),
             None => {
                 let begins = (self.rule.begins)(key, time);

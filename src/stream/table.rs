@@ -60,7 +60,7 @@ impl Builder {
     /// deletes the row. Records without a key are ignored.
     pub fn table<K: Serde, V: Serde>(&self, topic: &str) -> Table<'_, K, V> {
         let records = self.stream::<Option<K>, Option<V>>(topic);
-        TableNode::source(&records, "KTABLE-SOURCE", false)
+        TableNode::source(&records, "KTABLE-SOURCE", StepKind::TableOfTopic)
     }
 }
 
@@ -69,7 +69,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// row. Records without a key are ignored.
     pub fn to_table(&self) -> Table<'b, K::Inner, V::Inner> {
         let (stream, fed_by) = self.by_key(false);
-        let table = TableNode::source(&stream, "KSTREAM-TOTABLE", true);
+        let table = TableNode::source(&stream, "KSTREAM-TOTABLE", StepKind::Processor);
         table.fed_by(fed_by);
         table
     }
@@ -177,7 +177,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
     pub(super) fn source<'b, K0, V0>(
         records: &Stream<'b, K0, V0>,
         name: &str,
-        keep_rows: bool,
+        kind: StepKind,
     ) -> Table<'b, K, V>
     where
         K0: Data<Inner = K>,
@@ -189,8 +189,8 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
             let Some(key) = key.inner() else { return Ok(()) };
             stored(value.with_option(|value| table.replace(task, key, value, time)))?
         }));
-        let step = records.app.graph().step(name, &[records.step], StepKind::Processor);
-        if keep_rows {
+        let step = records.app.graph().step(name, &[records.step], kind);
+        if kind != StepKind::TableOfTopic {
             node.keep_rows(records.app, step);
         }
         Table::replaced_by_records(records.app, step, node)
@@ -275,9 +275,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 
     /// Adds a step that gets the changes of this table.
-    pub(super) fn on_change(&self, name: &str, work: Box<OnChange<K, V>>) -> StepId {
+    pub(super) fn on_change(&self, name: &str, kind: StepKind, work: Box<OnChange<K, V>>) -> StepId {
         self.node.out.add(work);
-        self.app.graph().step(name, &[self.step], StepKind::Processor)
+        self.app.graph().step(name, &[self.step], kind)
     }
 
     /// Keeps only the rows for which `keep` returns `true`. A row that no longer passes is deleted.
@@ -289,6 +289,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let (table, passes) = (Arc::clone(&node), Arc::clone(&keep));
         let step = self.on_change(
             "KTABLE-FILTER",
+            StepKind::TableChange,
             Box::new(move |task, key, change, time| {
                 let pass = |value: &'_ Option<V>| value.as_ref().is_some_and(|value| passes(key, value));
                 let new = if pass(change.new) { change.new } else { none() };
@@ -326,6 +327,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let (table, apply) = (Arc::clone(&node), Arc::clone(&map));
         let step = self.on_change(
             "KTABLE-MAPVALUES",
+            StepKind::TableChange,
             Box::new(move |task, key, change, time| {
                 let new = change.new.as_ref().and_then(|value| apply(key, value));
                 let old = match table.rows.get() {
@@ -375,7 +377,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let next: Arc<super::edge::Records<K, Option<V>>> = Arc::clone(&out);
         let work: Box<OnChange<K, V>> =
             Box::new(move |task, key, change, time| next.send(task, key, change.new, time));
-        let step = self.on_change("KTABLE-TOSTREAM", work);
+        let step = self.on_change("KTABLE-TOSTREAM", StepKind::Processor, work);
         Stream::new(self.app, step, out, false)
     }
 }

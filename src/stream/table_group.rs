@@ -7,7 +7,7 @@ use super::builder::Builder;
 use super::edge::{Change, Changes, Edge};
 use super::fault::{Fault, StepResult};
 use super::graph::StepKind;
-use super::grouped::data;
+use super::grouped::{Method, data};
 use super::ids::{StepId, TopicId};
 use super::pair::{self, Pair};
 use super::serde::{Data, Stored, bytes_of, copied, store_some};
@@ -37,8 +37,7 @@ type Remove<V, R> = dyn Fn(&V, R) -> StepResult<Option<R>> + Send + Sync;
 
 /// How a change of a row changes the result of its group.
 struct Fold<V, R> {
-    /// The name of the method that the program has called.
-    name: &'static str,
+    method: Method,
     init: Box<dyn Fn() -> Option<R> + Send + Sync>,
     add: Box<Add<V, R>>,
     remove: Box<Remove<V, R>>,
@@ -106,7 +105,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
     /// Counts the rows of each group. The count of a group without rows is 0.
     pub fn count(&self) -> Table<'b, K, u64> {
         self.fold(Fold {
-            name: "count",
+            method: Method::Count,
             init: Box::new(|| Some(0)),
             add: Box::new(|_, count| Ok(Some(count.unwrap_or(0) + 1))),
             remove: Box::new(|_, count| Ok(Some(count.saturating_sub(1)))),
@@ -126,7 +125,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         };
         let remove = move |value: &V, result| Ok(remove(result, value).into_inner());
         self.fold(Fold {
-            name: "reduce",
+            method: Method::Reduce,
             init: Box::new(|| None),
             add: Box::new(add),
             remove: Box::new(remove),
@@ -145,7 +144,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         let remove = move |value: &V, result| Ok(remove(value, data(Some(result))?).into_inner());
         let init = move || init().into_inner();
         self.fold(Fold {
-            name: "aggregate",
+            method: Method::Aggregate,
             init: Box::new(init),
             add: Box::new(add),
             remove: Box::new(remove),
@@ -153,10 +152,10 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
     }
 
     fn fold<R: Stored>(&self, fold: Fold<V, R>) -> Table<'b, K, R> {
-        let step = self.app.graph().step("KTABLE-AGGREGATE", &[self.step], StepKind::Processor);
+        let step = self.app.graph().step("KTABLE-AGGREGATE", &[self.step], StepKind::TableChange);
         let node = TableNode::new();
         let rows = node.keep_rows(self.app, step);
-        self.app.graph().states[rows.state().0].method = fold.name.to_owned();
+        self.app.graph().states[rows.state().0].method = fold.method.name().to_owned();
         let results = Arc::clone(&node);
         self.out.add(Box::new(move |task, key, change, time| {
             let (before, before_time) = rows.get(task, key)?.unzip();

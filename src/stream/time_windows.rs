@@ -120,8 +120,8 @@ where
         let mut retention = self.retention + i64::from(self.on_close);
         let size = self.windows.size;
         if self.windows.advance.is_none() {
-            retention =
-                retention.max(2 * size + self.windows.grace + self.grouped.stream.app.graph().last_ms());
+            retention = retention
+                .max(2 * size + self.windows.grace + self.grouped.stream.app.graph().semantics.last_ms());
         }
         let layout = match self.windows.advance {
             Some(_) => Layout::Windows { size, retention },
@@ -132,8 +132,8 @@ where
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
             graph.states[state.0].method = match self.windows.advance {
-                Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.name),
-                None => format!("{} in sliding windows of {size} ms", fold.name),
+                Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.method.name()),
+                None => format!("{} in sliding windows of {size} ms", fold.method.name()),
             };
             (step, state)
         };
@@ -204,7 +204,7 @@ where
         }));
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
-        let closes_after = grace + self.grouped.stream.app.graph().last_ms();
+        let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
         self.table(
             step,
             state,
@@ -219,14 +219,8 @@ where
         node: &Arc<TableNode<Windowed<K::Inner>, R>>,
         fold: Fold<K, V, R>,
     ) -> Results<K, V, R> {
-        let has_kafkas_faults = self.grouped.stream.app.graph().has_kafkas_faults;
-        Results {
-            node: Arc::clone(node),
-            fold,
-            size: self.windows.size,
-            on_close: self.on_close,
-            has_kafkas_faults,
-        }
+        let semantics = self.grouped.stream.app.graph().semantics;
+        Results { node: Arc::clone(node), fold, size: self.windows.size, on_close: self.on_close, semantics }
     }
 
     fn table<R: Stored>(
@@ -278,8 +272,7 @@ where
             }
             Ok(())
         };
-        let rows =
-            add_and_close(task, self.results.has_kafkas_faults, add, |task| self.take_closed(task, closed))?;
+        let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task, closed))?;
         self.results.emit_closed(task, rows)
     }
 

@@ -103,10 +103,10 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let changes = self.app.read_topic::<(), Pair<K, V>>(topic, Stored::load, Stored::load);
         let mut graph = self.app.graph();
         let layout = Layout::Windows { size, retention };
-        let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::Processor);
+        let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::TableChange);
         let rows = graph.state::<K, V>(layout, step);
         graph.states[rows.0].method = format!("rows of windows of {size} ms");
-        let step = graph.step("KTABLE-TOP", &[step], StepKind::Processor);
+        let step = graph.step("KTABLE-TOP", &[step], StepKind::TableChange);
         let state = graph.state::<(), Ranking<K, V>>(layout, step);
         graph.states[state.0].method = format!("the first {count} in windows of {size} ms");
         graph.states[state.0].computed_from = Some(rows);

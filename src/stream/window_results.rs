@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::fault::StepResult;
 use super::grouped::Fold;
+use super::semantics::Semantics;
 use super::serde::{Data, Serde, Stored, copied};
 use super::state::{Span, Spans, WindowRows};
 use super::table::TableNode;
@@ -36,21 +37,21 @@ where
     pub(super) fold: Fold<K, V, R>,
     pub(super) size: i64,
     pub(super) on_close: bool,
-    pub(super) has_kafkas_faults: bool,
+    pub(super) semantics: Semantics,
 }
 
 /// The start, the key, the result and the timestamp of each window that has closed.
 pub(super) type Closed<K, R> = Vec<(i64, K, R, i64)>;
 
 /// Adds a record to windows, and returns those that `close` finds. It looks first, because the record can make them
-/// expire. Kafka Streams looks afterwards, and loses these.
+/// expire.
 pub(super) fn add_and_close<T>(
     task: &mut Task,
-    has_kafkas_faults: bool,
+    semantics: Semantics,
     add: impl FnOnce(&mut Task) -> StepResult,
     close: impl FnOnce(&mut Task) -> StepResult<T>,
 ) -> StepResult<T> {
-    if has_kafkas_faults {
+    if !semantics.closes_first() {
         return add(task).and_then(|()| close(task));
     }
     let closed = close(task)?;
@@ -77,7 +78,7 @@ where
         let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
         let old = match &before {
             _ if self.on_close || !self.node.sends_old() => None,
-            _ if is_new && !self.has_kafkas_faults => None,
+            _ if is_new && self.semantics.has_exact_old_values() => None,
             Some((result, _)) => Some(copied(result)?),
             None => (self.fold.first)(),
         };

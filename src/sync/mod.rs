@@ -32,7 +32,7 @@ pub(crate) use process::{OpenStore, Process};
 pub(crate) use spawn::spawn;
 pub(crate) use std::sync::{Arc, Weak};
 pub(crate) use thread_pool::{Task, ThreadPool};
-pub(crate) use timer::Timer;
+pub(crate) use timer::TaskWaker;
 pub(crate) use turn::{Turn, TurnGuard};
 pub(crate) use user_clock::UserClock;
 

@@ -12,7 +12,7 @@ const AFTER_PANIC: Duration = Duration::from_secs(1);
 
 /// Wakes a maintenance task if it sleeps. A task that sleeps has no thread.
 #[derive(Debug, Default)]
-pub(crate) struct Timer {
+pub(crate) struct TaskWaker {
     /// When the task wakes up by itself, in microseconds of the monotonic clock. 0 means that it is awake,
     /// and [`u64::MAX`] that it is about to sleep.
     until: AtomicU64,
@@ -24,7 +24,7 @@ pub(crate) struct Timer {
     task: OnceLock<Weak<Repeated>>,
 }
 
-impl Timer {
+impl TaskWaker {
     /// Calls `work` soon, and again whenever the time that it has returned is over or this timer is woken. It is
     /// dropped when it returns `None`.
     pub(crate) fn start(
@@ -130,7 +130,7 @@ mod tests {
     fn a_task_is_woken_for_earlier_work_and_if_its_clock_differs() {
         let at = Duration::from_secs;
         let woken = |until: Duration, now, due| {
-            let wake = Timer::default();
+            let wake = TaskWaker::default();
             wake.until.store(micros(until), Ordering::SeqCst);
             wake.wake_by(at(now), at(due));
             wake.until.load(Ordering::SeqCst) == 0
@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn a_task_that_was_woken_for_later_work_looks_again_without_being_woken() {
-        let (background, wake) = (Background::shared().unwrap(), Arc::new(Timer::default()));
+        let (background, wake) = (Background::shared().unwrap(), Arc::new(TaskWaker::default()));
         let ((tell, told), timer) = (crossbeam_channel::unbounded(), Arc::clone(&wake));
         wake.start(&background.queue, move || {
             timer.prepare_sleep();

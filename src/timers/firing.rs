@@ -73,7 +73,7 @@ impl SharedTimers {
             let due = self.state().index.begin_firing(now_ms, limit);
             let mut is_cut = due.is_cut;
             if !due.entries.is_empty() {
-                let mut round = Round::begin(self, now_ms);
+                let mut round = FiringRound::begin(self, now_ms);
                 let is_whole = round.fire(&due.entries);
                 self.state().round_limit = Some(match &is_whole {
                     Err(error) if error.is_full() => due.entries.len().div_ceil(16),
@@ -114,7 +114,7 @@ impl Attachment for SharedTimers {
 }
 
 /// The firing of the timers that the index has chosen. Writers of their ids wait until this is dropped.
-struct Round<'s> {
+struct FiringRound<'s> {
     shared: &'s SharedTimers,
     now_ms: i64,
     fired: usize,
@@ -122,10 +122,10 @@ struct Round<'s> {
     in_doubt: Vec<IdHash>,
 }
 
-impl<'s> Round<'s> {
+impl<'s> FiringRound<'s> {
     fn begin(shared: &'s SharedTimers, now_ms: i64) -> Self {
         shared.state().committing += 1;
-        Round { shared, now_ms, fired: 0, in_doubt: Vec::new() }
+        FiringRound { shared, now_ms, fired: 0, in_doubt: Vec::new() }
     }
 
     /// Returns `false` if some timers are left, because the records are large.
@@ -203,7 +203,7 @@ impl<'s> Round<'s> {
     }
 }
 
-impl Drop for Round<'_> {
+impl Drop for FiringRound<'_> {
     fn drop(&mut self) {
         self.shared.change(|state| {
             state.index.hold(&self.in_doubt);

@@ -146,7 +146,7 @@ impl Coordinator {
             Progress::InJournal(states) | Progress::Deciding(states) => {
                 // The next recovery of this log finds out which decisions it has.
                 let error = states.poison(&error);
-                open.for_each(|commit| commit.doubt(&states, Offset::MAX, &error));
+                open.for_each(|commit| commit.set_in_doubt(&states, Offset::MAX, &error));
             }
         }
     }
@@ -173,7 +173,7 @@ impl Coordinator {
             Err(error) => {
                 // On some file systems, writing over existing bytes needs space.
                 self.states.lacked_space.fetch_or(error.is_full(), Ordering::SeqCst);
-                commits.iter().for_each(|commit| commit.doubt(&states, Offset::MAX, &error));
+                commits.iter().for_each(|commit| commit.set_in_doubt(&states, Offset::MAX, &error));
                 self.states.retry_later();
             }
         }
@@ -199,7 +199,7 @@ impl Coordinator {
             let error = written.outcome.as_ref().err().cloned().unwrap_or_else(|| ErrorKind::Closed.into());
             match states.failure() {
                 // A part of the write may have reached the device.
-                Some(failure) => commit.doubt(&states, Offset::MAX, failure),
+                Some(failure) => commit.set_in_doubt(&states, Offset::MAX, failure),
                 None => commit.fail(error),
             }
         }
@@ -208,7 +208,7 @@ impl Coordinator {
         }
         match states.wait_committed(written.end, None) {
             Ok(_) => mark(&self.env, decided),
-            Err(error) => decided.iter().for_each(|commit| commit.doubt(&states, written.end, &error)),
+            Err(error) => decided.iter().for_each(|commit| commit.set_in_doubt(&states, written.end, &error)),
         }
     }
 }
@@ -277,10 +277,10 @@ impl Commit {
         self.end(Err(error));
     }
 
-    fn doubt(&self, states: &Log, end: Offset, why: &Error) {
+    fn set_in_doubt(&self, states: &Log, end: Offset, why: &Error) {
         let (transactional_id, why) = (self.slot.id.clone(), why.to_string());
         let error: Error = ErrorKind::TransactionInDoubt { transactional_id, why }.into();
-        self.slot.doubt(states, end, &error);
+        self.slot.set_in_doubt(states, end, &error);
         self.end(Err(error));
     }
 }

@@ -266,7 +266,7 @@ impl TxnSlot {
     }
 
     /// Notes that the decision was written, but maybe not durably.
-    pub(super) fn doubt(&self, log: &Log, end: Offset, why: &Error) {
+    pub(super) fn set_in_doubt(&self, log: &Log, end: Offset, why: &Error) {
         let on_end = {
             let mut state = self.state.lock();
             state.phase = Phase::InDoubt(log.instance(), end);

@@ -387,7 +387,7 @@ impl<'p> CompactionPass<'p> {
 
     fn segment_config(&self) -> SegmentConfig {
         let config = LogCore::segment_config(&self.config, self.log.contiguous);
-        SegmentConfig { contiguous: false, ..config }
+        config.with_gaps()
     }
 
     /// Writes down which of the first `count` segments the compacted part is going to include although they have no

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::log::Log;
 use crate::sorted::SortedMap;
-use crate::sync::{AtomicBool, Mutex, Ordering, Timer, Weak};
+use crate::sync::{AtomicBool, Mutex, Ordering, TaskWaker, Weak};
 
 /// How long after its last check a partition is checked again, if it has changed and is in no hurry: Kafka's
 /// `log.cleaner.backoff.ms`.
@@ -47,9 +47,9 @@ pub(crate) struct CleanerQueue {
     checks: Mutex<CheckRequests>,
     deletes: Mutex<Vec<PendingDelete>>,
     /// Each kind of work has its own task, so that none waits for another.
-    pub(crate) wake_checks: Timer,
-    pub(crate) wake_compaction: Timer,
-    pub(crate) wake_indexing: Timer,
+    pub(crate) wake_checks: TaskWaker,
+    pub(crate) wake_compaction: TaskWaker,
+    pub(crate) wake_indexing: TaskWaker,
 }
 
 impl CleanerQueue {

@@ -19,7 +19,9 @@ use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
 use crate::metrics::AllPins;
 use crate::storage::Storage;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering, ThreadPool, Timer, Weak, callback};
+use crate::sync::{
+    Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering, TaskWaker, ThreadPool, Weak, callback,
+};
 use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
 use crate::types::ReadVisibility;
 use cleaner::CleanerQueue;
@@ -111,7 +113,7 @@ pub(crate) struct FlushScheduler {
     /// The bytes that were committed since the offset files were written, without setting `offset_files_due`.
     pub(crate) committed_bytes: AtomicU64,
     /// Wakes the thread that looks for work that is due.
-    pub(crate) timer: Timer,
+    pub(crate) timer: TaskWaker,
 }
 
 /// The producers of a store.

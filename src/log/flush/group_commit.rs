@@ -39,8 +39,8 @@ impl SyncLeader {
 
     /// Waits until this thread is the leader. It stays that until the result is dropped.
     pub(in crate::log) fn take_turn(&self) -> impl Sized + '_ {
-        struct Turn<'t>(&'t SyncLeader);
-        impl Drop for Turn<'_> {
+        struct Leading<'t>(&'t SyncLeader);
+        impl Drop for Leading<'_> {
             fn drop(&mut self) {
                 self.0.end_lead();
             }
@@ -48,7 +48,7 @@ impl SyncLeader {
         while !self.try_lead() {
             self.wait(None);
         }
-        Turn(self)
+        Leading(self)
     }
 
     fn end_lead(&self) {

@@ -140,7 +140,7 @@ impl SyncRounds {
         drop(queue);
         gather(last_round, || self.queue.lock().waiting.len() >= expected);
         let requests = std::mem::take(&mut self.queue.lock().waiting);
-        let round = Round { rounds: self, leader: request, requests, began: Instant::now() };
+        let round = SyncRound { rounds: self, leader: request, requests, began: Instant::now() };
         let failed = Arc::new(sync_all_of(&round.requests));
         for request in &round.requests {
             // If the request was met already, this is ignored.
@@ -151,14 +151,14 @@ impl SyncRounds {
 }
 
 /// A round that is being synced. Dropping it lets the next one begin.
-struct Round<'r> {
+struct SyncRound<'r> {
     rounds: &'r SyncRounds,
     leader: &'r Arc<SyncRequest>,
     requests: Vec<Arc<SyncRequest>>,
     began: Instant,
 }
 
-impl Drop for Round<'_> {
+impl Drop for SyncRound<'_> {
     fn drop(&mut self) {
         // The thread of a transaction has something else to sync first.
         let may_come_again =

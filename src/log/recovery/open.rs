@@ -384,16 +384,9 @@ impl<'c> Opening<'c> {
     }
 
     fn segment(&self, base: Offset) -> Arc<Segment> {
-        let config = self.segment_config();
-        let contiguous =
-            config.contiguous && (!self.may_have_gaps(base) || self.compacted.without_gaps.contains(&base));
-        let segment = Segment::existing(
-            &self.env.storage,
-            &self.dir,
-            base,
-            SegmentConfig { contiguous, ..config },
-            &self.pins,
-        );
+        let has_gaps = self.may_have_gaps(base) && !self.compacted.without_gaps.contains(&base);
+        let config = if has_gaps { self.segment_config().with_gaps() } else { self.segment_config() };
+        let segment = Segment::existing(&self.env.storage, &self.dir, base, config, &self.pins);
         let stand_in = self.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
         Arc::new(segment.standing_in(stand_in.map(|(_, log)| self.dir.join(log))))

@@ -88,7 +88,7 @@ impl StartSources<'_> {
 
     /// Returns the file that alone says that more was deleted, and the reason to report it. It may be right:
     /// the others may be damaged, or older than the deletion.
-    pub(crate) fn doubt(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
+    pub(crate) fn unconfirmed(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0);
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
         let (file, says) = files.into_iter().find_map(|(file, says)| {
@@ -103,11 +103,11 @@ impl StartSources<'_> {
         self.own.is_none().then_some((file, why))
     }
 
-    /// Like [`StartSources::doubt`], for a store that was closed in order: then any difference is an error.
+    /// Like [`StartSources::unconfirmed`], for a store that was closed in order: then any difference is an error.
     pub(crate) fn difference(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0).max(bases.first().copied().unwrap_or(0));
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
-        self.doubt(bases).or_else(|| {
+        self.unconfirmed(bases).or_else(|| {
             let (file, says) = files
                 .into_iter()
                 .find_map(|(file, says)| Some((file, says.filter(|says| *says != start)?)))?;
@@ -135,8 +135,8 @@ impl Opening<'_> {
         }
         let bases: Vec<Offset> = found.iter().map(|(base, _)| *base).collect();
         let told = StartSources { own, offset_file: self.hints.log_start, epochs: self.epochs.as_deref() };
-        let (log_start, doubt) = (told.start(&bases), told.doubt(&bases));
-        if let Some((file, why)) = doubt {
+        let (log_start, unconfirmed) = (told.start(&bases), told.unconfirmed(&bases));
+        if let Some((file, why)) = unconfirmed {
             let dir = if file == LOG_STARTS { self.env.root.as_path() } else { &self.dir };
             self.events.push(RecoveryEvent::Rot { file: dir.join(file), position: 0, why });
         }
@@ -330,22 +330,22 @@ mod tests {
             let of_starts =
                 StartSources { own: Some(right), offset_file: wrong, epochs: Some(&[(0, right)]) };
             assert_eq!([of_epochs.start(&bases), of_starts.start(&bases)], [Some(right); 2], "{wrong:?}");
-            assert!(of_epochs.doubt(&bases).is_none() && of_starts.doubt(&bases).is_none());
+            assert!(of_epochs.unconfirmed(&bases).is_none() && of_starts.unconfirmed(&bases).is_none());
         }
         let own_lost = StartSources { own: None, offset_file: Some(right), epochs: Some(&[(0, right)]) };
-        assert_eq!((own_lost.start(&bases), own_lost.doubt(&bases)), (Some(right), None));
+        assert_eq!((own_lost.start(&bases), own_lost.unconfirmed(&bases)), (Some(right), None));
     }
 
     #[test]
     fn a_start_that_only_one_file_contains_is_reported() {
         let bases = [0, 20];
         let epochs = StartSources { own: None, offset_file: None, epochs: Some(&[(0, 7)]) };
-        assert_eq!((epochs.start(&bases), epochs.doubt(&bases).unwrap().0), (None, LEADER_EPOCHS));
+        assert_eq!((epochs.start(&bases), epochs.unconfirmed(&bases).unwrap().0), (None, LEADER_EPOCHS));
         let starts = StartSources { own: None, offset_file: Some(7), epochs: Some(&[(0, 0)]) };
-        assert_eq!((starts.start(&bases), starts.doubt(&bases).unwrap().0), (Some(0), LOG_STARTS));
+        assert_eq!((starts.start(&bases), starts.unconfirmed(&bases).unwrap().0), (Some(0), LOG_STARTS));
         // A crash came after only one of the files was written.
         assert_eq!(
-            StartSources { own: None, offset_file: None, epochs: Some(&[(0, 20)]) }.doubt(&bases),
+            StartSources { own: None, offset_file: None, epochs: Some(&[(0, 20)]) }.unconfirmed(&bases),
             None
         );
     }

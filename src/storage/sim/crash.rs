@@ -246,7 +246,7 @@ impl CrashPoint {
             }
             dirs.insert(id, Arc::new(DirNode { now: names.clone(), durable: names, pending: Vec::new() }));
         }
-        self.state.with_nodes(files, dirs)
+        self.state.after_power_cut(files, dirs)
     }
 
     /// Identifies a state of this point. Only differences from the durable content are hashed.

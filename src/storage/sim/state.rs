@@ -184,7 +184,7 @@ impl DiskState {
     }
 
     /// Returns the disk that a power cut leaves, with these files and directories.
-    pub(super) fn with_nodes(
+    pub(super) fn after_power_cut(
         &self,
         files: SortedMap<u64, Arc<FileNode>>,
         dirs: SortedMap<u64, Arc<DirNode>>,

@@ -19,7 +19,7 @@ use crate::error::{Result, each};
 use crate::group::{Groups, Positions};
 use crate::log::{Log, LogEnv};
 use crate::producer::ProducerShared;
-use crate::sync::{Arc, Mutex, Timer};
+use crate::sync::{Arc, Mutex, TaskWaker};
 use crate::topic::Topics;
 use checks::Checker;
 use compaction::CompactionScheduler;
@@ -108,7 +108,7 @@ impl SlowWork {
     /// Deleting comes first, because it frees space.
     const ALL: [SlowWork; 3] = [SlowWork::Checks, SlowWork::Compaction, SlowWork::Indexing];
 
-    fn timer(self, env: &LogEnv) -> &Timer {
+    fn timer(self, env: &LogEnv) -> &TaskWaker {
         match self {
             SlowWork::Checks => &env.cleaner.wake_checks,
             SlowWork::Compaction => &env.cleaner.wake_compaction,

@@ -12,7 +12,7 @@ use super::plan::{Plan, PlannedTopic};
 use super::progress::{self, Derived, Description, Progress, StateDescription, StateMetadata, metadata_key};
 use super::topics::{changelog_name, find_topic, is_used, numbers};
 use crate::sorted::sort;
-use crate::stream::graph::{Graph, StateSpec, StepKind};
+use crate::stream::graph::{CUSTOM_STEP, Graph, StateSpec, StepKind};
 use crate::stream::ids::{StateId, StepId, TopicId};
 use crate::stream::serde::JSON;
 use crate::{Error, ErrorKind, IsolationLevel, Offset, Partition, Result, Store, Topic, TopicConfig};
@@ -280,7 +280,7 @@ impl Comparison<'_> {
         // A new state with the same input may be meant to replace this one, so it must not start empty.
         let starts_empty = |new: &StateDescription| {
             new.derived == Derived::Never
-                && !new.meaning.starts_with(PROCESSOR)
+                && !new.meaning.starts_with(CUSTOM_STEP)
                 && !before.iter().any(|old| continues(old, new))
                 && new.sources.keys().any(|topic| old.sources.contains_key(topic))
         };
@@ -354,11 +354,6 @@ fn can_read(state: &StateSpec, changelog: Partition, written: Offset) -> bool {
     rows.take(ROWS).all(|(key, row)| state.can_read(key, row))
 }
 
-/// How the names of these kinds of steps begin.
-const TO_STREAM: &str = "KTABLE-TOSTREAM";
-const PROCESSOR: &str = "KSTREAM-PROCESSOR";
-const TABLE_OF_TOPIC: &str = "KTABLE-SOURCE";
-
 /// The steps whose results reach a state.
 pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
     plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
@@ -395,10 +390,10 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let is_mixed = |id: &TopicId| {
         left.contains(id) || plan.topics[id.0].is_passed_on && plan.topics[id.0].stored.is_some()
     };
-    let derived = match kind {
-        _ if steps.iter().any(|step| name_of(step).starts_with(PROCESSOR)) => Derived::Never,
+    let derived = match topology.steps[state.step.0].kind {
+        _ if steps.iter().any(|step| topology.steps[step.0].kind == StepKind::Custom) => Derived::Never,
         _ if read.iter().any(is_mixed) => Derived::Never,
-        TABLE_OF_TOPIC => Derived::FromLastRecords,
+        StepKind::TableOfTopic => Derived::FromLastRecords,
         _ => Derived::FromAllRecords,
     };
     let (name, meaning, part) = (state.name.clone(), meaning.join(" "), plan.part_of(id));
@@ -422,21 +417,19 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
 fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
     let kind = |step: StepId| topology.steps[step.0].kind_name();
     let passes_changes = |step: StepId| match topology.steps[step.0].kind {
-        StepKind::Processor => {
-            kind(step).starts_with("KTABLE-") && ![TABLE_OF_TOPIC, TO_STREAM].contains(&kind(step))
-        }
+        StepKind::TableChange => true,
+        StepKind::Processor | StepKind::Custom | StepKind::TableOfTopic => false,
         StepKind::Source(topic) | StepKind::Sink(topic) => topology.topics[topic.0].internal,
     };
     let is_internal = |topic: TopicId| topology.topics[topic.0].internal;
     let tables = topology.upstream_through(own, is_internal, passes_changes);
-    let steps = tables
-        .iter()
-        .filter(|step| **step != own && matches!(topology.steps[step.0].kind, StepKind::Processor));
+    let steps =
+        tables.iter().filter(|step| **step != own && topology.steps[step.0].kind == StepKind::TableChange);
     let states = topology.states.iter().filter(|state| state.step != own && !state.method.is_empty());
     let states = states.filter(|state| {
         tables.contains(&state.step) || state.layout.has_windows() && before.contains(&state.step)
     });
-    let steps = steps.filter(|step| passes_changes(**step)).map(|step| kind(*step));
+    let steps = steps.map(|step| kind(*step));
     let mut inputs =
         Vec::from_iter(steps.chain(states.map(|state| state.method.as_str())).map(str::to_owned));
     sort(&mut inputs);
