@@ -195,10 +195,9 @@ fn appends() {
 /// Returns the bytes in the heap, and the resident bytes without a file. The heap lacks the buffers of a round, which
 /// are anonymous maps. The second number does not grow while the allocator reuses freed memory.
 fn memory() -> [usize; 2] {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kib =
-        status.split_once("RssAnon:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
-    [heap::held(), kib.unwrap_or(0) * 1024]
+    let status = fs::read_to_string("/proc/self/status").unwrap();
+    let (_, rest) = status.split_once("RssAnon:").unwrap();
+    [heap::held(), rest.split_whitespace().next().unwrap().parse::<usize>().unwrap() * 1024]
 }
 
 /// Runs some work, and returns the most MiB that it has added to either number of [`memory`].
@@ -241,11 +240,17 @@ fn restore(bytes: u64, is_timed: bool) {
     let (place, target) = (Directory::new(bench.beside("archive")), bench.beside("restored"));
     let archiver = bench.store.archive_to(place.clone(), ArchiveConfig::default().interval(None)).unwrap();
     let restore = || drop(Archive::new(place.clone()).restore(&target, Restore::latest()).unwrap());
-    let (round, restoring) = (peak_mib(|| assert!(archiver.wait().is_ok())), peak_mib(restore));
-    println!(
-        "archive/memory: {} MiB of records: {round:.1} MiB for the round, {restoring:.1} MiB for the restore",
-        bytes / MIB
-    );
+    if Path::new("/proc/self/status").exists() {
+        let (round, restoring) = (peak_mib(|| assert!(archiver.wait().is_ok())), peak_mib(restore));
+        println!(
+            "archive/memory: {} MiB of records: {round:.1} MiB for the round, {restoring:.1} MiB for the restore",
+            bytes / MIB
+        );
+    } else {
+        assert!(archiver.wait().is_ok());
+        restore();
+        println!("archive/memory: measured only on Linux");
+    }
     let timed = |work: &dyn Fn()| {
         fs::remove_dir_all(&target).unwrap();
         let start = Instant::now();

@@ -256,7 +256,7 @@ impl CheckedTime {
 
     /// Returns how long it is until a time, or zero if that has passed.
     pub(crate) fn until(self, at_ms: i64) -> Duration {
-        Duration::from_millis(at_ms.saturating_sub(self.now_ms).max(0).unsigned_abs())
+        between(self.now_ms, at_ms)
     }
 
     /// Returns the corrected timestamp, if it has to be corrected.
@@ -267,6 +267,11 @@ impl CheckedTime {
             _ => None,
         }
     }
+}
+
+/// Returns how long it is from one time to another, or zero if the second one is earlier.
+pub(crate) fn between(from_ms: i64, to_ms: i64) -> Duration {
+    Duration::from_millis(to_ms.saturating_sub(from_ms).max(0).unsigned_abs())
 }
 
 /// The first of January 2025. An earlier timestamp comes from a wrong clock, because no store is older.

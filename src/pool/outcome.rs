@@ -43,6 +43,11 @@ pub(super) enum NextAction {
     Stop(Error),
 }
 
+/// Returns whether a task that has just failed with this error has a retry left.
+pub(super) fn tries_again(error: &HandlerError, task: &Task, config: &PoolConfig) -> bool {
+    !error.is_permanent() && config.tries_again(task.failures().saturating_add(1))
+}
+
 impl NextAction {
     /// Returns how the records are tried again, or `None` if the one record of the task is given up. `record` is the
     /// number of the one that has failed, if that is known.
@@ -53,7 +58,7 @@ impl NextAction {
         config: &PoolConfig,
     ) -> Option<NextAction> {
         let (is_batch, pause) = (task.items.len() > 1, error.retry_wait());
-        let tries_again = !error.is_permanent() && config.tries_again(task.failures().saturating_add(1));
+        let tries_again = tries_again(error, task, config);
         Some(match record {
             Some(number) if is_batch => {
                 NextAction::Isolate(number, pause.or((!tries_again).then_some(Duration::ZERO)))

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::context::PoolContext;
 use super::exactly_once::{self, FailureKind};
 use super::handler::{Failed, Handler, commit_notes};
-use super::outcome::{Failure, NextAction, Outcome};
+use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
 use crate::workers::{FailureReport, HandlerError, OnError, Stoppable};
@@ -67,10 +67,9 @@ fn handle(context: &PoolContext, thread: usize, task: &mut Task, handler: &Handl
                 handler.producer().map_or(FailureKind::Failed, |_| exactly_once::classify(&failed.error));
             (failed, kind)
         };
-    let tries_again = !error.is_permanent() && context.config.tries_again(task.failures().saturating_add(1));
     let next = match kind {
         FailureKind::Lost => NextAction::Retry(None),
-        FailureKind::Full if tries_again => NextAction::Retry(None),
+        FailureKind::Full if tries_again(&error, task, &context.config) => NextAction::Retry(None),
         FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(failed(context, task, error.to_string()))
         }

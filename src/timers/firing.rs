@@ -12,6 +12,7 @@ use super::shared::{CHECK_INTERVAL, SharedTimers};
 use super::timer::{Timer, destination, partition_of};
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
+use crate::time;
 use crate::{Error, ErrorKind, Record, Result, Transaction};
 
 /// Up to this many timers, and about this many bytes of records, fire together.
@@ -39,7 +40,7 @@ impl SharedTimers {
         let next = state.index.next_due_ms().map(|due_ms| match due_ms <= began_ms {
             // The timer is held.
             true => CHECK_INTERVAL,
-            false => Duration::from_millis(due_ms.saturating_sub(now_ms).max(0).unsigned_abs()),
+            false => time::between(now_ms, due_ms),
         });
         let next = next.into_iter().chain(state.index.has_unread().then_some(RETRY_PAUSE));
         Ok(next.chain(state.retry_at.map(|at| at.saturating_sub(now))).min())

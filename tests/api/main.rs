@@ -51,4 +51,5 @@ mod stored_batches;
 mod threads;
 mod transactions;
 mod upgrade;
+mod waiting;
 mod walk;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use logstead::{Clock, HandlerError, ManualClock, Record, SimDisk, Store, TopicConfig};
 
 use crate::common::manual;
+use crate::waiting::{PATIENCE, until};
 
-const PATIENCE: Duration = Duration::from_secs(120);
 const SECOND: Duration = Duration::from_secs(1);
 const DAY: Duration = Duration::from_secs(86_400);
 
@@ -75,20 +75,13 @@ fn a_timer_a_retry_and_a_commit_follow_a_clock_that_is_moved_whether_or_not_it_w
             }
         });
         let pool = pool.unwrap();
-        let until = |is_so: &dyn Fn() -> bool| {
-            let start = std::time::Instant::now();
-            while !is_so() {
-                assert!(start.elapsed() < PATIENCE);
-                std::thread::park_timeout(Duration::from_millis(1));
-            }
-        };
         clock.advance(DAY);
         calls.recv_timeout(PATIENCE).unwrap();
-        until(&|| pool.progress().failures == 1);
+        until(|| pool.progress().failures == 1);
         clock.advance(DAY);
         calls.recv_timeout(PATIENCE).unwrap();
         assert!(pool.wait_caught_up(PATIENCE).unwrap());
-        until(&|| {
+        until(|| {
             clock.advance(DAY);
             pool.progress().partitions[0].committed >= Some(1)
         });
@@ -102,12 +95,10 @@ fn a_manual_clock_wakes_the_maintenance() {
     let store = Store::options().disk(&SimDisk::new(1)).clock(clock.clone()).open("/data").unwrap();
     let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
     store.producer().unwrap().send(Record::to("t")).unwrap().wait().unwrap();
-    let start = std::time::Instant::now();
-    while partition.try_log_start_offset().unwrap() == 0 {
-        assert!(start.elapsed() < PATIENCE);
+    until(|| {
         clock.advance(DAY);
-        std::thread::park_timeout(Duration::from_millis(1));
-    }
+        partition.try_log_start_offset().unwrap() > 0
+    });
 }
 
 #[test]
@@ -115,11 +106,7 @@ fn a_pool_without_partitions_ends_when_its_store_is_closed() {
     let store = Store::in_memory().unwrap();
     let group = store.group("g");
     let pool = group.run(["missing"], 1, |_| Ok(())).unwrap();
-    let start = std::time::Instant::now();
-    while group.describe().map_or(true, |group| group.members.is_empty()) {
-        assert!(start.elapsed() < PATIENCE);
-        std::thread::park_timeout(Duration::from_millis(1));
-    }
+    until(|| group.describe().is_ok_and(|group| !group.members.is_empty()));
     store.close().unwrap();
     let (sender, ended) = mpsc::channel();
     std::thread::spawn(move || sender.send(pool.join()));

@@ -22,7 +22,7 @@ use super::unit::Unit;
 use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::TimerClock;
 use crate::stream::ids::StateId;
-use crate::time::WALL_CLOCK_SLEEP;
+use crate::time::{self, WALL_CLOCK_SLEEP};
 use crate::workers::{Stoppable, commit_pause};
 use crate::{Consumer, Error, ErrorKind, Result};
 
@@ -215,10 +215,7 @@ impl Run<'_> {
         self.inputs.update_positions()?;
         let commit = (self.has_worked || self.inputs.have_moved())
             .then(|| self.commit_at().saturating_sub(clock.monotonic()));
-        let timer = self.next_due().map(|due| {
-            Duration::from_millis(due.saturating_sub(clock.now_ms()).max(0).unsigned_abs())
-                .min(WALL_CLOCK_SLEEP)
-        });
+        let timer = self.next_due().map(|due| time::between(clock.now_ms(), due).min(WALL_CLOCK_SLEEP));
         let timeout =
             commit.into_iter().chain(timer).min().map_or(Duration::MAX, |left| watch.sleep_time(left));
         if self.context.set_idle(self.inputs.positions(), self.next_due()) {

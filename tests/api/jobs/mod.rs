@@ -9,13 +9,14 @@ mod promises;
 mod timer_faults;
 mod timers;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use logstead::{
     Clock, Consumer, Group, IsolationLevel, ManualClock, Record, RecordRef, SimDisk, Store, TopicConfig,
 };
 
-const PATIENCE: Duration = Duration::from_secs(120);
+use crate::waiting::{PATIENCE, until};
+
 const SECOND: Duration = Duration::from_secs(1);
 const DIR: &str = "/data";
 
@@ -88,13 +89,4 @@ fn committed<T>(store: &Store, topic: &str, of: impl Fn(RecordRef<'_>) -> T) -> 
         |number| topic.partition(number).unwrap().isolation_level(IsolationLevel::ReadCommitted).scan(0);
     let reads = (0..topic.partitions() as i32).flat_map(scan);
     reads.flat_map(|records| Vec::from_iter(records.unwrap().iter().map(&of))).collect()
-}
-
-#[track_caller]
-fn until(is_so: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_so() {
-        assert!(Instant::now() < deadline, "it did not happen");
-        std::thread::park_timeout(Duration::from_micros(200));
-    }
 }
