@@ -95,10 +95,14 @@ impl Drop for DiskFile {
 
 #[derive(Debug)]
 struct Guard {
-    _lock: Arc<DirLock>,
+    lock: Arc<DirLock>,
 }
 
-impl LockGuard for Guard {}
+impl LockGuard for Guard {
+    fn note(&self, note: &'static str) {
+        self.lock.note(note);
+    }
+}
 
 impl RawStorage for RawDisk {
     fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>> {
@@ -254,10 +258,14 @@ impl Storage for RawDisk {
         self.pool.writer.check(|| Path::new("the store").into())?;
         let lock = Arc::new(self.pool.with_spare(|| lock::lock(&path))?);
         // The guard is created first, so that an error below releases the lock.
-        let guard = Box::new(Guard { _lock: Arc::clone(&lock) });
+        let guard = Box::new(Guard { lock: Arc::clone(&lock) });
         lock.keep_as(self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?)?;
         self.pool.writer.keep(&lock);
         Ok(guard)
+    }
+
+    fn follow_access(&self, dir: &Path) -> Result<()> {
+        self.pool.access.follow(&absolute(dir)?)
     }
 
     fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {

@@ -32,16 +32,19 @@ const PATIENCE_MS: u32 = 100;
 
 type FileId = (u64, u64);
 
+/// The holder of each lock, and its note.
+type Held = HashMap<FileId, (Process, &'static str)>;
+
 /// The lock files and directories that this process has locked, with its process id. A forked process has a
 /// copy of the map but no locks, and recognizes this by the id. The mutex is held whenever a lock file is
 /// opened or closed.
-fn held() -> &'static Mutex<HashMap<FileId, Process>> {
-    static HELD: OnceLock<Mutex<HashMap<FileId, Process>>> = OnceLock::new();
+fn held() -> &'static Mutex<Held> {
+    static HELD: OnceLock<Mutex<Held>> = OnceLock::new();
     HELD.get_or_init(|| Mutex::ranked(Rank::LockFiles, HashMap::new()))
 }
 
-fn is_held(held: &HashMap<FileId, Process>, id: FileId) -> bool {
-    held.get(&id) == Some(&Process::current())
+fn is_held(held: &Held, id: FileId) -> bool {
+    held.get(&id).is_some_and(|(process, _)| process.is_current())
 }
 
 /// All locks of a directory. Dropping it releases them.
@@ -108,6 +111,13 @@ impl DirLock {
         access.give(&self.path, &self.file.lock().file, false)
     }
 
+    /// Adds a text to the name of the holder.
+    pub(super) fn note(&self, note: &'static str) {
+        held().lock().insert(self.root, (self.process, note));
+        // A store must open on a full disk.
+        let _ = sys::fs::write_at(&self.file.lock().file, holder_line(note).as_bytes(), 0);
+    }
+
     pub(super) fn path(&self) -> &Path {
         &self.path
     }
@@ -142,7 +152,7 @@ impl DirLock {
                 Ok(new) => {
                     let access = self.access.get();
                     let _ = access.map(|access| access.give(&self.path, &new.file, false));
-                    held.insert(new.id, self.process);
+                    held.insert(new.id, (self.process, ""));
                     self.id.0.store(new.id.0, Ordering::Release);
                     self.id.1.store(new.id.1, Ordering::Release);
                     let old = std::mem::replace(&mut *self.file.lock(), new);
@@ -168,12 +178,12 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     let root = parent(path);
     let root = info_of_target(root).map_err(|error| Error::io(root, "stat", &error))?.id;
     if is_held(&held, root) {
-        return Err(locked(path, "this process"));
+        return Err(locked(path, &format!("this process{}", held[&root].1)));
     }
     let file = take_file(path, &held)?;
     let claims = claim(path).inspect_err(|_| file.release())?;
     let process = Process::current();
-    held.extend([(root, process), (file.id, process)]);
+    held.extend([(root, (process, "")), (file.id, (process, ""))]);
     let access = OnceLock::new();
     let id = (AtomicU64::new(file.id.0), AtomicU64::new(file.id.1));
     Ok(DirLock { path: path.to_owned(), root, process, file: Mutex::new(file), id, claims, access })
@@ -221,7 +231,7 @@ fn claim(path: &Path) -> Result<Vec<Claim>> {
 }
 
 /// Opens the lock file, creating it if necessary, and locks it.
-fn take_file(path: &Path, held: &HashMap<FileId, Process>) -> Result<LockFile> {
+fn take_file(path: &Path, held: &Held) -> Result<LockFile> {
     for _ in 0..ATTEMPTS {
         match info_of_name(path) {
             Ok(info) => {
@@ -256,8 +266,10 @@ fn take_file(path: &Path, held: &HashMap<FileId, Process>) -> Result<LockFile> {
             taken = replace(path, &taken)?;
         }
         // The content only names the holder, so errors are ignored: a store must open on a full disk.
-        let _ =
-            taken.file.set_len(0).and_then(|()| sys::fs::write_at(&taken.file, holder_line().as_bytes(), 0));
+        let _ = taken
+            .file
+            .set_len(0)
+            .and_then(|()| sys::fs::write_at(&taken.file, holder_line("").as_bytes(), 0));
         return Ok(taken);
     }
     Err(locked(path, "a process that replaces it again and again"))
@@ -315,10 +327,10 @@ fn shared_by(info: &FileInfo, holder: &str) -> String {
     )
 }
 
-fn holder_line() -> String {
+fn holder_line(note: &str) -> String {
     let name = std::env::current_exe().ok();
     let name = name.as_deref().and_then(Path::file_name).unwrap_or_default();
-    format!("pid {} ({})\n", std::process::id(), name.to_string_lossy())
+    format!("pid {} ({}){note}\n", std::process::id(), name.to_string_lossy())
 }
 
 fn read_holder(file: &File) -> Option<String> {

@@ -154,6 +154,11 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// Takes the exclusive lock of a directory, whose lock file is `path`. It is released when the guard is
     /// dropped.
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>>;
+    /// Gives new files below a directory the owner and the mode of its files, as its lock would. A disk without owners
+    /// has nothing to do.
+    fn follow_access(&self, _dir: &Path) -> Result<()> {
+        Ok(())
+    }
     /// Returns false only if it is certain that nobody has this lock now. Takes no lock.
     fn may_be_locked(&self, path: &Path) -> bool;
     /// Returns true if the machine may have restarted since `written_ms` (milliseconds since 1970). Only then
@@ -189,7 +194,10 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
 }
 
 /// Holds the lock of a directory until it is dropped.
-pub(crate) trait LockGuard: fmt::Debug + Send + Sync {}
+pub(crate) trait LockGuard: fmt::Debug + Send + Sync {
+    /// Sets a text that follows the name of the holder in the [`ErrorKind::Locked`] that others get.
+    fn note(&self, note: &'static str);
+}
 
 pub(crate) trait File: fmt::Debug + Send + Sync {
     fn len(&self) -> Result<u64>;

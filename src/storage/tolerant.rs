@@ -47,15 +47,19 @@ pub(crate) struct Tolerant<S: RawStorage> {
     locked: Mutex<Vec<Weak<Path>>>,
     /// Removed files that could not be deleted yet.
     trash: Mutex<Vec<PathBuf>>,
+    /// The [note](LockGuard::note) of each lock.
+    note: Option<&'static str>,
 }
 
 #[derive(Debug)]
 struct Guard {
     _dir: Arc<Path>,
-    _raw: Box<dyn LockGuard>,
+    raw: Box<dyn LockGuard>,
 }
 
-impl LockGuard for Guard {}
+impl LockGuard for Guard {
+    forward! { raw: fn note(note: &'static str); }
+}
 
 impl<S: RawStorage> Drop for Tolerant<S> {
     fn drop(&mut self) {
@@ -64,10 +68,16 @@ impl<S: RawStorage> Drop for Tolerant<S> {
 }
 
 impl<S: RawStorage> Tolerant<S> {
+    pub(crate) fn with_note(mut self, note: Option<&'static str>) -> Self {
+        self.note = note;
+        self
+    }
+
     pub(crate) fn above(raw: S) -> Self {
         Tolerant {
             may_be_replacing: AtomicBool::new(raw.has_windows_rules()),
             raw,
+            note: None,
             replacing: Mutex::ranked(Rank::Replacing, ()),
             locked: Mutex::default(),
             trash: Mutex::default(),
@@ -297,16 +307,18 @@ impl<S: RawStorage> Storage for Tolerant<S> {
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let (raw, dir) = (self.patiently(|| self.raw.lock(path))?, Arc::from(parent(path)));
+        self.note.inspect(|note| raw.note(note));
         let mut locked = self.locked.lock();
         locked.retain(|dir| dir.strong_count() > 0);
         locked.push(Arc::downgrade(&dir));
-        Ok(Box::new(Guard { _dir: dir, _raw: raw }))
+        Ok(Box::new(Guard { _dir: dir, raw }))
     }
 
     forward! { raw:
         fn create_dir(dir: &Path) -> Result<()>;
         fn canonical(path: &Path) -> Result<PathBuf>;
         fn sync_dir(dir: &Path) -> Result<()>;
+        fn follow_access(dir: &Path) -> Result<()>;
         fn may_be_locked(path: &Path) -> bool;
         fn has_restarted_since(written_ms: i64) -> bool;
         fn has_windows_rules() -> bool;

@@ -101,7 +101,7 @@ impl Storage for SimDisk {
         let inner = self.0.lock();
         let key = parts(path, "lock").map(|names| names.into_iter().map(str::to_owned).collect::<Vec<_>>());
         let is_there = matches!(inner.state.find(path, "lock"), Ok(Some(Child::File(_))));
-        !is_there || key.map_or(true, |key| inner.locks.contains(&key))
+        !is_there || key.map_or(true, |key| inner.locks.contains_key(&key))
     }
 
     fn has_restarted_since(&self, written_ms: i64) -> bool {
@@ -159,8 +159,8 @@ impl Storage for SimDisk {
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let mut inner = self.0.lock();
         let key: Vec<String> = parts(path, "lock")?.into_iter().map(str::to_owned).collect();
-        if inner.locks.contains(&key) {
-            let kind = ErrorKind::Locked { path: path.to_owned(), holder: "this process".to_owned() };
+        if let Some(note) = inner.locks.get(&key) {
+            let kind = ErrorKind::Locked { path: path.to_owned(), holder: format!("this process{note}") };
             return Err(kind.into());
         }
         match inner.state.find(path, "lock")? {
@@ -171,7 +171,7 @@ impl Storage for SimDisk {
                 inner.create(path)?;
             }
         }
-        inner.locks.insert(key.clone());
+        inner.locks.insert(key.clone(), "");
         Ok(Box::new(SimLock { disk: self.clone(), key }))
     }
 }
@@ -182,7 +182,11 @@ struct SimLock {
     key: Vec<String>,
 }
 
-impl LockGuard for SimLock {}
+impl LockGuard for SimLock {
+    fn note(&self, note: &'static str) {
+        self.disk.0.lock().locks.insert(self.key.clone(), note);
+    }
+}
 
 impl Drop for SimLock {
     fn drop(&mut self) {

@@ -1,6 +1,6 @@
 //! The operations of a simulated disk. Each one is numbered and counted, and may be planned to fail.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,7 +27,7 @@ pub(super) struct SimInner {
     /// The files that another program has deleted.
     pub(super) lost_files: Vec<u64>,
     pub(super) capacity: Option<u64>,
-    pub(super) locks: HashSet<Vec<String>>,
+    pub(super) locks: HashMap<Vec<String>, &'static str>,
     pub(super) time_ms: Option<i64>,
     pub(super) sync_time: Duration,
     pub(super) hard_links: bool,

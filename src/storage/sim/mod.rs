@@ -17,7 +17,7 @@ mod state;
 mod tests;
 mod windows;
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -60,7 +60,7 @@ impl SimDisk {
             points: None,
             lost_files: Vec::new(),
             capacity: None,
-            locks: HashSet::new(),
+            locks: HashMap::new(),
             time_ms: None,
             sync_time: Duration::ZERO,
             hard_links: true,

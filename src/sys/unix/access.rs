@@ -88,6 +88,15 @@ impl AccessRules {
         Ok(access)
     }
 
+    /// Takes over the owner and mode of the files in a directory that another process may have locked.
+    pub(crate) fn follow(&self, dir: &Path) -> Result<()> {
+        let access = most_common(&files_of(dir)?);
+        let mut places = self.places.write();
+        places.retain(|(place, _)| place != dir);
+        places.extend(access.map(|access| (dir.to_owned(), access)));
+        Ok(())
+    }
+
     /// Returns the user and group that own a directory's files, if this process cannot create files for them.
     pub(crate) fn foreign_owner(&self, dir: &Path) -> Result<Option<(u32, u32)>> {
         let Some((uid, gid)) = self.of(&dir.join("file")).owner else { return Ok(None) };

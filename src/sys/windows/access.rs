@@ -35,6 +35,10 @@ impl AccessRules {
         Ok(Access)
     }
 
+    pub(crate) fn follow(&self, _dir: &Path) -> Result<()> {
+        Ok(())
+    }
+
     pub(crate) fn foreign_owner(&self, _dir: &Path) -> Result<Option<(u32, u32)>> {
         Ok(None)
     }
