@@ -10,6 +10,8 @@
 //!   and the group then skips records that are written below it later.
 //! - Only the group knows what it has committed. A consumer passes on all its positions, and those are left out here
 //!   that are durable already.
+//! - After a forced reset, the commits of a partition's owner are left out until it has given the partition back. They
+//!   count as made before the reset.
 
 use std::fmt;
 use std::time::Duration;
@@ -34,6 +36,8 @@ pub(crate) enum Committer {
     NotJoined,
     /// Code outside the group, while the group has no members.
     Outside,
+    /// Code outside the group, whose offsets replace the positions of members.
+    Forced,
 }
 
 impl Committer {
@@ -175,6 +179,13 @@ impl Groups {
         })
     }
 
+    /// Commits offsets durably, or none if one is invalid.
+    pub(super) fn commit_whole(&self, cell: &GroupCell, by: &Committer, offsets: &[NewOffset]) -> Result<()> {
+        self.check_now(cell, by, &[])?;
+        self.check_offsets(cell, &Vec::from_iter(offsets)).1?;
+        self.commit(cell, by, offsets, true)
+    }
+
     /// Checks the committer and the offsets, and appends them. In a transaction, one invalid offset is an error for
     /// all.
     pub(super) fn append_commit(
@@ -188,8 +199,9 @@ impl Groups {
         // A position may be durable because another member has committed the same records. So a transaction needs
         // all its partitions, also those for which nothing has to be written.
         let needed = if txn.is_some() { offsets } else { &[] };
-        let (all, offsets) = (offsets, self.without_durable(cell, by, offsets)?);
+        let (all, mut offsets) = (offsets, self.without_durable(cell, by, offsets)?);
         loop {
+            cell.without_reset(by, &mut offsets);
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
             if refused.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }))
@@ -221,12 +233,18 @@ impl Groups {
                 // If the topics and logs are still the same, two other operations come after this append and see
                 // it: deleting the offsets of a removed topic, and comparing offsets with the end of a reopened
                 // partition. Otherwise the offsets are checked again.
-                if !accepted.iter().all(|one| self.is_there(one)) {
+                if !accepted.iter().all(|one| self.is_there(one)) || cell.without_reset(by, &mut offsets) {
                     return Ok(None);
                 }
                 let owned = accepted.iter().map(|one| one.new).chain(needed);
                 self.check_committer(cell, by, owned, time, &mut wakeups)?;
                 let end = written.append(&log, &changes, &mut batches)?;
+                if matches!(by, Committer::Forced) {
+                    let mut state = cell.state.lock();
+                    for Accepted { new: NewOffset { at, .. }, .. } in &accepted {
+                        state.reset(&at.topic, at.partition, time.0, &mut wakeups);
+                    }
+                }
                 match txn {
                     Some(_) => written.undecided += 1,
                     None => accepted.iter().for_each(|Accepted { new, topic, .. }| {
@@ -335,6 +353,7 @@ impl Groups {
         let mut partitions = offsets.clone().map(name);
         let not_owned = match by {
             Committer::Outside => return cell.check_empty(&state),
+            Committer::Forced => None,
             Committer::NotJoined => partitions.next(),
             Committer::Member(handle) => {
                 let checked = state.check_owner(handle.no, handle.instance.as_deref(), partitions);
@@ -349,6 +368,15 @@ impl Groups {
 }
 
 impl GroupCell {
+    /// Removes the offsets of partitions that a member has to give back after a forced reset. Returns true if there
+    /// were some.
+    fn without_reset(&self, by: &Committer, offsets: &mut Vec<&NewOffset>) -> bool {
+        let Committer::Member(member) = by else { return false };
+        let (state, before) = (self.state.lock(), offsets.len());
+        offsets.retain(|new| !state.is_reset(member.no, &new.at.topic, new.at.partition));
+        offsets.len() < before
+    }
+
     pub(super) fn not_owner(&self, topic: &str, partition: i32) -> Error {
         ErrorKind::NotOwner { group: self.id.to_string(), topic: topic.to_owned(), partition }.into()
     }

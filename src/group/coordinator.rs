@@ -9,8 +9,9 @@
 //! - A partition has at most one owner. It becomes free before another member takes it: the old owner gave it
 //!   back, left, or was removed.
 //! - A member takes only partitions that its target names and that no other member owns.
-//! - The epoch increases with every change of members, of their subscriptions, and of the topics. A target
-//!   belongs to the epoch for which it was computed, and is discarded if the epoch has changed since.
+//! - The epoch increases with every change of members, of their subscriptions, and of the topics, and with a
+//!   forced reset. A target belongs to the epoch for which it was computed, and is discarded if the epoch has changed
+//!   since.
 //! - Code that frees a partition or sets a target also wakes the members that wait for it. No code of the
 //!   user's runs or is dropped here. Instead, [`Wakeups`] collects the members to wake and the assignors of
 //!   removed members for the caller, who has released the lock by then.
@@ -142,6 +143,8 @@ pub(super) struct Member {
     /// The newest epoch whose target it has taken completely.
     pub(super) epoch: i32,
     pub(super) owned: SortedSet<PartitionRef>,
+    /// Those of `owned` whose offsets a forced reset has changed. It gives them back, and takes them again.
+    reset: SortedSet<PartitionRef>,
     /// Partitions kept for the next consumer of a static member.
     reserved: SortedSet<PartitionRef>,
     pub(super) target: SortedSet<PartitionRef>,
@@ -161,7 +164,7 @@ impl Member {
     }
 
     pub(super) fn is_settled(&self) -> bool {
-        self.owned == self.target
+        self.owned == self.target && self.reset.is_empty()
     }
 
     /// The partitions that no other member may read: those it owns, and those kept for its next consumer.
@@ -247,6 +250,7 @@ impl Coordinator {
                     joining,
                     epoch: -1,
                     owned: SortedSet::new(),
+                    reset: SortedSet::new(),
                     reserved: SortedSet::new(),
                     target: SortedSet::new(),
                     targeted: -1,
@@ -274,6 +278,7 @@ impl Coordinator {
         // If the old consumer sleeps in a poll, it has to learn that it is fenced.
         wake(&old.joining.signal, wakeups);
         old.reserved.extend(std::mem::take(&mut old.owned));
+        old.reset = SortedSet::new();
         for place in &old.reserved {
             *self.slots.owner(*place) = Some(no);
         }
@@ -321,7 +326,8 @@ impl Coordinator {
         let Some(member) = self.members.get_mut(&no).filter(|member| member.epoch != self.epoch) else {
             return Ok(Step::Nothing);
         };
-        let back: Vec<PartitionRef> = member.owned.difference(&member.target).copied().collect();
+        let goes = |place: &PartitionRef| !member.target.contains(place) || member.reset.contains(place);
+        let back: Vec<PartitionRef> = member.owned.iter().copied().filter(goes).collect();
         if !back.is_empty() {
             // The member's rebalance listener runs next, and may take any time.
             member.life = MemberActivity::AtWork(now);
@@ -362,7 +368,28 @@ impl Coordinator {
         let Some(member) = self.members.get_mut(&no) else { return };
         let places: Vec<PartitionRef> =
             places.iter().copied().filter(|place| member.owned.remove(place)).collect();
+        member.reset = member.reset.iter().copied().filter(|place| member.owned.contains(place)).collect();
         self.free(&places, now, wakeups);
+    }
+
+    /// Makes the owner of a partition give it back, because its offset was changed from outside.
+    pub(super) fn reset(&mut self, topic: &str, partition: i32, now: Duration, wakeups: &mut Wakeups) {
+        let Some(topic) = self.slots.find(topic) else { return };
+        let place = PartitionRef { topic, partition };
+        let Some((&no, _)) = self.members.iter().find(|(_, member)| member.owned.contains(&place)) else {
+            return;
+        };
+        self.members.get_mut(&no).map(|member| member.reset.insert(place));
+        self.change();
+        self.wake(no, now, wakeups);
+    }
+
+    /// Returns true if the member has not given this partition back since it was reset.
+    pub(super) fn is_reset(&self, no: MemberNo, topic: &str, partition: i32) -> bool {
+        let Some(member) = self.members.get(&no).filter(|member| !member.reset.is_empty()) else {
+            return false;
+        };
+        self.slots.find(topic).is_some_and(|topic| member.reset.contains(&PartitionRef { topic, partition }))
     }
 
     /// Called at the end of a poll: the user's code now works on the records, or an async task sleeps
@@ -385,6 +412,7 @@ impl Coordinator {
         member.life = MemberActivity::Absent(now);
         self.quiet_until = self.quiet_until.min(now.saturating_add(member.joining.session_timeout));
         member.reserved.extend(std::mem::take(&mut member.owned));
+        member.reset = SortedSet::new();
         member.epoch = -1;
         self.free_unwanted(no, now, wakeups);
     }

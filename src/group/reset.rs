@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::{Group, GroupCell};
+use super::{Committer, Group, GroupCell, OffsetAndMetadata};
 use crate::config::IsolationLevel;
 use crate::error::Result;
 use crate::sync::Arc;
-use crate::topic::TopicInner;
+use crate::topic::{Topic, TopicInner};
 use crate::types::{Offset, TopicPartition};
 
 /// The new position of a group in each partition. See [`Group::plan_reset`].
@@ -61,6 +61,11 @@ impl ResetPlan {
         self.topic.check_not_deleted()?;
         let moves = self.moves.iter();
         self.group.commit_offsets(moves.map(|m| (&*m.partition.topic, m.partition.partition, m.to)))
+    }
+
+    /// Returns the name of the group, and the topic.
+    pub(crate) fn subject(&self) -> (&str, Topic) {
+        (self.group.id(), Topic::new(Arc::clone(&self.topic), Arc::clone(&self.group.store)))
     }
 }
 
@@ -127,5 +132,27 @@ impl Group {
     /// reading a partition.
     pub fn plan_reset(&self, topic: &str, to: ResetTo) -> Result<ResetPlan> {
         plan(self, &*self.cell()?, topic, to)
+    }
+
+    /// Commits offsets of these topics, or none if one is invalid. `by_force` allows that while the group has members.
+    pub(crate) fn commit_whole<'t>(
+        &self,
+        topics: &[Arc<TopicInner>],
+        offsets: impl Iterator<Item = (&'t str, i32, OffsetAndMetadata)>,
+        by_force: bool,
+    ) -> Result<()> {
+        let by = if by_force { Committer::Forced } else { Committer::Outside };
+        self.groups.commit_whole(&*self.cell()?, &by, &self.groups.named(offsets, topics))
+    }
+
+    /// Returns the offsets that were committed at this time or later.
+    pub(crate) fn committed_since(&self, since_ms: i64) -> Result<Vec<(TopicPartition, Offset)>> {
+        let found = self.groups.with_replay(&*self.cell()?, |replay| {
+            let offsets = replay.groups.get(self.id()).into_iter().flat_map(|group| group.offsets());
+            let recent = offsets.filter(|(.., value)| value.commit_ms >= since_ms);
+            let named = |topic, partition| TopicPartition { topic: Arc::clone(topic), partition };
+            recent.map(|(topic, partition, value)| (named(topic, partition), value.offset)).collect()
+        })?;
+        Ok(found.unwrap_or_default())
     }
 }
