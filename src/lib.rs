@@ -62,6 +62,7 @@
 //! - [`guide::tutorial`]: a first program, in ten minutes
 //! - [`guide::writing_and_reading`]: one way for each everyday task, and when to take another
 //! - [`guide::stores`]: topics, files, and readers in other processes
+//! - [`guide::inbox`]: sending and administering from another process
 //! - [`guide::acks`]: which guarantee holds when, and who receives an error
 //! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
 //! - [`guide::transactions`]: records in several partitions that count together or not at all
@@ -114,6 +115,7 @@ pub mod events;
 #[doc(hidden)]
 pub mod fuzzing;
 mod group;
+pub mod inbox;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
 pub mod inspect;
@@ -288,6 +290,9 @@ pub mod guide {
     #[doc = include_str!("../docs/groups.md")]
     pub mod groups {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/inbox.md")]
+    pub mod inbox {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/kafka.md")]
     pub mod kafka {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -359,6 +364,7 @@ const _: () = {
     shared::<ResetPlan>();
     shared::<archive::Archiver>();
     shared::<timers::Timers>();
+    shared::<inbox::Inbox>();
     #[cfg(feature = "events")]
     shared::<events::Events>();
     #[cfg(feature = "stream")]

@@ -90,6 +90,18 @@ pub(crate) const ARCHIVE_LIST_BYTES_MAX: u32 = 256 * 1024 * 1024;
 /// The most rounds of an archive that are read for one state. An archiver makes chains of at most 200.
 pub(crate) const ARCHIVE_CHAIN_MAX: usize = 256;
 
+/// The largest request in an inbox, which is also the largest answer. It has room for a row of the command.
+pub(crate) const REQUEST_BYTES_MAX: usize = 64 * 1024 * 1024;
+
+/// The most records, offsets or dead letters in a request, and the longest list in an answer.
+pub(crate) const REQUEST_ITEMS_MAX: usize = 100_000;
+
+/// A caller waits while an inbox has this many requests and answers.
+pub(crate) const INBOX_FILES_MAX: usize = 1_000;
+
+/// How long the files of a caller that has died stay in an inbox.
+pub(crate) const INBOX_KEEP_TIME: Duration = Duration::from_secs(60);
+
 const _: () = {
     assert!(BATCH_BYTES_MAX as u64 <= SEGMENT_BYTES_MAX);
     assert!(SEARCHED_BATCH_BYTES_MAX <= BATCH_BYTES_MAX && UNPACKED_BYTES <= BATCH_BYTES_MAX);

@@ -34,8 +34,9 @@ const LAYERS: &[(u8, &[&str])] = &[
     (6, &["producer", "consumer"]),
     (7, &["store"]),
     (8, &["workers", "state", "typed", "archive"]),
-    (9, &["pool", "timers", "events", "encryption", "stream", "inspect", "fuzzing"]),
-    (10, &["bin"]),
+    (9, &["pool", "timers", "events", "encryption", "stream", "inspect"]),
+    (10, &["inbox"]),
+    (11, &["fuzzing", "bin"]),
 ];
 /// The modules that use a topic only through its public methods and `topic/internal.rs`.
 const FEATURES: [&str; 8] = ["encryption", "events", "pool", "state", "stream", "timers", "typed", "workers"];

@@ -923,6 +923,31 @@ pub enum ErrorKind {
         why: String,
     },
 
+    // ───────── The inbox
+    /// A request of an [`Inbox`](crate::inbox::Inbox) was not carried out.
+    #[error("the request was refused: {why}")]
+    #[non_exhaustive]
+    RequestRefused {
+        /// The reason.
+        why: String,
+    },
+    /// Nobody has taken a request of an [`Inbox`](crate::inbox::Inbox) in time. It is never carried out.
+    #[error("nobody has taken the request in {} in time, so it is not carried out; check that the program with the store is running, and repeat the call", path.display())]
+    #[non_exhaustive]
+    RequestTimedOut {
+        /// The folder of the inbox.
+        path: PathBuf,
+    },
+    /// It is not known whether a request of an [`Inbox`](crate::inbox::Inbox) was carried out.
+    #[error("it is not known whether the request was carried out: {why}; find out with Inbox::ask_again")]
+    #[non_exhaustive]
+    RequestInDoubt {
+        /// The reason.
+        why: String,
+        /// Whether the program was still working on it, so that waiting longer helps.
+        is_running: bool,
+    },
+
     // ───────── Any call
     /// The timeout of a call has passed.
     #[error(
@@ -961,7 +986,7 @@ pub struct HeldSpace {
     /// The reason why its oldest segment is kept.
     pub why: String,
     /// Whether the topic allows `Store::delete_records`.
-    is_deletable: bool,
+    pub(crate) is_deletable: bool,
 }
 
 impl HeldSpace {

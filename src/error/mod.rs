@@ -27,6 +27,8 @@ struct Details {
     partition: Option<TopicPartition>,
     /// Replaces the advice at the end of the kind's text, where that would not work.
     advice: Option<&'static str>,
+    /// The request of [`ErrorKind::RequestInDoubt`]. It has records, which `Debug` must not print.
+    request: Option<Vec<u8>>,
 }
 
 impl Error {
@@ -67,7 +69,15 @@ impl Error {
 
     /// Returns an error whose text ends with other advice than that of its kind.
     pub(crate) fn with_advice(kind: ErrorKind, advice: &'static str) -> Self {
-        Error(Arc::new(Details { kind, partition: None, advice: Some(advice) }))
+        Error(Arc::new(Details { kind, partition: None, advice: Some(advice), request: None }))
+    }
+
+    pub(crate) fn with_request(kind: ErrorKind, request: Vec<u8>) -> Self {
+        Error(Arc::new(Details { kind, partition: None, advice: None, request: Some(request) }))
+    }
+
+    pub(crate) fn request(&self) -> Option<&[u8]> {
+        self.0.request.as_deref()
     }
 
     /// Notes the partition in which records are damaged. Other errors stay as they are.
@@ -75,7 +85,7 @@ impl Error {
         let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
         let (file, offsets, why) = (file.clone(), offsets.clone(), why.clone());
         let kind = ErrorKind::Corrupt { file, position: *position, offsets, resume_at: *resume_at, why };
-        Error(Arc::new(Details { kind, partition: Some(partition), advice: None }))
+        Error(Arc::new(Details { kind, partition: Some(partition), advice: None, request: None }))
     }
 
     /// Returns true if the same call can succeed later without a repair. If an append or a send failed with
@@ -87,6 +97,7 @@ impl Error {
                 | ErrorKind::StoreFull { .. }
                 | ErrorKind::BufferFull { .. }
                 | ErrorKind::TimedOut { .. }
+                | ErrorKind::RequestTimedOut { .. }
                 | ErrorKind::TimersUnknown { .. }
                 | ErrorKind::TooManyOpenFiles { .. }
                 | ErrorKind::Woken
@@ -190,7 +201,7 @@ pub(crate) fn each(results: impl Iterator<Item = Result<()>>) -> Result<()> {
 impl From<ErrorKind> for Error {
     #[cold]
     fn from(kind: ErrorKind) -> Self {
-        Error(Arc::new(Details { kind, partition: None, advice: None }))
+        Error(Arc::new(Details { kind, partition: None, advice: None, request: None }))
     }
 }
 

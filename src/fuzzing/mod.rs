@@ -21,6 +21,7 @@ use crate::storage::SimDisk;
 use crate::store::Store;
 use crate::topic::catalog::{self, Catalog};
 
+pub use crate::inbox::fuzz::inbox;
 pub use archive::archive;
 pub use directory::directory;
 #[cfg(feature = "encryption")]

@@ -170,6 +170,12 @@ impl Producer {
         queues.queue(partition);
         Ok(partition as i32)
     }
+
+    /// Returns over how many partitions [`Producer::partition_for_key`] distributes keys.
+    pub(crate) fn partitions_for_keys(&self, topic: &str) -> Result<u32> {
+        let (shared, topic) = (&self.0.shared, self.0.topics.get(topic)?);
+        self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.among(shared, &topic)
+    }
 }
 
 impl ProducerShared {

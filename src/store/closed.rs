@@ -45,9 +45,13 @@ impl ClosedStore {
         options.storage()
     }
 
+    pub(crate) fn lock_timeout(&self) -> std::time::Duration {
+        self.options.lock_timeout
+    }
+
     /// Opens the store for writing. It deletes and compacts nothing.
     pub(crate) fn open(&self) -> Result<Store> {
-        self.options.clone().maintenance(Maintenance::Manual).open(&self.root)
+        self.options.clone().maintenance(Maintenance::Manual).inbox(false).open(&self.root)
     }
 
     /// Returns the store as a replay of its journal would leave it, for a caller that writes nothing.

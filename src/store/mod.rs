@@ -15,6 +15,7 @@ mod encryption;
 mod follow;
 mod groups;
 mod hooks;
+pub(crate) mod inbox;
 mod journal;
 mod maintenance;
 mod meta;
@@ -176,6 +177,7 @@ struct OwnedResources {
     threads: Option<Threads>,
     lock: Option<Box<dyn LockGuard>>,
     counted: OpenStore,
+    inbox: Option<Arc<dyn inbox::InboxServer>>,
 }
 
 /// A directory of topics.
@@ -246,7 +248,7 @@ impl Store {
         // This comes first, because a forked child must take no lock.
         let counted = OpenStore::count(dir)?;
         // The path is resolved once, because the process may change its current directory later.
-        let (disk, root) = (options.storage(), absolute(dir)?);
+        let (disk, root) = (options.storage_with_note(options.inbox.note()), absolute(dir)?);
         let view =
             (read_only && options.replays_journal()).then(|| JournalView::open(Arc::clone(&disk), &root));
         let view = view.transpose()?;
@@ -276,7 +278,8 @@ impl Store {
         }));
         span!("open", dir = %env.root.display(), read_only);
         let opened_at = env.clock.monotonic();
-        let mut opened = open::open(&env, options.lock_timeout)?;
+        let inbox = inbox::InboxDir::new(&env.storage, &env.root);
+        let mut opened = options.inbox.after_visitors(&inbox, || open::open(&env, options.lock_timeout))?;
         let topics = Arc::new(opened.topics);
         let coordinator = Coordinator::new(&env, &topics);
         if opened.may_have_transactions {
@@ -326,10 +329,14 @@ impl Store {
             false => None,
         };
         let open = OpenState {
-            parts: Some(OwnedResources { threads, lock: opened.lock, counted }),
+            parts: Some(OwnedResources { threads, lock: opened.lock, counted, inbox: None }),
             outcome: Ok(()),
         };
-        Ok(Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) })))
+        let store = Store(Arc::new(StoreHandle { shared, open: Mutex::new(open) }));
+        if !read_only {
+            store.begin_inbox(options.inbox)?;
+        }
+        Ok(store)
     }
 
     /// Returns what was found when the store was opened.
@@ -407,7 +414,8 @@ impl Store {
 
     /// Does the maintenance work that is due. Call this regularly if the store was opened with
     /// [`Maintenance::Manual`]. In a read-only store it looks for new records of the writer, if an async task
-    /// waits for them. It also fires the due [timers](crate::timers) that have a handle.
+    /// waits for them. It also fires the due [timers](crate::timers) that have a handle, and carries out the requests
+    /// in the [inbox](StoreOptions::inbox).
     ///
     /// Each call does only the work that is due. Call it again after `next_due` or earlier.
     ///
@@ -495,10 +503,14 @@ impl Drop for StoreHandle {
 
 impl OwnedResources {
     fn close(self, shared: &Arc<StoreInner>) -> Result<()> {
+        let is_own = self.counted.check_process();
+        if let (Some(inbox), Ok(())) = (&self.inbox, &is_own) {
+            inbox.stop();
+        }
         shared.closed.store(true, Ordering::Release);
-        if let Err(error) = self.counted.check_process() {
+        if let Err(error) = is_own {
             // After a fork, the store's threads exist only in the parent process. Dropping its logs would take locks.
-            std::mem::forget((self.threads, Arc::clone(shared)));
+            std::mem::forget((self.threads, self.inbox, Arc::clone(shared)));
             return Err(error);
         }
         // A program without threads decides itself when records are deleted.
@@ -510,6 +522,7 @@ impl OwnedResources {
         let result = shared.close(clean_until);
         #[cfg(feature = "metrics")]
         shared.exporter.export(shared);
+        self.inbox.iter().for_each(|inbox| inbox.finish());
         drop(self.lock);
         result
     }

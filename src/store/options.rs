@@ -56,8 +56,9 @@ pub struct StoreOptions {
     clock: Arc<dyn Clock>,
     pub(super) has_system_clock: bool,
     /// Returns the simulated disk. With a function, only programs that use that disk contain its code.
-    disk: Option<Arc<dyn Fn() -> Arc<dyn Storage> + Send + Sync>>,
+    disk: Option<MakeDisk>,
     pub(super) in_memory: bool,
+    pub(crate) inbox: super::inbox::InboxRole,
 }
 
 impl Default for StoreOptions {
@@ -85,12 +86,16 @@ impl Default for StoreOptions {
             has_system_clock: true,
             disk: None,
             in_memory: false,
+            inbox: Default::default(),
         }
     }
 }
 
-fn simulated(disk: SimDisk) -> Arc<dyn Fn() -> Arc<dyn Storage> + Send + Sync> {
-    Arc::new(move || Arc::new(Tolerant::above(disk.clone())))
+/// Its argument is the note for the locks of the disk.
+type MakeDisk = Arc<dyn Fn(Option<&'static str>) -> Arc<dyn Storage> + Send + Sync>;
+
+fn simulated(disk: SimDisk) -> MakeDisk {
+    Arc::new(move |note| Arc::new(Tolerant::above(disk.clone()).with_note(note)))
 }
 
 impl fmt::Debug for StoreOptions {
@@ -442,15 +447,19 @@ impl StoreOptions {
 
     /// Returns the disk. The caller is about to read, so this also sets the limit for uncompressed batches.
     pub(super) fn storage(&self) -> Arc<dyn Storage> {
+        self.storage_with_note(None)
+    }
+
+    pub(super) fn storage_with_note(&self, note: Option<&'static str>) -> Arc<dyn Storage> {
         crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
-            Some(disk) => disk(),
+            Some(disk) => disk(note),
             None => {
                 let disk = match self.max_open_files {
                     Some(files) => Disk::new(files),
                     None => Disk::sharing(self.open_files()),
                 };
-                Arc::new(disk.with_mode(self.file_mode))
+                Arc::new(disk.with_mode(self.file_mode).with_note(note))
             }
         }
     }

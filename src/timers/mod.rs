@@ -32,7 +32,7 @@ pub use transaction::TransactionTimers;
 const COMPACTION_LAG_MS: u64 = 24 * 60 * 60 * 1_000;
 
 /// The end of the name of a topic with timers.
-const SUFFIX: &str = ".timers";
+pub(crate) const SUFFIX: &str = ".timers";
 
 impl Store {
     /// Opens the timers with this name, and creates their topic `<name>.timers` if it does not exist. They fire from
@@ -70,18 +70,14 @@ impl Store {
     pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
         let name = format!("{name}{SUFFIX}");
         match self.topic(&name) {
-            Ok(topic) if !has_timers(&topic) => {
-                let why =
-                    "timers need a topic with one partition and cleanup.policy=compact; choose another name";
-                return Err(ErrorKind::InvalidTopic { topic: name, why }.into());
-            }
+            Ok(topic) => check_has_timers(&topic)?,
             Err(error) if self.is_read_only() => return Err(error),
             // Tombstones are small, so those of large timers would never be worth a compaction.
             Err(_) if !config.is_set("max.compaction.lag.ms") => {
                 let lag_ms = config.min_compaction_lag_ms.max(COMPACTION_LAG_MS);
                 config = config.max_compaction_lag_ms(lag_ms);
             }
-            _ => {}
+            Err(_) => {}
         }
         let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;
         let key = topic.identity();
@@ -89,7 +85,14 @@ impl Store {
         shared.catch_up()?;
         let needs_thread = self.has_threads() && shared.producer.is_ok();
         let thread = needs_thread.then(|| self.attached(key, || FiringThread::start(&shared))).transpose()?;
-        Ok(Timers { _thread: thread, shared })
+        Ok(Timers { _thread: thread, shared, _store: self.clone() })
+    }
+
+    /// Cancels a timer in this topic. It starts no thread, so timers without a handle still do not fire.
+    pub(crate) fn cancel_timer(&self, topic: &crate::Topic, id: &str) -> Result<bool> {
+        check_has_timers(topic)?;
+        let shared = self.attached(topic.identity(), || SharedTimers::new(self, topic))?;
+        Timers { _thread: None, shared, _store: self.clone() }.cancel(id)
     }
 
     /// Returns the names that [`Store::timers`] has created topics for, sorted.
@@ -106,6 +109,15 @@ fn has_timers(topic: &crate::Topic) -> bool {
     topic.partitions() == 1 && topic.config().get_cleanup_policy() == CleanupPolicy::COMPACT
 }
 
+fn check_has_timers(topic: &crate::Topic) -> Result<()> {
+    let why = "timers need a topic with one partition and cleanup.policy=compact; choose another name";
+    if has_timers(topic) {
+        Ok(())
+    } else {
+        Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into())
+    }
+}
+
 /// Records that wait for their time. Created by [`Store::timers`].
 ///
 /// When a timer is due, one transaction sends its record and deletes the timer. So consumers with
@@ -117,6 +129,8 @@ fn has_timers(topic: &crate::Topic) -> bool {
 pub struct Timers {
     _thread: Option<Arc<FiringThread>>,
     shared: Arc<SharedTimers>,
+    /// The handle in `shared` may be that of the inbox, which does not keep the store open.
+    _store: Store,
 }
 
 /// What [`Timers::status`] returns.

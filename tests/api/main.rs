@@ -30,6 +30,7 @@ mod follow;
 mod foreign;
 mod groups;
 mod handover;
+mod inbox;
 mod jobs;
 mod keys;
 mod last_handle;

@@ -16,6 +16,7 @@ mod backup_beside;
 mod follow_kill;
 mod fork;
 mod in_use;
+mod inbox;
 mod jobs;
 mod kill;
 mod many_stores;

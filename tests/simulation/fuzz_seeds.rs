@@ -63,3 +63,8 @@ fn committed_offsets() {
 fn rounds_of_archives() {
     each_seed("archive", logstead::fuzzing::archive);
 }
+
+#[test]
+fn requests_of_an_inbox() {
+    each_seed("inbox", logstead::fuzzing::inbox);
+}

@@ -25,6 +25,7 @@ mod exactly_once;
 mod faults;
 mod fuzz_seeds;
 mod group_model;
+mod inbox;
 mod journal;
 mod lost_files;
 mod model;

@@ -121,7 +121,7 @@ pub(crate) struct FlushScheduler {
 pub(crate) struct ProducerRegistry {
     pub(crate) names: Arc<ProducerNames>,
     /// How long a partition remembers a producer that writes nothing.
-    pub(super) expiration_ms: u64,
+    pub(crate) expiration_ms: u64,
     pub(crate) outcomes: Outcomes,
     /// The first error that lost records after their producer or writer was dropped. Closing the store returns it.
     pub(crate) unreported: Mutex<Option<Error>>,

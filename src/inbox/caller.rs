@@ -1,0 +1,258 @@
+//! The caller's side: it brings a request to the writer and waits for the answer, or opens the store itself.
+//!
+//! Invariant: a call returns [`ErrorKind::RequestInDoubt`] unless the request is done, or no attempt can have been
+//! carried out. An attempt can have been, unless the caller has removed its file before it was claimed.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use super::format::{self, ANSWER, Answer, Outcome, REQUEST, Request, refused};
+use super::{apply, records};
+use crate::admin::Maintenance;
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
+use crate::storage::{LOCK_FILE, Open, Watch};
+use crate::store::ClosedStore;
+use crate::store::inbox::{InboxDir, InboxRole, Stage, if_there};
+use crate::sync::{Mutex, callback};
+use crate::sys::now_ms;
+use crate::{Store, StoreOptions};
+
+/// How long a caller waits for an unknown holder of the lock, which may not have written its note yet.
+const NOTE_TIME: Duration = Duration::from_millis(250);
+
+/// How often a waiting caller checks that the writer is still there.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// A request is at least this long, so that its file has room for an error.
+const FILE_BYTES_MIN: usize = 1_024;
+
+const NO_INBOX: &str =
+    "open the store there with StoreOptions::inbox(true), so that it takes requests, or close it";
+
+#[derive(Debug)]
+pub(super) struct Caller {
+    pub(super) dir: InboxDir,
+    root: PathBuf,
+    /// For opening the store.
+    pub(super) options: StoreOptions,
+    /// How long to wait for a program without an inbox.
+    pub(super) lock_timeout: Duration,
+    /// Whether a call waits beyond its timeout for a request that is being carried out.
+    pub(super) is_patient: bool,
+    /// Each call that waits needs a watch for itself.
+    watches: Mutex<Vec<Box<dyn Watch>>>,
+}
+
+/// The end of a call. The writer goes by the system's clock, which may be set back.
+pub(super) struct Deadline {
+    at_ms: i64,
+    latest: Option<Instant>,
+}
+
+impl Deadline {
+    pub(super) fn after(timeout: Duration) -> Deadline {
+        let latest = Instant::now().checked_add(timeout.saturating_add(Duration::from_secs(1)));
+        Deadline {
+            at_ms: now_ms().saturating_add(timeout.as_millis().try_into().unwrap_or(i64::MAX)),
+            latest,
+        }
+    }
+
+    fn is_over(&self) -> bool {
+        now_ms() >= self.at_ms || self.latest.is_some_and(|latest| Instant::now() >= latest)
+    }
+}
+
+/// How an attempt has ended.
+enum Attempt {
+    Answered(Outcome),
+    /// Nobody has read it.
+    Withdrawn,
+    /// It may have been carried out.
+    Lost,
+    /// The writer is still working on it.
+    Running,
+}
+
+impl Caller {
+    pub(super) fn new(options: StoreOptions, root: &Path) -> Result<Caller> {
+        let closed = ClosedStore::new(&options, root)?;
+        let lock_timeout = closed.lock_timeout().max(NOTE_TIME);
+        let mut options = options.maintenance(Maintenance::Manual).lock_timeout(Duration::ZERO);
+        options.inbox = InboxRole::Visitor;
+        let dir = InboxDir::new(&closed.storage, &closed.root);
+        Ok(Caller {
+            dir,
+            root: closed.root,
+            options,
+            lock_timeout,
+            is_patient: false,
+            watches: Mutex::default(),
+        })
+    }
+
+    /// `id` is that of an attempt that may still be running.
+    pub(super) fn call(&self, mut request: Request, id: Option<u128>, timeout: Duration) -> Result<Answer> {
+        callback::check_outside("a call of Inbox")?;
+        self.dir.storage.check_process()?;
+        let (mut running, mut deadline) = (id, Deadline::after(timeout));
+        loop {
+            request.expires_ms = deadline.at_ms;
+            let attempt = match running {
+                Some(id) => Ok(self.wait(id, &deadline)),
+                None => self.attempt(&request, &deadline, &mut running),
+            };
+            let (error, is_running) = match attempt {
+                Ok(Attempt::Answered(Outcome::Done { answer })) => return Ok(answer),
+                Ok(Attempt::Answered(Outcome::Refused { error })) => return Err(error),
+                Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) if !request.is_repeat => {
+                    return Err(error);
+                }
+                Ok(Attempt::Answered(Outcome::Unread { error })) | Err(error) => (error, false),
+                Ok(Attempt::Answered(Outcome::InDoubt { error }))
+                    if !matches!(error.kind(), ErrorKind::Closed) =>
+                {
+                    (error, false)
+                }
+                Ok(Attempt::Running) if self.is_patient => {
+                    deadline = Deadline::after(timeout);
+                    continue;
+                }
+                Ok(Attempt::Running) => (refused("the program has not finished it in time"), true),
+                Ok(other) => {
+                    (request.is_repeat, running) =
+                        (request.is_repeat || !matches!(other, Attempt::Withdrawn), None);
+                    std::thread::sleep(Duration::from_millis(1));
+                    continue;
+                }
+            };
+            let why = match error.kind() {
+                ErrorKind::RequestRefused { why } => why.clone(),
+                ErrorKind::RequestTimedOut { .. } => {
+                    "its answer was lost, and nobody has taken it again".to_owned()
+                }
+                _ => error.to_string(),
+            };
+            request.is_repeat = true;
+            let id = running.filter(|_| is_running).map(|id| ((id >> 64) as u64, id as u64));
+            let ticket = format::encode(REQUEST, &(id, request));
+            return Err(Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, ticket));
+        }
+    }
+
+    pub(super) fn call_again(&self, ticket: &[u8], timeout: Duration) -> Result<Answer> {
+        let (id, request): (Option<(u64, u64)>, _) = format::decode(REQUEST, ticket, &self.dir.path)?;
+        self.call(request, id.map(|(high, low)| u128::from(high) << 64 | u128::from(low)), timeout)
+    }
+
+    /// After an error nothing was carried out.
+    fn attempt(&self, request: &Request, deadline: &Deadline, posted: &mut Option<u128>) -> Result<Attempt> {
+        if let Some(store) = self.reach(&self.options, deadline)? {
+            // What is done is durable, so an error of closing does not concern the caller.
+            return Ok(Attempt::Answered(apply::carry_out(&store, request)));
+        }
+        let mut bytes = format::encode(REQUEST, request);
+        if bytes.len() > REQUEST_BYTES_MAX {
+            return Err(records::too_large());
+        }
+        bytes.resize(bytes.len().max(FILE_BYTES_MIN), 0);
+        let id = *posted.insert(u128::from_be_bytes(random()?));
+        let file = self.dir.storage.open(&self.dir.file(id, Stage::New), Open::New);
+        let written = file.and_then(|file| file.write_at(&bytes, 0));
+        match written.and_then(|()| self.dir.rename(id, Stage::New, Stage::Request)) {
+            Ok(()) => Ok(self.wait(id, deadline)),
+            Err(error) => {
+                let _ = self.dir.remove(id, Stage::New);
+                // The writer is closing or opening the store.
+                if error.is_not_found() { Ok(Attempt::Withdrawn) } else { Err(error) }
+            }
+        }
+    }
+
+    /// Returns the number of requests in the inbox, if a writer serves it.
+    fn served(&self) -> Result<Option<usize>> {
+        let listing = self.dir.list()?;
+        Ok((listing.is_open && self.dir.storage.may_be_locked(&self.root.join(LOCK_FILE)))
+            .then_some(listing.files.len()))
+    }
+
+    /// Waits until a writer takes requests, and returns `None`, or opens the store.
+    pub(super) fn reach(&self, options: &StoreOptions, deadline: &Deadline) -> Result<Option<Store>> {
+        let mut noted = Instant::now();
+        while !deadline.is_over() {
+            match self.served() {
+                Ok(Some(INBOX_FILES_MAX..)) => {}
+                Ok(Some(_)) => return Ok(None),
+                // Opening says better what is wrong with the directory of the store.
+                served => {
+                    let opened = options.clone().open(&self.root);
+                    let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
+                        return opened.map(Some);
+                    };
+                    served?;
+                    if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
+                        noted = Instant::now();
+                    } else if noted.elapsed() >= self.lock_timeout {
+                        let (path, holder) = (path.clone(), holder.clone());
+                        return Err(Error::with_advice(ErrorKind::Locked { path, holder }, NO_INBOX));
+                    }
+                }
+            }
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        Err(ErrorKind::RequestTimedOut { path: self.dir.path.clone() }.into())
+    }
+
+    fn wait(&self, id: u128, deadline: &Deadline) -> Attempt {
+        let idle = self.watches.lock().pop();
+        let watch = idle.unwrap_or_else(|| self.dir.storage.watch());
+        let (began, mut checked) = (Instant::now(), Instant::now());
+        let attempt = loop {
+            let is_watched = watch.watch(&self.dir.path).is_some();
+            let is_due = checked.elapsed() >= PAUSE_MAX;
+            let is_gone = is_due && matches!(self.served(), Ok(None));
+            checked = if is_due { Instant::now() } else { checked };
+            let is_over = deadline.is_over();
+            match self.look(id, is_gone, is_over) {
+                Ok(Some(attempt)) => break attempt,
+                Err(error) if is_over => break Attempt::Answered(Outcome::InDoubt { error }),
+                Ok(None) | Err(_) => {}
+            }
+            let pause = (began.elapsed() / 4).clamp(Duration::from_micros(100), PAUSE_MAX);
+            watch.wait(Some(if is_watched { PAUSE_MAX } else { pause }));
+        };
+        self.watches.lock().push(watch);
+        attempt
+    }
+
+    /// Looks for the file in the order of the stages, so that a rename cannot hide it. Returns `None` to wait on.
+    fn look(&self, id: u128, is_writer_gone: bool, is_over: bool) -> Result<Option<Attempt>> {
+        let open = |stage| if_there(self.dir.storage.open(&self.dir.file(id, stage), Open::Read));
+        if is_writer_gone || is_over {
+            if self.dir.remove(id, Stage::Request)? {
+                return Ok(Some(Attempt::Withdrawn));
+            }
+        } else if open(Stage::Request)?.is_some() {
+            return Ok(None);
+        }
+        if open(Stage::Claimed)?.is_some() {
+            // A writer that closes its store still answers. Only the next one removes the files of a dead one.
+            let is_dead = is_writer_gone && !self.dir.storage.may_be_locked(&self.root.join(LOCK_FILE));
+            return Ok(if is_dead { Some(Attempt::Lost) } else { is_over.then_some(Attempt::Running) });
+        }
+        let Some(file) = open(Stage::Answer)? else { return Ok(Some(Attempt::Lost)) };
+        let bytes = format::read(file.as_ref())?;
+        drop(file);
+        // If this fails, the writer removes the file later.
+        let _ = self.dir.remove(id, Stage::Answer);
+        let outcome = format::decode(ANSWER, &bytes, &self.dir.file(id, Stage::Answer));
+        Ok(Some(outcome.map_or(Attempt::Lost, Attempt::Answered)))
+    }
+}
+
+fn random() -> Result<[u8; 16]> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+    Ok(bytes)
+}

@@ -1,0 +1,187 @@
+//! For the command line tool, which opens a store for itself if it can, and otherwise uses the inbox.
+
+use std::collections::HashMap;
+use std::path::Path;
+
+use super::caller::{Caller, Deadline};
+use super::format::{Answer, Op, Send, Target};
+use super::records::Outgoing;
+use super::{Inbox, TIMEOUT, unexpected};
+use crate::admin::Maintenance;
+use crate::error::{Error, Result};
+use crate::limits::REQUEST_ITEMS_MAX;
+use crate::store::inbox::InboxRole;
+use crate::sys::now_ms;
+use crate::topic::partitioner::partition_of;
+use crate::{Compression, Offset, Record, Store, StoreOptions, Topic};
+
+/// A [`Feed`] makes a request when it has this many bytes.
+const FEED_BYTES: usize = 4 << 20;
+
+/// How long a command keeps a store that it has opened for itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stay {
+    /// For one task. A program that starts meanwhile waits.
+    Short,
+    /// Until [`Inbox::is_wanted`].
+    UntilWanted,
+    /// As long as it likes.
+    Long,
+}
+
+#[doc(hidden)]
+impl Inbox {
+    /// Opens or creates the store, unless a program with an inbox has it. The calls wait as long as that program works
+    /// on them.
+    pub fn for_command(
+        options: StoreOptions,
+        dir: &Path,
+        maintenance: Maintenance,
+        stay: Stay,
+    ) -> Result<Inbox> {
+        let mut caller = Caller::new(options, dir)?;
+        caller.is_patient = true;
+        let mut options = caller.options.clone().maintenance(maintenance);
+        options.inbox = match stay {
+            Stay::Short => InboxRole::Visitor,
+            Stay::UntilWanted => InboxRole::StandIn,
+            Stay::Long => InboxRole::None,
+        };
+        let timeout = TIMEOUT.saturating_add(caller.lock_timeout);
+        let store = caller.reach(&options, &Deadline::after(timeout))?;
+        Ok(Inbox::new(caller, dir, store)?.timeout(timeout))
+    }
+
+    /// Returns true if another program has the store, so that [`Inbox::store`] is read-only.
+    pub fn is_beside(&self) -> bool {
+        self.store().is_read_only()
+    }
+
+    /// Returns true if a program with an inbox waits for the store.
+    pub fn is_wanted(&self) -> bool {
+        !self.is_beside() && self.shared.caller.dir.list().is_ok_and(|listing| listing.is_wanted)
+    }
+
+    pub fn store(&self) -> &Store {
+        &self.shared.store
+    }
+
+    pub fn close(self) -> Result<()> {
+        self.store().clone().close()
+    }
+
+    pub fn forget_producer(&self, name: &str) -> Result<()> {
+        self.call(Op::ForgetProducer { name: name.to_owned() }).map(drop)
+    }
+
+    /// Returns a producer for a topic. With a name, it fences earlier ones and knows what they have stored.
+    pub fn feed(&self, topic: &Topic, name: Option<&str>, compression: Compression) -> Result<Feed> {
+        super::records::check_topic(topic)?;
+        let answer = match name {
+            Some(name) => self.call(Op::OpenProducer { name: name.to_owned(), topic: Target::of(topic) })?,
+            None => {
+                let new = self.store().env().producers.names.unnamed()?;
+                Answer::Producer { id: new.id, epoch: new.epoch, among: topic.partitions(), last: Vec::new() }
+            }
+        };
+        let Answer::Producer { id, epoch, among, last } = answer else { return Err(unexpected()) };
+        let (inbox, topic, (outgoing, sequences, failure)) =
+            (self.clone(), topic.clone(), Default::default());
+        Ok(Feed {
+            inbox,
+            topic,
+            id,
+            epoch,
+            among,
+            last,
+            compression,
+            outgoing,
+            sequences,
+            stored: 0,
+            failure,
+        })
+    }
+}
+
+/// Sends records through an inbox like a producer with a name: in order, and none after one that has failed.
+pub struct Feed {
+    inbox: Inbox,
+    topic: Topic,
+    id: i64,
+    epoch: i16,
+    among: u32,
+    last: Vec<Option<(Offset, i32)>>,
+    compression: Compression,
+    outgoing: Outgoing,
+    /// The next sequence number, by topic and partition.
+    sequences: HashMap<(String, i32), i32>,
+    /// How many records are committed.
+    pub stored: u64,
+    failure: Option<Error>,
+}
+
+impl std::fmt::Debug for Feed {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Feed").field("topic", &self.topic).finish_non_exhaustive()
+    }
+}
+
+impl Feed {
+    /// See [`Producer::partition_for_key`](crate::Producer::partition_for_key).
+    pub fn partition_for_key(&self, key: &[u8]) -> i32 {
+        partition_of(key, self.among) as i32
+    }
+
+    /// Returns the offset and the sequence number of the last record that this name has stored in a partition.
+    pub fn last(&self, partition: i32) -> Option<(Offset, i32)> {
+        self.last.get(partition as usize).copied().flatten()
+    }
+
+    /// Returns the sequence number of the next record after a flush.
+    pub fn next_sequence(&self, partition: i32) -> i32 {
+        self.sequences.get(&(self.topic.name().to_owned(), partition)).copied().unwrap_or(0)
+    }
+
+    /// Collects a record, and sends the earlier ones if there are enough.
+    pub fn send(&mut self, mut record: Record<'_>) -> Result<()> {
+        if self.outgoing.bytes >= FEED_BYTES
+            || self.outgoing.count >= REQUEST_ITEMS_MAX
+            || self.failure.is_some()
+        {
+            self.flush()?;
+        }
+        record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
+        self.outgoing.push(self.inbox.store(), &record, now_ms(), self.stored as u32)
+    }
+
+    /// Commits the records that were collected. They must be of one topic.
+    pub fn flush(&mut self) -> Result<()> {
+        if self.failure.is_none() && self.outgoing.count > 0 {
+            self.failure = self.request().err();
+        }
+        self.failure.clone().map_or(Ok(()), Err)
+    }
+
+    fn request(&mut self) -> Result<()> {
+        let (mut ends, sequences) = (Vec::new(), &mut self.sequences);
+        let parts = std::mem::take(&mut self.outgoing).into_parts(
+            self.inbox.store(),
+            |topic, partition, count| {
+                let next = sequences.entry((topic.to_owned(), partition)).or_default();
+                let first = std::mem::replace(next, crate::record::increment_sequence(*next, count as i32));
+                ends.extend((topic == self.topic.name()).then_some((partition, *next)));
+                first
+            },
+        )?;
+        let send = Send { producer_id: self.id, epoch: self.epoch, compression: self.compression, parts };
+        let Answer::Sent { receipts } = self.inbox.call(Op::Send { send })? else { return Err(unexpected()) };
+        self.stored += receipts.len() as u64;
+        for (partition, next) in ends {
+            let last = receipts.iter().rfind(|receipt| receipt.partition == partition);
+            if let Some(known) = self.last.get_mut(partition as usize) {
+                *known = last.map(|last| (last.offset, crate::record::decrement_sequence(next, 1)));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,362 @@
+//! Sending and administering from another process, while a program has the store open.
+//!
+//! The program opens its store with [`StoreOptions::inbox`], and other processes use an [`Inbox`]. See
+//! [`guide::inbox`](crate::guide::inbox).
+
+// A request is a file whose name says how far it is (`store/inbox.rs`). `caller` writes it, `server` claims and answers
+// it, and `apply` and `records` carry it out.
+
+mod apply;
+mod caller;
+#[cfg(feature = "cli")]
+#[doc(hidden)]
+pub mod command;
+mod format;
+#[cfg(feature = "testing")]
+pub(crate) mod fuzz;
+mod records;
+mod server;
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::groups::{OffsetAndMetadata, ResetPlan};
+use crate::limits::REQUEST_ITEMS_MAX;
+use crate::pool::{DeadLetter, SendBackReport};
+use crate::retention::{CompactionReport, RetentionRun};
+use crate::sync::{Arc, Mutex};
+use crate::sys::now_ms;
+use crate::{Compression, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
+use caller::Caller;
+pub use format::Answer;
+use format::{Op, Outcome, Request, Send, Target, refused};
+use records::{Outgoing, too_large};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Takes the field out of the answer that a call expects.
+macro_rules! expect {
+    ($answer:expr, $variant:ident { $field:ident }) => {
+        match $answer {
+            Answer::$variant { $field } => Ok($field),
+            _ => Err(unexpected()),
+        }
+    };
+}
+
+fn unexpected() -> Error {
+    ErrorKind::RequestInDoubt { why: "its answer is that of another request".to_owned(), is_running: false }
+        .into()
+}
+
+/// Hands requests to the process that has a store open. If there is none, each call opens the store itself.
+///
+/// The handle is cheap to clone, and threads can share it. Like a store, it must not be open at a `fork()`.
+///
+/// ```
+/// use logstead::inbox::Inbox;
+/// use logstead::{Record, Store, TopicConfig};
+/// # let dir = tempfile::tempdir().unwrap();
+/// # let dir = dir.path().join("data");
+///
+/// let store = Store::options().inbox(true).open(&dir)?;
+/// store.create_topic("orders", TopicConfig::keep_all())?;
+///
+/// let inbox = Inbox::open(&dir)?; // as another process would
+/// let receipts = inbox.send_all([Record::to("orders").key("7").value("cancel")])?;
+/// assert_eq!(receipts[0].offset, 0);
+/// # Ok::<(), logstead::Error>(())
+/// ```
+///
+/// # Errors
+/// After [`ErrorKind::RequestInDoubt`] it is not known whether the request was carried out, and [`Inbox::ask_again`]
+/// finds out. After any other error it was not, and never will be. Only a compaction, retention and the sending back of
+/// dead letters can have done a part of their work. Each call can return:
+///
+/// - the errors of the call of [`Store`] that it names. Rare kinds arrive as [`ErrorKind::RequestRefused`], with their
+///   text
+/// - [`ErrorKind::TopicDeleted`] if the topic was deleted while the request waited
+/// - [`ErrorKind::Locked`] if a program without an inbox has the store open
+/// - [`ErrorKind::RequestTimedOut`] if nobody has taken the request within the [timeout](Inbox::timeout)
+/// - [`ErrorKind::RequestRefused`] if the request has more than 64 MiB, or 100,000 records, offsets or letters
+/// - [`ErrorKind::Full`] or [`ErrorKind::Io`] if the request cannot be written
+#[derive(Clone, Debug)]
+pub struct Inbox {
+    shared: Arc<Shared>,
+    timeout: Duration,
+}
+
+#[derive(Debug)]
+struct Shared {
+    caller: Caller,
+    /// For looking up topics. It is read-only, unless the command has opened the store for itself.
+    store: Store,
+    /// The id and the next epoch of each producer that no call is using. Each request has an epoch of its own.
+    producers: Mutex<Vec<(i64, i16)>>,
+}
+
+impl StoreOptions {
+    /// Like [`Inbox::open`]. The settings apply when the inbox opens the store for a call. With
+    /// [`StoreOptions::lock_timeout`] a call waits for the end of a program that has no inbox.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_read_only`].
+    pub fn open_inbox(self, dir: impl AsRef<Path>) -> Result<Inbox> {
+        Inbox::new(Caller::new(self, dir.as_ref())?, dir.as_ref(), None)
+    }
+}
+
+impl Inbox {
+    /// Returns the inbox of an existing store. This takes no lock and changes nothing.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_read_only`].
+    pub fn open(dir: impl AsRef<Path>) -> Result<Inbox> {
+        Store::options().open_inbox(dir)
+    }
+
+    fn new(caller: Caller, dir: &Path, store: Option<Store>) -> Result<Inbox> {
+        let store = store.map_or_else(|| caller.options.clone().open_read_only(dir), Ok)?;
+        if store.is_read_only() {
+            caller.dir.storage.follow_access(&store.env().root)?;
+        }
+        let shared = Arc::new(Shared { caller, store, producers: Mutex::default() });
+        Ok(Inbox { shared, timeout: TIMEOUT })
+    }
+
+    /// Sets how long a call waits for its answer. Default 30 seconds. A request that nobody has taken by then is never
+    /// carried out, also if its caller has died. A call that has opened the store itself takes as long as it needs.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    fn call(&self, op: Op) -> Result<Answer> {
+        let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op };
+        if self.shared.store.is_read_only() {
+            return self.shared.caller.call(request, None, self.timeout);
+        }
+        match apply::carry_out(&self.shared.store, &request) {
+            Outcome::Done { answer } => Ok(answer),
+            Outcome::Refused { error } | Outcome::Unread { error } | Outcome::InDoubt { error } => Err(error),
+        }
+    }
+
+    fn target(&self, topic: &str) -> Result<Target> {
+        Ok(Target::of(&self.shared.store.topic(topic)?))
+    }
+
+    /// Continues the call that has returned this [`ErrorKind::RequestInDoubt`]. If its request was carried out, this
+    /// returns the result. Otherwise it is carried out now, or its missing part is.
+    ///
+    /// A request stays in doubt if repeating it could undo what the program has done since: a reset or deletion of a
+    /// group that has committed again, the cancelling of a timer, and the abort of a transaction.
+    ///
+    /// # Errors
+    /// Returns the errors of that call. For an error of another kind it returns that error.
+    pub fn ask_again(&self, in_doubt: &Error) -> Result<Answer> {
+        self.shared.caller.call_again(in_doubt.request().ok_or_else(|| in_doubt.clone())?, self.timeout)
+    }
+
+    /// Stores records, and returns one receipt for each when all are committed, like
+    /// [`Producer::send_all`](crate::Producer::send_all). If one is invalid, none is stored.
+    ///
+    /// The records of a call that have neither a key nor a partition go to one partition. A call is no transaction:
+    /// readers can see some of its records before the others.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::InvalidTopic`] for an encrypted topic or an event store. See also [`Inbox`].
+    pub fn send_all<'r>(&self, records: impl IntoIterator<Item = Record<'r>>) -> Result<Vec<Receipt>> {
+        let Shared { store, producers, caller } = &*self.shared;
+        caller.dir.storage.check_process()?;
+        let idle = producers.lock().pop();
+        let new = || store.env().producers.names.unnamed().map(|new| (new.id, new.epoch));
+        let (producer_id, epoch) = idle.map_or_else(new, Ok)?;
+        let (mut outgoing, now_ms) = (Outgoing::default(), now_ms());
+        let turn = (producer_id as u32).wrapping_add(epoch as u32);
+        records.into_iter().try_for_each(|record| outgoing.push(store, &record, now_ms, turn))?;
+        let parts = outgoing.into_parts(store, |_, _, _| 0)?;
+        let send = Send { producer_id, epoch, compression: Compression::None, parts };
+        let answer = if send.parts.is_empty() {
+            Answer::Sent { receipts: Vec::new() }
+        } else {
+            self.call(Op::Send { send })?
+        };
+        // After an error the producer is not used again, because a later epoch would fence the repeat.
+        producers.lock().extend(epoch.checked_add(1).map(|next| (producer_id, next)));
+        expect!(answer, Sent { receipts })
+    }
+
+    /// Commits offsets for a group without members, like [`Group::commit_offsets`](crate::Group::commit_offsets). If
+    /// one is invalid, none is committed.
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn commit_offsets<'t, O: Into<OffsetAndMetadata>>(
+        &self,
+        group: &str,
+        offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
+    ) -> Result<()> {
+        let mut last: Option<Target> = None;
+        let offsets = offsets.into_iter().map(|(name, partition, offset)| {
+            let topic = last.take().filter(|last| last.name == name).map_or_else(|| self.target(name), Ok)?;
+            Ok(((last.insert(topic).clone(), partition), offset.into()))
+        });
+        self.call(Op::Commit { group: group.to_owned(), by_force: false, offsets: limited(offsets)? })
+            .map(drop)
+    }
+
+    /// Moves a group without members, like [`ResetPlan::apply`]. Make the plan with a read-only store.
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn reset(&self, plan: &ResetPlan) -> Result<()> {
+        self.apply(plan, false)
+    }
+
+    /// Like [`Inbox::reset`], also if the group has members. With their next poll they give the partitions back as in a
+    /// rebalance, and continue at the new offsets. What they commit for these partitions before that has no effect.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::RequestRefused`] for the group of a stream application, whose offsets belong to its state.
+    /// See also [`Inbox`].
+    pub fn force_reset(&self, plan: &ResetPlan) -> Result<()> {
+        self.apply(plan, true)
+    }
+
+    fn apply(&self, plan: &ResetPlan, by_force: bool) -> Result<()> {
+        let (group, topic) = plan.subject();
+        let topic = Target::of(&topic);
+        let offsets = plan.moves.iter().map(|one| match *one.partition.topic == *topic.name {
+            true => Ok(((topic.clone(), one.partition.partition), one.to.into())),
+            false => Ok(((self.target(&one.partition.topic)?, one.partition.partition), one.to.into())),
+        });
+        self.call(Op::Commit { group: group.to_owned(), by_force, offsets: limited(offsets)? }).map(drop)
+    }
+
+    /// Deletes a group without members, like [`Group::delete`](crate::Group::delete).
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn delete_group(&self, group: &str) -> Result<()> {
+        self.call(Op::DeleteGroup { group: group.to_owned() }).map(drop)
+    }
+
+    /// Creates a topic, like [`Store::create_topic`].
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
+        self.call(Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? }).map(drop)
+    }
+
+    /// Changes the settings that `config` names, like [`Store::update_topic`].
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn update_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
+        self.call(Op::UpdateTopic { topic: self.target(name)?, settings: config.to_settings()? }).map(drop)
+    }
+
+    /// Deletes a topic and its records, like [`Store::delete_topic`].
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn delete_topic(&self, name: &str) -> Result<()> {
+        self.call(Op::DeleteTopic { topic: self.target(name)? }).map(drop)
+    }
+
+    /// Deletes the records below an offset and returns the new start, like [`Store::delete_records`].
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::RequestRefused`] for a negative offset: the end of a partition is different for a repeat.
+    /// See also [`Inbox`].
+    pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
+        if before < 0 {
+            return Err(refused("the offset is negative; name the first offset that is to stay"));
+        }
+        expect!(
+            self.call(Op::DeleteRecords { topic: self.target(topic)?, partition, before })?,
+            Start { offset }
+        )
+    }
+
+    /// Sends the letters of a dead-letter topic back, like
+    /// [`DeadLetterTopic::send_back`](crate::pool::DeadLetterTopic::send_back). The report lists at most 100,000
+    /// refused letters.
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn send_back(&self, topic: &str) -> Result<SendBackReport> {
+        expect!(self.call(Op::SendBack { topic: self.target(topic)?, letters: None })?, SentBack { report })
+    }
+
+    /// Like [`Inbox::send_back`], for the letters for which `is_chosen` returns `true`. This process reads the letters,
+    /// so it needs the keys of an encrypted topic ([`StoreOptions::open_inbox`]).
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn send_back_if(
+        &self,
+        topic: &str,
+        mut is_chosen: impl FnMut(&DeadLetter) -> bool,
+    ) -> Result<SendBackReport> {
+        // The files that a store has read stay open, also after the writer has deleted them.
+        let store = self.shared.caller.options.clone().open_read_only(&self.shared.store.env().root)?;
+        let target = Target::of(&store.topic(topic)?);
+        let chosen = store.dead_letters(topic)?.list()?.filter_map(|letter| match letter {
+            Ok(letter) => {
+                is_chosen(&letter).then(|| Ok((letter.record().partition(), letter.record().offset())))
+            }
+            // The writer meets the same damage, and reports it.
+            Err(error) => (!error.is_corrupt()).then_some(Err(error)),
+        });
+        expect!(
+            self.call(Op::SendBack { topic: target, letters: Some(limited(chosen)?) })?,
+            SentBack { report }
+        )
+    }
+
+    /// Cancels a timer of [`Store::timers`] with this name, like [`Timers::cancel`](crate::timers::Timers::cancel).
+    /// Returns `true` if it was waiting.
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn cancel_timer(&self, timers: &str, id: &str) -> Result<bool> {
+        let topic = self.target(&format!("{timers}{}", crate::timers::SUFFIX))?;
+        expect!(self.call(Op::CancelTimer { topic, id: id.to_owned() })?, Found { was_found })
+    }
+
+    /// Aborts a transaction, like [`Store::abort_transaction`]. `id` can also be that of its producer, as a read-only
+    /// store lists it. Returns `false` if none was open with this id.
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn abort_transaction(&self, id: &str) -> Result<bool> {
+        expect!(self.call(Op::Abort { id: id.to_owned() })?, Found { was_found })
+    }
+
+    /// Compacts a topic, like [`Store::compact_now`].
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn compact_now(&self, topic: &str) -> Result<Vec<CompactionReport>> {
+        expect!(self.call(Op::Compact { topic: self.target(topic)? })?, Compacted { reports })
+    }
+
+    /// Deletes what retention does not keep, like [`Store::run_retention_now`].
+    ///
+    /// # Errors
+    /// See [`Inbox`].
+    pub fn run_retention_now(&self) -> Result<RetentionRun> {
+        expect!(self.call(Op::Retention)?, Retained { run })
+    }
+}
+
+/// Collects the items of a request.
+fn limited<T>(items: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
+    let items = items.take(REQUEST_ITEMS_MAX + 1).collect::<Result<Vec<_>>>()?;
+    if items.len() > REQUEST_ITEMS_MAX { Err(too_large()) } else { Ok(items) }
+}

@@ -1,0 +1,293 @@
+//! Records in a request: how a caller collects them, and how the writer stores each of them once.
+//!
+//! The id, the epoch and the sequence numbers of a producer identify the records of a request. A partition remembers
+//! only the last batches of a limited number of producers. So for a repeat the writer searches the log itself, from an
+//! offset that the caller has noted before its first attempt.
+
+use super::format::{Answer, Bytes, Outcome, Part, Request, Send, Target, refused};
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::{BATCH_HEADER_BYTES, GATHER_BYTES, REQUEST_BYTES_MAX, REQUEST_ITEMS_MAX};
+use crate::log::offset_files::{RECOVERY_POINTS, read_offsets};
+use crate::log::producers::state::CLOSED_MAX;
+use crate::log::{Log, SyncRequest};
+use crate::record::{
+    BatchBuilder, BatchHeader, RecordIter, Sealed, TimestampType, check_records, increment_sequence,
+};
+use crate::sorted::{SortedMap, sort_by_key};
+use crate::sync::Arc;
+use crate::topic::appender::seal;
+use crate::workers::check_destination;
+use crate::writing::TopicRef;
+use crate::{Compression, Offset, Partition, ProducerConfig, Receipt, Record, Store, Topic};
+
+/// Refuses the topics to which only their own program may send. The caller checks this before it writes a file.
+pub(super) fn check_topic(topic: &Topic) -> Result<()> {
+    if topic.settings().get_encrypted() {
+        let why = "it is encrypted, and its records would lie in the inbox as plain text; send them in the program \
+                   that has the store open";
+        return Err(ErrorKind::InvalidTopic { topic: topic.name().to_owned(), why }.into());
+    }
+    topic.inner.check_user_topic().and_then(|()| check_destination(topic))
+}
+
+/// The records that a caller has collected for one request.
+#[derive(Default)]
+pub(super) struct Outgoing {
+    topics: SortedMap<String, (Topic, SortedMap<i32, BatchBuilder>)>,
+    pub(super) count: usize,
+    pub(super) bytes: usize,
+}
+
+impl Outgoing {
+    /// `turn` chooses the partition for records that have neither a key nor a partition.
+    pub(super) fn push(&mut self, store: &Store, record: &Record<'_>, now_ms: i64, turn: u32) -> Result<()> {
+        let (key, value, headers) = (record.key, record.value, record.all_headers());
+        self.bytes = self.bytes.saturating_add(BatchBuilder::size_bound(key, value, headers));
+        if self.count >= REQUEST_ITEMS_MAX || self.bytes > REQUEST_BYTES_MAX {
+            return Err(too_large());
+        }
+        let name = match record.to {
+            TopicRef::Name(name) => name,
+            TopicRef::Handle(topic) => topic.name(),
+        };
+        let (topic, batches) = match self.topics.get_mut(name) {
+            Some(known) => known,
+            None => {
+                let topic = match record.to {
+                    TopicRef::Name(name) => store.topic(name)?,
+                    TopicRef::Handle(topic) => Target::of(topic).find(store)?,
+                };
+                check_topic(&topic)?;
+                self.topics.entry(name.to_owned()).or_insert((topic, SortedMap::new()))
+            }
+        };
+        let partition = record.partition.or_else(|| key.map(|key| topic.partition_for_key(key)));
+        let partition = partition.unwrap_or_else(|| (turn % topic.partitions().max(1)) as i32);
+        let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
+        batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;
+        self.count += 1;
+        Ok(())
+    }
+
+    /// `sequence` gets a topic, a partition and the number of its records, and returns their first sequence number.
+    pub(super) fn into_parts(
+        self,
+        store: &Store,
+        mut sequence: impl FnMut(&str, i32, u32) -> i32,
+    ) -> Result<Vec<Part>> {
+        let env = store.env();
+        // Without this file, a repeat searches the whole partition.
+        let synced = read_offsets(env.storage.as_ref(), &env.root.join(RECOVERY_POINTS)).unwrap_or_default();
+        let mut parts = Vec::new();
+        for (name, (topic, batches)) in self.topics {
+            for (partition, mut builder) in batches {
+                let sequence = sequence(&name, partition, builder.count());
+                let batch = seal(&mut builder, (Compression::None, None), &mut Vec::new())?;
+                let len = batch.bytes().len();
+                let mut batch = batch.into_buffer();
+                batch.truncate(len);
+                let since = synced.get(&(name.clone(), partition)).copied().unwrap_or(0);
+                parts.push(Part {
+                    topic: Target::of(&topic),
+                    partition,
+                    since,
+                    sequence,
+                    batch: Bytes(batch),
+                });
+            }
+        }
+        Ok(parts)
+    }
+}
+
+pub(super) fn too_large() -> Error {
+    refused(
+        "it has more than 64 MiB, or more than 100,000 records, offsets or letters; divide it into several calls",
+    )
+}
+
+/// The records of a request for one partition, in the writer.
+pub(super) struct Incoming {
+    partition: Partition,
+    log: Arc<Log>,
+    /// The place of each record in the request, and its timestamp.
+    records: Vec<(i32, i64)>,
+    /// The batches that are in the log, and those that follow them.
+    stored: Vec<BatchHeader>,
+    missing: Vec<Sealed>,
+}
+
+/// Appends the records that no earlier attempt has stored. All are checked before the first is appended.
+pub(super) fn append(store: &Store, request: &Request, send: &Send) -> Result<Vec<Incoming>, Outcome> {
+    let find = |part| Incoming::find(store, request, send, part);
+    let mut parts =
+        send.parts.iter().map(find).collect::<Result<Vec<_>>>().map_err(|error| match request.is_repeat {
+            true => Outcome::InDoubt { error },
+            false => Outcome::Refused { error },
+        })?;
+    let mut room = REQUEST_ITEMS_MAX;
+    let built = parts
+        .iter_mut()
+        .zip(&send.parts)
+        .try_for_each(|(incoming, part)| incoming.build(send, part, &mut room));
+    let is_begun = built.is_ok();
+    let Err(error) = built.and_then(|()| parts.iter_mut().try_for_each(Incoming::append)) else {
+        return Ok(parts);
+    };
+    // Until a sync, a power cut can bring back the batches of a write that was undone.
+    let may_return = |part: &Incoming| is_begun && part.log.sync_all().is_err();
+    match parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_return) {
+        true => Err(Outcome::InDoubt { error }),
+        false => Err(Outcome::Refused { error }),
+    }
+}
+
+/// Commits the records of several requests with one round of syncs. [`answer`] returns the errors.
+pub(super) fn commit<'i>(store: &Store, parts: impl Iterator<Item = &'i Incoming>) {
+    let ends = parts.map(|part| (Arc::clone(&part.log), part.end()));
+    store.env().sync_together(&SyncRequest::committed(ends), None);
+}
+
+/// Waits until the records are committed, and returns their receipts.
+pub(super) fn answer(parts: &[Incoming]) -> Outcome {
+    let mut receipts = Vec::new();
+    for part in parts {
+        if let Err(error) = part.log.wait_committed(part.end(), None) {
+            return Outcome::InDoubt { error };
+        }
+        // An error concerns later records.
+        let _ = part.log.bound_unsynced();
+        let (partition, durability) = (part.partition.number(), Some(part.log.durability(part.end())));
+        let places = part.stored.iter().flat_map(|batch| {
+            let time =
+                (batch.timestamp_type() == TimestampType::LogAppendTime).then_some(batch.max_timestamp);
+            (batch.base_offset..batch.next_offset()).map(move |offset| (offset, time))
+        });
+        receipts.extend(places.zip(&part.records).map(|((offset, time), (place, own_time))| {
+            (*place, Receipt { partition, offset, timestamp_ms: time.unwrap_or(*own_time), durability })
+        }));
+    }
+    if parts.len() > 1 {
+        sort_by_key(&mut receipts, |(place, _)| *place);
+    }
+    Outcome::Done {
+        answer: Answer::Sent { receipts: receipts.into_iter().map(|(_, receipt)| receipt).collect() },
+    }
+}
+
+impl Incoming {
+    fn find(store: &Store, request: &Request, send: &Send, part: &Part) -> Result<Incoming> {
+        if send.producer_id < 0 || send.epoch < 0 || part.sequence < 0 {
+            return Err(refused("its producer is invalid"));
+        }
+        let names = &store.env().producers.names;
+        if let Some(producer) = names.name_of(send.producer_id)
+            && names
+                .newest(&producer)
+                .is_some_and(|now| (now.id, now.epoch) != (send.producer_id, send.epoch))
+        {
+            return Err(ErrorKind::ProducerFenced { producer }.into());
+        }
+        let partition = part.topic.find(store)?.partition(part.partition)?;
+        partition.check_not_failed()?;
+        let (log, (records, stored, missing)) = (partition.log()?, Default::default());
+        let mut incoming = Incoming { partition, log, records, stored, missing };
+        if request.is_repeat {
+            incoming.search(send, part, crate::sys::now_ms().abs_diff(request.begun_ms))?;
+        }
+        Ok(incoming)
+    }
+
+    /// Finds the batches of earlier attempts. Returns an error if some may have been stored and deleted since.
+    fn search(&mut self, send: &Send, part: &Part, age_ms: u64) -> Result<()> {
+        let (log, id) = (&self.log, send.producer_id);
+        let remembered = match log.producers.last_offset_of(&[id])? {
+            Some(_) => Some(log.producers.next_sequence(id, send.epoch)?),
+            None => None,
+        };
+        if remembered == Some(part.sequence) {
+            return Ok(());
+        }
+        let end = log.log_end();
+        log.wait_committed(end, None)?;
+        let (mut next, mut sequence) = (part.since.max(log.log_start()), part.sequence);
+        let mut has_gaps = next > part.since;
+        while next < end {
+            let batches = self.partition.read_stored(next..end, 1 << 20)?;
+            has_gaps |= batches.batches().is_empty();
+            for batch in batches.batches() {
+                has_gaps |= batch.base_offset() > next;
+                next = batch.last_offset() + 1;
+                let Ok(header) = BatchHeader::parse(batch.bytes()) else { continue };
+                if (header.producer_id, header.producer_epoch, header.base_sequence)
+                    == (id, send.epoch, sequence)
+                {
+                    sequence = increment_sequence(header.last_sequence(), 1);
+                    self.stored.push(header);
+                }
+            }
+            next = batches.next_offset().unwrap_or(end);
+        }
+        let expiration_ms = self.partition.topic().inner.env.producers.expiration_ms;
+        let may_be_forgotten =
+            || log.producers.describe().map(|all| all.len() >= CLOSED_MAX || age_ms >= expiration_ms);
+        match remembered {
+            Some(next) if next == sequence => Ok(()),
+            None if !has_gaps || !may_be_forgotten()? => Ok(()),
+            _ => Err(refused("its records may have been stored and deleted since")),
+        }
+    }
+
+    /// Checks the records as a producer does, and makes batches of those that are not stored. `room` is how many more
+    /// records the request may have.
+    fn build(&mut self, send: &Send, part: &Part, room: &mut usize) -> Result<()> {
+        let topic = self.partition.topic();
+        check_topic(topic)?;
+        let header = BatchHeader::parse(&part.batch.0)?;
+        let section = part.batch.0.get(BATCH_HEADER_BYTES..).unwrap_or_default();
+        check_records(&header, section)?;
+        *room = room.checked_sub(header.count as usize).ok_or_else(too_large)?;
+        let config = ProducerConfig::default().compression(send.compression);
+        let (codec, largest) = topic.inner.codec_and_largest_batch(&config);
+        let largest = largest.min(GATHER_BYTES);
+        let stored: Offset = self.stored.iter().map(|batch| batch.next_offset() - batch.base_offset).sum();
+        let mut sequence = increment_sequence(part.sequence, stored as i32);
+        let mut builder = BatchBuilder::new(largest.min(part.batch.0.len()));
+        let mut close = |builder: &mut BatchBuilder| {
+            builder.producer(send.producer_id, send.epoch, sequence);
+            let batch = seal(builder, codec, &mut Vec::new())?;
+            sequence = increment_sequence(batch.header().last_sequence(), 1);
+            self.log.check_size(&batch).map(|()| self.missing.push(batch))
+        };
+        for (number, raw) in (0..).zip(RecordIter::new(section)) {
+            let timestamp = header.timestamp(raw.timestamp_delta);
+            self.records.push((raw.offset_delta, timestamp));
+            if number < stored {
+                continue;
+            }
+            let mut record = Record::to(topic).timestamp_ms(timestamp).copied_headers(raw.headers);
+            (record.key, record.value) = (raw.key, raw.value);
+            topic.inner.check_record(&record)?;
+            let headers = record.all_headers();
+            if !builder.is_empty()
+                && builder.bytes() + BatchBuilder::size_bound(raw.key, raw.value, headers) > largest
+            {
+                close(&mut builder)?;
+            }
+            builder.push(timestamp, raw.key, raw.value, headers)?;
+        }
+        if builder.is_empty() { Ok(()) } else { close(&mut builder) }
+    }
+
+    fn append(&mut self) -> Result<()> {
+        while !self.missing.is_empty() {
+            let count = self.log.append_making_room(&mut self.missing, None)?;
+            self.stored.extend(self.missing.drain(..count).map(|batch| *batch.header()));
+        }
+        Ok(())
+    }
+
+    fn end(&self) -> Offset {
+        self.stored.last().map_or(0, BatchHeader::next_offset)
+    }
+}
