@@ -19,6 +19,7 @@ mod encryption;
 mod export;
 mod features;
 mod follow;
+mod inbox;
 mod read;
 mod shell;
 mod tables;

@@ -1,6 +1,7 @@
-//! The commands `create`, `alter`, `delete`, `compact` and `retention`, which change topics. They lock the
-//! store, so no other program may have it open for writing.
+//! The commands `create`, `alter`, `delete`, `compact` and `retention`, which change topics.
 
+use logstead::admin::Maintenance;
+use logstead::inbox::command::Stay;
 use logstead::{ErrorKind, TopicConfig, inspect};
 use serde_json::json;
 
@@ -40,9 +41,9 @@ impl Create {
         }
         // A refusal must not leave a new store.
         inspect::check_topic_config(&config)?;
-        let store = common.open()?;
-        store.create_topic(&self.topic, config)?;
-        store.close()?;
+        let inbox = common.inbox_with(Maintenance::Manual, Stay::Short)?;
+        inbox.create_topic(&self.topic, config)?;
+        inbox.close()?;
         said(common.json, format!("created {}", self.topic), &json!({ "created": self.topic }))
     }
 }
@@ -69,7 +70,7 @@ pub(crate) struct Alter {
 
 impl Alter {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = common.open_existing()?;
+        let inbox = common.inbox()?;
         let mut config = parse(&self.settings)?;
         if let Some(partitions) = self.partitions.filter(|_| !config.is_set("num.partitions")) {
             config = config.partitions(partitions);
@@ -82,8 +83,8 @@ impl Alter {
             }
             config = config.unset(name)?;
         }
-        store.update_topic(&self.topic, config)?;
-        store.close()?;
+        inbox.update_topic(&self.topic, config)?;
+        inbox.close()?;
         said(common.json, format!("changed {}", self.topic), &json!({ "changed": self.topic }))
     }
 }
@@ -143,8 +144,8 @@ const KEY_TOPICS: [&str; 2] = ["passphrase-key", "subject-keys"];
 
 impl Delete {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = common.open_existing()?;
-        let topic = store.topic(&self.topic)?;
+        let inbox = common.inbox()?;
+        let topic = inbox.store().topic(&self.topic)?;
         let Some(before) = self.before else {
             if !self.force && Settings::of(&topic.config()).is_on(APPEND_ONLY) {
                 let why = "is append-only, so its records are meant to stay; add --force to delete it";
@@ -154,8 +155,8 @@ impl Delete {
                 let why = "has keys without which encrypted records cannot be read; add --force to delete it";
                 return Err(Failure::Usage(format!("{} {why}", self.topic)));
             }
-            store.delete_topic(&self.topic)?;
-            store.close()?;
+            inbox.delete_topic(&self.topic)?;
+            inbox.close()?;
             return said(common.json, format!("deleted {}", self.topic), &json!({ "deleted": self.topic }));
         };
         let numbers =
@@ -173,10 +174,10 @@ impl Delete {
             starts.push((number, before));
         }
         for (number, start) in &mut starts {
-            *start = store.delete_records(&self.topic, *number, *start)?;
+            *start = inbox.delete_records(&self.topic, *number, *start)?;
         }
         drop(topic);
-        store.close()?;
+        inbox.close()?;
         if common.json {
             let starts = starts
                 .iter()
@@ -202,9 +203,10 @@ pub(crate) struct Compact {
 
 impl Compact {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = common.open_existing()?;
-        let is_append_only = || store.topic(&self.topic).is_ok_and(|topic| topic.config().get_append_only());
-        let reports = store.compact_now(&self.topic).map_err(|error| match error.kind() {
+        let inbox = common.inbox()?;
+        let is_append_only =
+            || inbox.store().topic(&self.topic).is_ok_and(|topic| topic.config().get_append_only());
+        let reports = inbox.compact_now(&self.topic).map_err(|error| match error.kind() {
             ErrorKind::InvalidConfig { name: "cleanup.policy", .. } if is_append_only() => {
                 Failure::Usage(format!("{} is append-only, so it cannot be compacted", self.topic))
             }
@@ -215,7 +217,7 @@ impl Compact {
             )),
             _ => error.into(),
         })?;
-        store.close()?;
+        inbox.close()?;
         if common.json {
             let reports = reports.iter().map(|report| {
                 json!({
@@ -255,9 +257,9 @@ pub(crate) struct Retention {}
 
 impl Retention {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = common.open_existing()?;
-        let run = store.run_retention_now()?;
-        store.close()?;
+        let inbox = common.inbox()?;
+        let run = inbox.run_retention_now()?;
+        inbox.close()?;
         said(
             common.json,
             format!("deleted {} segments, {}", run.segments, size(run.bytes)),

@@ -121,12 +121,19 @@ impl DeadLetters {
     fn send(
         &self,
         common: &Common,
-        is_chosen: impl FnMut(&DeadLetter) -> bool,
+        mut is_chosen: impl FnMut(&DeadLetter) -> bool,
         problems: &mut Problems,
     ) -> Done {
-        let store = common.open_existing()?;
-        let report = self.letters(&store)?.send_back_if(is_chosen)?;
-        store.close()?;
+        let inbox = common.inbox()?;
+        let letters = self.letters(inbox.store())?;
+        let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
+        let report = match inbox.is_beside() {
+            true => inbox.send_back_if(&self.topic, |letter| {
+                is_meant(letter.record().partition()) && is_chosen(letter)
+            })?,
+            false => letters.send_back_if(is_chosen)?,
+        };
+        inbox.close()?;
         report.unreadable.into_iter().for_each(|error| problems.tell(error));
         for letter in report.refused {
             let (place, why) = (

@@ -135,6 +135,7 @@ fn explain(error: &Error) -> (String, u8) {
         | ErrorKind::InvalidConfig { .. }
         | ErrorKind::WrongKey { .. }
         | ErrorKind::GroupNotEmpty { .. }
+        | ErrorKind::RequestTimedOut { .. }
         | ErrorKind::NotDeletable { .. }
         | ErrorKind::NotACheckpoint { .. }
         | ErrorKind::ArchiveRefused { .. }
@@ -153,6 +154,9 @@ fn explain(error: &Error) -> (String, u8) {
             return (format!("the store does not continue the archive {archive}: {why}; {next}"), DATA);
         }
         ErrorKind::TopicDeleted { topic } => return (format!("topic {topic:?} was deleted"), DATA),
+        ErrorKind::ProducerFenced { .. } => {
+            return ("another run of this command has taken over the same input".to_owned(), DATA);
+        }
         ErrorKind::ProducerStopped { why, .. } => return (why.clone(), DATA),
         _ => return (error.to_string(), DATA),
     };
@@ -160,7 +164,8 @@ fn explain(error: &Error) -> (String, u8) {
 }
 
 /// Advice of the library, and what a shell user can do instead.
-pub(crate) const COMMANDS: [(&str, &str); 14] = [
+pub(crate) const COMMANDS: [(&str, &str); 15] = [
+    ("find out with Inbox::ask_again", "look at the store before you repeat the command"),
     ("call Store::recover, or open the store again", "repeat the command, which recovers the partition"),
     (
         "call Store::recover(\"__transaction_state\", 0) or open the store again",

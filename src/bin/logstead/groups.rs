@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use logstead::{ErrorKind, GroupLag, PartitionLag, ResetTo};
+use logstead::{ErrorKind, GroupLag, OffsetMove, PartitionLag, ResetTo};
 use serde_json::json;
 
 use crate::Common;
@@ -25,9 +25,9 @@ pub(crate) struct Groups {
 impl Groups {
     pub(crate) fn run(&self, common: &Common) -> Done {
         if let Some(group) = &self.delete {
-            let store = common.open_existing()?;
-            store.group(group).delete()?;
-            store.close()?;
+            let inbox = common.inbox()?;
+            inbox.delete_group(group)?;
+            inbox.close()?;
             return output::said(common.json, format!("deleted group {group}"), &json!({ "deleted": group }));
         }
         let store = common.open_read_only()?;
@@ -125,8 +125,7 @@ fn lag_table(lag: &GroupLag) -> Done {
 
 /// Move a group to other offsets; only shows the moves, unless --execute is given
 ///
-/// With --execute, the program with the group's consumers must be stopped, because they would continue from their
-/// own positions.
+/// A group whose consumers are running is moved only with --force.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data reset billing --to earliest            show what would change
@@ -146,6 +145,9 @@ pub(crate) struct Reset {
     /// Change the offsets instead of only showing the changes
     #[arg(long)]
     execute: bool,
+    /// Also if the group has members. They give their partitions back, and continue at the new offsets
+    #[arg(long, requires = "execute")]
+    force: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -171,7 +173,9 @@ impl FromStr for Target {
 
 impl Reset {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let store = if self.execute { common.open_existing()? } else { common.open_read_only()? };
+        let inbox = self.execute.then(|| common.inbox()).transpose()?;
+        let store =
+            inbox.as_ref().map_or_else(|| common.open_read_only(), |inbox| Ok(inbox.store().clone()))?;
         let group = store.group(&self.group);
         let mut topics = self.topic.clone();
         if topics.is_empty() {
@@ -198,11 +202,16 @@ impl Reset {
         let mut moves = Vec::new();
         for mut plan in plans {
             let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
-            plan.moves
-                .retain(|planned| is_meant(planned.partition.partition) && planned.from != Some(planned.to));
+            // Members can be ahead of the committed offset.
+            let moves_it = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
+            plan.moves.retain(|planned| is_meant(planned.partition.partition) && moves_it(planned));
             moves.extend(plan.moves.iter().cloned());
-            if self.execute && !plan.moves.is_empty() {
-                plan.apply()?;
+            if let Some(inbox) = inbox.as_ref().filter(|_| !plan.moves.is_empty()) {
+                let moved = if self.force { inbox.force_reset(&plan) } else { inbox.reset(&plan) };
+                moved.map_err(|error| match error.kind() {
+                    ErrorKind::GroupNotEmpty { .. } => Failure::Usage(format!("{error}, or add --force")),
+                    _ => error.into(),
+                })?;
             }
         }
         store.close()?;

@@ -1,7 +1,8 @@
 //! The command `logstead`, which shows, checks and copies a store from the shell, and writes and reads records.
 //!
 //! Each command is a module with its arguments and a function `run`. Commands that only read open the store
-//! read-only. They take no lock, change nothing, and work while another program writes.
+//! read-only. They take no lock, change nothing, and work while another program writes. Most others use that
+//! program's inbox.
 //!
 //! Exit codes: 0 for success, 1 if something is wrong with the data, 2 if the command cannot be run as it was typed.
 
@@ -44,6 +45,8 @@ use std::time::{Duration, Instant};
 use clap::{Parser, Subcommand};
 use logstead::admin::{Maintenance, RecoveryEvent};
 use logstead::encryption::SubjectKeys;
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
 use logstead::{ErrorKind, Store, StoreOptions};
 
 use failure::{Done, Failure};
@@ -51,7 +54,7 @@ use failure::{Done, Failure};
 /// Look into a logstead store, or into a log directory of Apache Kafka.
 ///
 /// Commands that read take no lock, change nothing, and work while the program that owns the store is
-/// running.
+/// running. Most others work then if it has opened the store with an inbox.
 #[derive(Debug, Parser)]
 #[command(name = "logstead", version, max_term_width = 100, arg_required_else_help = true, after_help = EXAMPLES)]
 struct Cli {
@@ -162,20 +165,41 @@ impl Common {
 
     /// Opens or creates the store, and applies neither retention nor compaction to it.
     fn open(&self) -> Result<Store, Failure> {
-        self.open_with(Maintenance::Manual)
+        Ok(self.options()?.maintenance(Maintenance::Manual).open(&self.dir).inspect(warn_of_recovery)?)
     }
 
-    fn open_with(&self, maintenance: Maintenance) -> Result<Store, Failure> {
-        let store = self.options()?.maintenance(maintenance).open(&self.dir)?;
-        let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
-        // From now on `verify` cannot tell this any more.
-        events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
-        let is_of_journal = |file: &&PathBuf| file.iter().any(|name| name == "logstead-journal");
-        for file in store.recovery_report().unreadable_files.iter().filter(is_of_journal) {
-            let file = file.display();
-            failure::warn(format!("{file} was damaged, so the last commits before a crash may be missing"));
+    /// Like `open_existing`, or uses the inbox of the program that has the store.
+    fn inbox(&self) -> Result<Inbox, Failure> {
+        drop(self.open_read_only()?);
+        self.inbox_with(Maintenance::Manual, Stay::Short)
+    }
+
+    /// Like `inbox`, and creates the store if it does not exist.
+    fn inbox_with(&self, maintenance: Maintenance, stay: Stay) -> Result<Inbox, Failure> {
+        let inbox = Inbox::for_command(self.options()?, &self.dir, maintenance, stay);
+        let inbox = inbox.map_err(|error| match error.kind() {
+            ErrorKind::Locked { holder, .. } => Failure::Usage(format!(
+                "{} is in use by {holder}, which takes no requests; let it open the store with the setting \
+                 inbox(true), or stop that program first, or wait for its end with --wait 10s",
+                self.dir.display()
+            )),
+            _ => error.into(),
+        })?;
+        if !inbox.is_beside() {
+            warn_of_recovery(inbox.store());
         }
-        Ok(store)
+        Ok(inbox)
+    }
+}
+
+fn warn_of_recovery(store: &Store) {
+    let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
+    // From now on `verify` cannot tell this any more.
+    events.filter(|event| **event == RecoveryEvent::RefreshUnfinished).for_each(failure::warn);
+    let is_of_journal = |file: &&PathBuf| file.iter().any(|name| name == "logstead-journal");
+    for file in store.recovery_report().unreadable_files.iter().filter(is_of_journal) {
+        let file = file.display();
+        failure::warn(format!("{file} was damaged, so the last commits before a crash may be missing"));
     }
 }
 

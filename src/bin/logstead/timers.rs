@@ -114,10 +114,9 @@ fn timer_json(timer: &Timer) -> Value {
 }
 
 fn cancel(common: &Common, name: &str, id: &str) -> Done {
-    // Without threads no timer fires.
-    let store = common.open()?;
-    let was_waiting = store.timers(name)?.cancel(id)?;
-    store.close()?;
+    let inbox = common.inbox()?;
+    let was_waiting = inbox.cancel_timer(name, id)?;
+    inbox.close()?;
     if !was_waiting {
         return Err(Failure::Usage(format!(
             "no timer {id:?} is waiting; \"logstead timers {name}\" lists them"

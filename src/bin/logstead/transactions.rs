@@ -47,10 +47,12 @@ fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
     let found = before.iter().find(is_it).ok_or_else(|| {
         Failure::Usage(format!("there is no open transaction {id:?}; \"logstead transactions\" lists them"))
     })?;
-    let store = common.open_existing()?;
-    let is_aborted = store.abort_transaction(&found.transactional_id)?;
-    let is_open = store.transactions()?.iter().any(|open| is_it(&open));
-    store.close()?;
+    let inbox = common.inbox()?;
+    let is_aborted = inbox.abort_transaction(&found.transactional_id)?;
+    // Beside a program, the reader sees the abort a moment later, and the id may be in use again.
+    let is_open =
+        !(is_aborted && inbox.is_beside()) && inbox.store().transactions()?.iter().any(|open| is_it(&open));
+    inbox.close()?;
     if is_open {
         return Err(Failure::Data(format!("{id} is committed, so it cannot be aborted")));
     }

@@ -10,10 +10,13 @@ use std::hash::{Hash as _, Hasher as _};
 use std::io::{self, Read as _, Seek as _};
 use std::path::Path;
 
-use logstead::{Store, Topic};
+use logstead::Topic;
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::kept::Kept;
+use super::outlet::Outlet;
 use super::position::Position;
 use super::sender::{ROW_HEADER_BYTES, Sender};
 use super::{Write, Written};
@@ -21,7 +24,7 @@ use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::progress;
 use crate::rows::{Doubts, Format, Notes, Reading, Refused, Row, Rows, refused};
-use crate::settings::{Limits, producer_config};
+use crate::settings::Limits;
 
 /// Rows with up to this many bytes are kept. In debug builds the limit is low, so that the tests exceed it.
 const KEPT_BYTES: usize = if cfg!(debug_assertions) { 256 << 10 } else { PIPE_BYTES };
@@ -84,8 +87,8 @@ pub(super) fn write(
         command.warn_of_retention();
     }
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
-    let stored =
-        command.with_topic(common, partitions, |store, topic| input.store(store, topic, &checked))?;
+    let stored = command
+        .with_topic(common, partitions, Stay::Short, |inbox, topic| input.store(inbox, topic, &checked))?;
     Ok(Written { stored, stored_before: checked.rows.saturating_sub(stored), notes: checked.notes })
 }
 
@@ -141,19 +144,19 @@ impl Input<'_> {
     }
 
     /// Returns how many rows this run has stored.
-    fn store(&self, store: &Store, topic: &Topic, checked: &Checked) -> Result<u64, Failure> {
+    fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked) -> Result<u64, Failure> {
         let compression = self.command.compression;
         // Exported records get no further header, so they do not tell how far a run has come.
         if self.reading.format == Format::Records {
-            let mut position = Position::open(store, topic, checked.hash as u64, String::new(), compression)?;
+            let mut position = Position::open(inbox, topic, checked.hash as u64, String::new(), compression)?;
             let stored = self.send(checked, &mut position.sender)?;
-            position.finish(store)?;
+            position.finish(inbox)?;
             return Ok(stored);
         }
         let name = format!("write-{:032x}", checked.hash);
-        let producer = store.producer_with(producer_config(compression).producer_name(&name))?;
+        let producer = Outlet::open(inbox, topic, Some(&name), compression)?;
         let stored = self.send(checked, &mut Sender::numbering(producer, topic)?)?;
-        store.forget_producer(&name)?;
+        inbox.forget_producer(&name)?;
         Ok(stored)
     }
 

@@ -9,6 +9,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
 use logstead::inspect::files::info_of;
 use serde_json::{Value, json};
 use siphasher::sip::SipHasher13;
@@ -20,7 +22,7 @@ use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, short};
 use crate::rows::{Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
-use crate::settings::{Limits, Settings};
+use crate::settings::{ENCRYPTED, Limits, Settings};
 
 const POLL: Duration = Duration::from_millis(100);
 /// This much is read at once, unless a row is longer.
@@ -91,6 +93,15 @@ struct Follower<'a> {
 }
 
 pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
+    loop {
+        follow(command, common, path, reading)?;
+        // The program that wants the store takes it meanwhile.
+        std::thread::sleep(POLL);
+    }
+}
+
+/// Follows the file until a program with an inbox wants the store.
+fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
     let log = Log::new(path).map_err(|error| unusable(&error))?;
     let found = fs::metadata(&log.path);
@@ -102,15 +113,17 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
     if let (Err(error), i64::MIN) = (found, after) {
         return Err(unusable(&error));
     }
-    command.look(common)?;
-    command.with_topic(common, 1, |store, topic| {
+    let (settings, _) = command.look(common)?;
+    let stay =
+        if settings.is_on(ENCRYPTED) || settings.is_event_store() { Stay::Long } else { Stay::UntilWanted };
+    command.with_topic(common, 1, stay, |inbox, topic| {
         let limits = Limits::of(&topic.config(), command.compression);
         let mut hasher = SipHasher13::new();
         hasher.write(topic.name().as_bytes());
         hasher.write(log.path.as_os_str().as_encoded_bytes());
         let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
         let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
-        let position = Position::open(store, topic, hasher.finish(), options, command.compression)?;
+        let position = Position::open(inbox, topic, hasher.finish(), options, command.compression)?;
         let state = match &position.place {
             Value::Null => State { place: None, is_rotated: false, after, is_skipping: false, header: None },
             saved => State::from_json(saved).ok_or_else(|| unknown_format(position.name()))?,
@@ -131,7 +144,7 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
             previous,
             has_caught_up,
         };
-        follower.run().map_err(|failure| match failure {
+        follower.run(inbox).map_err(|failure| match failure {
             Failure::Data(why) => Failure::Data(format!("{}: {why}", path.display())),
             other => other,
         })
@@ -143,7 +156,7 @@ fn unreadable(error: io::Error) -> Failure {
 }
 
 impl Follower<'_> {
-    fn run(&mut self) -> Done {
+    fn run(&mut self, inbox: &Inbox) -> Done {
         self.find()?;
         let lines = self.state.place.as_ref().map_or(0, |place| place.lines);
         let (path, topic, position) = (self.log.path.display(), &self.command.topic, self.position.name());
@@ -154,7 +167,7 @@ impl Follower<'_> {
                 lines + 1
             ))?,
         }
-        loop {
+        while !inbox.is_wanted() {
             match self.step(false)? {
                 Step::Advanced => {}
                 Step::Replaced => self.find()?,
@@ -162,6 +175,7 @@ impl Follower<'_> {
                 Step::AtEnd => std::thread::sleep(POLL),
             }
         }
+        Ok(())
     }
 
     fn save(&mut self) -> Done {

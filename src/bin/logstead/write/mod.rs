@@ -6,6 +6,7 @@
 mod file;
 mod follow;
 mod kept;
+mod outlet;
 mod position;
 mod rotation;
 mod sender;
@@ -14,7 +15,9 @@ mod stream;
 use std::path::{Path, PathBuf};
 
 use logstead::admin::Maintenance;
-use logstead::{Compression, Error, ErrorKind, Store, Topic, TopicConfig};
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
+use logstead::{Compression, Error, ErrorKind, Topic, TopicConfig};
 
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
@@ -209,18 +212,20 @@ impl Write {
         &self,
         common: &Common,
         partitions: u32,
-        work: impl FnOnce(&Store, &Topic) -> Result<T, Failure>,
+        stay: Stay,
+        work: impl FnOnce(&Inbox, &Topic) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let store = common.open_with(Maintenance::Threads)?;
-        let topic = match store.topic(&self.topic) {
+        let inbox = common.inbox_with(Maintenance::Threads, stay)?;
+        let topic = match inbox.store().topic(&self.topic) {
             Err(error) if self.create.is_some() && is_missing(&error) => {
-                store.create_topic(&self.topic, self.new_config(common, partitions))?
+                inbox.create_topic(&self.topic, self.new_config(common, partitions))?;
+                inbox.store().topic(&self.topic)?
             }
             topic => topic?,
         };
-        let done = work(&store, &topic);
+        let done = work(&inbox, &topic);
         drop(topic);
-        let closed = store.close();
+        let closed = inbox.close();
         let done = done?;
         closed?;
         Ok(done)

@@ -5,12 +5,14 @@
 //! next run reads from the saved position, and leaves out that many rows. A transaction would be simpler, but consumers
 //! with the default settings also read aborted records, and would get rows twice.
 
-use logstead::{Acks, Cleanup, Compression, Partition, Producer, Record, Store, Topic, TopicConfig};
+use logstead::inbox::Inbox;
+use logstead::{Acks, Cleanup, Compression, Partition, Record, Store, Topic, TopicConfig};
 use serde_json::{Value, json};
 
-use super::sender::{Sender, stored_since};
+use super::outlet::Outlet;
+use super::sender::Sender;
 use crate::failure::{Done, Failure, lacks_key, warn};
-use crate::settings::{ENCRYPTED, Settings, producer_config};
+use crate::settings::{ENCRYPTED, Settings};
 use crate::topics::partitions;
 
 /// The topic with a position is named after that of the rows, with this text and a number behind it.
@@ -40,12 +42,14 @@ struct Saved {
     restored_id: Value,
     /// For each partition the last offset of the producer. Earlier versions did not save this.
     last: Option<Vec<Option<i64>>>,
+    /// For each partition the next sequence number of the producer, if the rows go through an inbox.
+    sequences: Option<Vec<i32>>,
 }
 
 impl Position {
     /// `input` identifies the input.
     pub(super) fn open(
-        store: &Store,
+        inbox: &Inbox,
         topic: &Topic,
         input: u64,
         options: String,
@@ -54,21 +58,30 @@ impl Position {
         let name = format!("{:.NAME_BYTES_MAX$}{POSITION}{input:016x}", topic.name());
         let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
         let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
-        let saved_in = store.topic(&name).or_else(|_| store.create_topic(&name, config))?.partition(0)?;
+        let store = inbox.store();
+        if store.topic(&name).is_err() {
+            // A topic that takes no rows through an inbox gets no position.
+            Outlet::open(inbox, topic, None, compression)?;
+            inbox.create_topic(&name, config)?;
+        }
+        let saved_in = store.topic(&name)?.partition(0)?;
         let mut saved = Saved::read(&saved_in)?.unwrap_or_else(|| Saved::new(topic));
 
         // A name keeps the number of partitions with which it began, so another number needs another name.
         let name_for = |partitions: usize| format!("write-{input:016x}-{partitions}");
-        let open = |name: &str| store.producer_with(producer_config(compression).producer_name(name));
+        let open = |name: &str| Outlet::open(inbox, topic, Some(name), compression);
         let mut producer_name = name_for(saved.partitions.len());
         let mut producer = open(&producer_name)?;
+        // Beside a program, an earlier run can save until its producer is fenced.
+        saved = Saved::read(&saved_in)?.unwrap_or(saved);
         if !saved.is_of(topic, &producer, &name)? {
             saved = Saved::new(topic);
             producer_name = name_for(saved.partitions.len());
             producer = open(&producer_name)?;
         }
         let done = (0..).zip(&saved.partitions).map(|(partition, (end, done))| {
-            Ok(done + stored_since(&producer, topic.name(), partition, *end)?)
+            let sequence = saved.sequences.as_ref().and_then(|all| all.get(partition as usize).copied());
+            Ok(done + producer.stored_since(store, topic, partition, (*end, sequence))?)
         });
         let mut done: Vec<u64> = done.collect::<logstead::Result<_>>()?;
         let is_interrupted = done.iter().any(|rows| *rows > 0);
@@ -95,16 +108,20 @@ impl Position {
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
-        let partitions =
-            (0..).zip(done).map(|(p, done)| Ok((topic.partition(p)?.try_log_end_offset()?, *done)));
-        let partitions: Vec<(i64, u64)> = partitions.collect::<logstead::Result<_>>()?;
-        let last = (0..).zip(done).map(|(partition, _)| producer.last_offset(topic.name(), partition));
+        let marks = (0..).zip(done).map(|(partition, _)| producer.mark(topic, partition));
+        let marks: Vec<_> = marks.collect::<logstead::Result<_>>()?;
+        let partitions: Vec<(i64, u64)> =
+            marks.iter().zip(done).map(|((end, _), done)| (*end, *done)).collect();
+        let last = (0..).zip(done).map(|(partition, _)| producer.last_offset(topic, partition));
         let last: Vec<Option<i64>> = last.collect::<logstead::Result<_>>()?;
-        let saved = json!({
+        let mut saved = json!({
             "topic_id": topic.id(), "partitions": partitions, "rows": number, "options": self.options, "place": place,
             "last": last,
         });
-        append(&self.saved_in, &saved)?;
+        if let Some(sequences) = marks.iter().map(|(_, sequence)| *sequence).collect::<Option<Vec<_>>>() {
+            saved["sequences"] = sequences.into();
+        }
+        producer.note(&self.saved_in, record(&self.saved_in, &saved.to_string()))?;
         self.place = place;
         Ok(())
     }
@@ -115,10 +132,10 @@ impl Position {
     }
 
     /// Commits the rows, and removes the position, so that the same input can be stored again.
-    pub(super) fn finish(self, store: &Store) -> Done {
+    pub(super) fn finish(self, inbox: &Inbox) -> Done {
         self.sender.producer.flush()?;
-        store.delete_topic(self.name())?;
-        store.forget_producer(&self.producer)?;
+        inbox.delete_topic(self.name())?;
+        inbox.forget_producer(&self.producer)?;
         Ok(())
     }
 }
@@ -134,6 +151,7 @@ impl Saved {
             topic_id: json!(topic.id()),
             restored_id: Value::Null,
             last: None,
+            sequences: None,
         }
     }
 
@@ -144,17 +162,16 @@ impl Saved {
 
     /// Returns false if the topic was deleted and created again, so that it has none of the rows. Returns an error if
     /// it was restored, and it is not known which rows it has. `name` is that of the topic with the position.
-    fn is_of(&self, topic: &Topic, producer: &Producer, name: &str) -> Result<bool, Failure> {
+    fn is_of(&self, topic: &Topic, producer: &Outlet, name: &str) -> Result<bool, Failure> {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
         }
         let (mut is_known, mut has_all, mut has_same_ends) = (false, true, true);
         for (number, (end, _)) in (0..).zip(&self.partitions) {
             let (last, end_now) = match number < partitions(topic).end {
-                true => (
-                    producer.last_offset(topic.name(), number)?,
-                    topic.partition(number)?.try_log_end_offset()?,
-                ),
+                true => {
+                    (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
+                }
                 false => (None, -1),
             };
             let saved = self.last.as_ref().and_then(|last| last.get(number as usize).copied());
@@ -184,6 +201,7 @@ impl Saved {
             topic_id: value["topic_id"].take(),
             restored_id: value["restored_id"].take(),
             last: serde_json::from_value(value["last"].take()).ok()?,
+            sequences: serde_json::from_value(value["sequences"].take()).ok()?,
         })
     }
 }
@@ -194,9 +212,8 @@ fn last_value(saved_in: &Partition) -> logstead::Result<Option<Value>> {
     Ok(saved_in.last(1)?.iter().next().map(|record| parse(record.value())))
 }
 
-fn append(saved_in: &Partition, saved: &Value) -> logstead::Result<()> {
-    let value = saved.to_string();
-    saved_in.append([Record::to(saved_in.topic()).key("position").value(&value)], None, Acks::All).map(drop)
+fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
+    Record::to(saved_in.topic()).key("position").value(saved)
 }
 
 /// After a topic was restored from another store, replaces its positions by those that it had there.
@@ -212,7 +229,7 @@ pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> log
         match last_value(&saved_in) {
             Ok(Some(mut saved)) if saved["topic_id"] == old_id || saved["restored_id"] == old_id => {
                 saved["restored_id"] = json!(new_id);
-                append(&saved_in, &saved)?;
+                saved_in.append([record(&saved_in, &saved.to_string())], None, Acks::All)?;
             }
             Err(error) if lacks_key(&error) => warn(format_args!(
                 "warning: without --key-file, the position in {name} counts only in the store that has written it"

@@ -6,8 +6,9 @@
 use std::fmt::Write as _;
 
 use logstead::inspect::decode_headers;
-use logstead::{Producer, Record, Topic, header};
+use logstead::{Record, Topic, header};
 
+use super::outlet::Outlet;
 use crate::failure::Failure;
 use crate::rows::Row;
 use crate::topics::partitions;
@@ -29,20 +30,8 @@ pub(crate) fn record<'r>(topic: &'r Topic, row: &Row<'r>) -> Record<'r> {
     row.partition.map_or(record, |partition| record.partition(partition))
 }
 
-/// Returns how many records a named producer has stored since the partition ended at `end`. The command has the store
-/// for itself, so no other records are between them. It does not matter whether they still exist.
-pub(crate) fn stored_since(
-    producer: &Producer,
-    topic: &str,
-    partition: i32,
-    end: i64,
-) -> logstead::Result<u64> {
-    let last = producer.last_offset(topic, partition)?;
-    Ok(last.and_then(|last| u64::try_from(last.saturating_sub(end) + 1).ok()).unwrap_or(0))
-}
-
 pub(super) struct Sender {
-    pub(super) producer: Producer,
+    pub(super) producer: Outlet,
     pub(super) topic: Topic,
     /// For each partition, how many of its next rows are stored already. With `digits`, it is the number of the first
     /// row that is not stored there.
@@ -57,14 +46,14 @@ pub(super) struct Sender {
 }
 
 impl Sender {
-    pub(super) fn new(producer: Producer, topic: &Topic, done: Vec<u64>, number: u64) -> Sender {
+    pub(super) fn new(producer: Outlet, topic: &Topic, done: Vec<u64>, number: u64) -> Sender {
         Sender { producer, topic: topic.clone(), done, number, digits: None, keyless: None, sent: 0 }
     }
 
     /// Returns a sender that gives each record the number of its row, and continues after the last ones.
-    pub(super) fn numbering(producer: Producer, topic: &Topic) -> Result<Sender, Failure> {
+    pub(super) fn numbering(producer: Outlet, topic: &Topic) -> Result<Sender, Failure> {
         let next = |partition: i32| {
-            let Some(last) = producer.last_offset(topic.name(), partition)? else { return Ok(0) };
+            let Some(last) = producer.last_offset(topic, partition)? else { return Ok(0) };
             let stored = topic.partition(partition)?;
             let record = if last < stored.try_log_start_offset()? { None } else { stored.get(last)? };
             let row = record.as_ref().and_then(|record| record.record().headers().get(ROW));
@@ -84,7 +73,7 @@ impl Sender {
 
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
         let (number, run) = (self.number, self.number / RUN);
-        let partition_of = |key: &[u8]| self.producer.partition_for_key(self.topic.name(), key);
+        let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
         let partition = match (row.partition, row.key, self.keyless) {
             (Some(partition), ..) => Some(partition),
             // If there is nothing to leave out, the producer chooses the same partitions by itself, and faster.

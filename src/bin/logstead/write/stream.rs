@@ -2,17 +2,25 @@
 
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use logstead::{Error, Producer, Store, Topic, TopicConfig};
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
+use logstead::{Error, Topic, TopicConfig};
 
+use super::outlet::{Outlet, lock};
 use super::sender::record;
 use super::{Write, Written};
 use crate::Common;
 use crate::failure::{Failure, warn};
 use crate::output::count;
 use crate::rows::{Notes, Reading, Rows, refused};
-use crate::settings::{Limits, Settings, producer_config};
+use crate::settings::{Limits, Settings};
+
+/// How long a row waits for others before it goes to an inbox.
+const LINGER: Duration = Duration::from_millis(20);
 
 /// What has become of the records that were sent.
 #[derive(Default)]
@@ -33,17 +41,35 @@ struct Stream<'a> {
 pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
     let (settings, limits) = command.look(common)?;
     let mut stream = Stream { command, settings, limits, delivered: Arc::default(), sent: 0 };
-    command.with_topic(common, 1, |store, topic| {
-        let producer = store.producer_with(producer_config(command.compression))?;
+    command.with_topic(common, 1, Stay::Long, |inbox, topic| {
+        let outlet = Outlet::open(inbox, topic, None, command.compression)?;
         let delivered = Arc::clone(&stream.delivered);
-        producer.on_delivery(move |batch| match batch {
-            Ok(batch) => drop(
-                delivered.stored.fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
-            ),
-            Err(error) => drop(delivered.error.set(error.clone())),
-        })?;
-        let notes = stream.send(store, topic, &producer, reading);
-        if let Err(error) = producer.close() {
+        let (notes, closed) = match &outlet {
+            Outlet::Own(producer) => {
+                producer.on_delivery(move |batch| match batch {
+                    Ok(batch) => drop(
+                        delivered
+                            .stored
+                            .fetch_add(batch.offsets.end.abs_diff(batch.offsets.start), Ordering::SeqCst),
+                    ),
+                    Err(error) => drop(delivered.error.set(error.clone())),
+                })?;
+                (stream.send(inbox, topic, &outlet, reading), producer.clone().close())
+            }
+            Outlet::Beside(feed) => std::thread::scope(|scope| {
+                let (_reading, ended) = channel::<()>();
+                // The next send returns the error.
+                scope.spawn(move || {
+                    while ended.recv_timeout(LINGER) == Err(RecvTimeoutError::Timeout)
+                        && lock(feed).flush().is_ok()
+                    {}
+                });
+                let done = (stream.send(inbox, topic, &outlet, reading), outlet.flush());
+                delivered.stored.store(lock(feed).stored, Ordering::SeqCst);
+                done
+            }),
+        };
+        if let Err(error) = closed {
             let stored = count(stream.delivered.stored.load(Ordering::SeqCst));
             let (why, read) = (Failure::from(error), count(stream.sent));
             return Err(Failure::Data(format!(
@@ -63,9 +89,9 @@ pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Resu
 impl Stream<'_> {
     fn send(
         &mut self,
-        store: &Store,
+        inbox: &Inbox,
         topic: &Topic,
-        producer: &Producer,
+        producer: &Outlet,
         reading: &Reading,
     ) -> Result<Notes, Failure> {
         let mut rows = Rows::of_stream(io::stdin(), reading)?;
@@ -78,7 +104,9 @@ impl Stream<'_> {
             // The limits allow this only in a topic that was just created without a number of partitions.
             if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions())
             {
-                store.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
+                inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
+                // A read-only store learns of the change here.
+                inbox.store().topic(topic.name())?;
             }
             if !has_warned && row.time_ms.is_some_and(|ms| self.settings.has_expired(ms)) {
                 self.command.warn_of_retention();

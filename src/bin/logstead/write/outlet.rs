@@ -1,0 +1,102 @@
+//! Where `write` sends its records: to a producer if the command has the store, and otherwise to the program's inbox.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Feed;
+use logstead::{Acks, Compression, Partition, Producer, Record, Result, Store, Topic};
+
+use crate::settings::producer_config;
+
+pub(super) enum Outlet {
+    Own(Producer),
+    Beside(Box<Mutex<Feed>>),
+}
+
+pub(super) fn lock(feed: &Mutex<Feed>) -> MutexGuard<'_, Feed> {
+    feed.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Outlet {
+    pub(super) fn open(
+        inbox: &Inbox,
+        topic: &Topic,
+        name: Option<&str>,
+        compression: Compression,
+    ) -> Result<Outlet> {
+        if inbox.is_beside() {
+            return Ok(Outlet::Beside(Box::new(Mutex::new(inbox.feed(topic, name, compression)?))));
+        }
+        let config =
+            name.into_iter().fold(producer_config(compression), |config, name| config.producer_name(name));
+        inbox.store().producer_with(config).map(Outlet::Own)
+    }
+
+    pub(super) fn send(&self, record: Record<'_>) -> Result<()> {
+        match self {
+            Outlet::Own(producer) => producer.send(record).map(drop),
+            Outlet::Beside(feed) => lock(feed).send(record),
+        }
+    }
+
+    pub(super) fn flush(&self) -> Result<()> {
+        match self {
+            Outlet::Own(producer) => producer.flush(),
+            Outlet::Beside(feed) => lock(feed).flush(),
+        }
+    }
+
+    /// Commits a record in another topic, after a flush. Beside a program it is refused if a later run has begun.
+    pub(super) fn note(&self, to: &Partition, record: Record<'_>) -> Result<()> {
+        match self {
+            Outlet::Own(_) => to.append([record], None, Acks::All).map(drop),
+            Outlet::Beside(_) => self.send(record.partition(to.number())).and_then(|()| self.flush()),
+        }
+    }
+
+    pub(super) fn partition_for_key(&self, topic: &Topic, key: &[u8]) -> Result<i32> {
+        match self {
+            Outlet::Own(producer) => producer.partition_for_key(topic.name(), key),
+            Outlet::Beside(feed) => Ok(lock(feed).partition_for_key(key)),
+        }
+    }
+
+    pub(super) fn last_offset(&self, topic: &Topic, partition: i32) -> Result<Option<i64>> {
+        match self {
+            Outlet::Own(producer) => producer.last_offset(topic.name(), partition),
+            Outlet::Beside(feed) => Ok(lock(feed).last(partition).map(|(offset, _)| offset)),
+        }
+    }
+
+    /// Returns an offset between the records that were flushed and the next ones. Beside a program, it also returns the
+    /// next sequence number, because the program's records can lie between those of the command.
+    pub(super) fn mark(&self, topic: &Topic, partition: i32) -> Result<(i64, Option<i32>)> {
+        let Outlet::Beside(feed) = self else {
+            return Ok((topic.partition(partition)?.try_log_end_offset()?, None));
+        };
+        let feed = lock(feed);
+        Ok((feed.last(partition).map_or(0, |(offset, _)| offset + 1), Some(feed.next_sequence(partition))))
+    }
+
+    /// Returns how many records the earlier run has stored after its mark. It does not matter whether they still exist.
+    pub(super) fn stored_since(
+        &self,
+        store: &Store,
+        topic: &Topic,
+        partition: i32,
+        (end, sequence): (i64, Option<i32>),
+    ) -> Result<u64> {
+        let Some(last) = self.last_offset(topic, partition)?.filter(|last| *last >= end) else {
+            return Ok(0);
+        };
+        let Some(first) = sequence else { return Ok(last.abs_diff(end) + 1) };
+        let last = match self {
+            Outlet::Own(_) => {
+                let producers = store.describe_producers(topic.name(), partition)?;
+                producers.iter().find(|one| one.last_offset == last).map(|one| one.last_sequence)
+            }
+            Outlet::Beside(feed) => lock(feed).last(partition).map(|(_, sequence)| sequence),
+        };
+        Ok(last.map_or(0, |last| u64::from((last.wrapping_sub(first) & i32::MAX).unsigned_abs()) + 1))
+    }
+}
