@@ -1,5 +1,5 @@
-//! An embedded commit log: topics, partitions, producers and consumers inside your program, stored in Apache
-//! Kafka's file format. The API is synchronous, and there is no server.
+//! An embedded commit log: topics, producers and consumer groups inside your program, stored in Apache Kafka's file
+//! format. There is no server. Calls block, and the most frequent ones can also be awaited, on any runtime.
 //!
 //! ```
 //! use std::time::Duration;
@@ -10,80 +10,23 @@
 //! let store = Store::open(&dir)?;
 //! store.open_topic("flights", TopicConfig::keep_all().partitions(4))?;
 //!
-//! let producer = store.producer()?;
-//! let receipt = producer.send(Record::to("flights").key("N14228").value("EWR,IAH"))?.wait()?;
+//! // When `wait` returns, the record survives a power cut.
+//! store.producer()?.send(Record::to("flights").key("N14228").value("EWR,IAH"))?.wait()?;
 //!
-//! let mut consumer = store.consumer()?;
-//! consumer.assign_all(["flights"])?;
-//! consumer.seek_to_beginning()?;
-//! for record in &consumer.poll(Duration::ZERO)? {
-//!     assert_eq!((record.offset(), record.key()), (receipt.offset, Some(b"N14228".as_slice())));
+//! let mut consumer = store.group("board").from_beginning().consumer()?;
+//! consumer.subscribe(["flights"])?;
+//! for record in &consumer.poll(Duration::from_millis(100))? {
+//!     assert_eq!(record.value(), Some(b"EWR,IAH".as_slice()));
 //! }
+//! consumer.commit()?; // the group continues here after a restart
 //! store.close()?;
 //! # Ok::<(), logstead::Error>(())
 //! ```
 //!
-//! # Guarantees
-//!
-//! - With the default settings ([`Acks::All`] and [`Durability::Disk`]), a record is synced to the device
-//!   when its delivery completes. It survives a power failure.
-//! - Consumers read only committed records. So with [`Durability::Disk`] a program never acts on a record that
-//!   a crash can remove.
-//! - A store opens after any crash, and [`Store::recovery_report`] tells what was found.
-//! - Every batch is checked before its records are returned. If a batch is damaged, the error tells where
-//!   reading can continue.
-//! - A store has the directory layout of a Kafka broker's `log.dir`. Kafka's tools can read it, a broker can
-//!   take it over, and this crate opens directories that a broker created.
-//!
-//! # Limits
-//!
-//! This crate is not a server, not a queue that deletes single messages, and not a database. It has no async
-//! runtime, but a task can use [`Consumer::poll_ready`]. It is tested on Linux, and for Windows under Wine.
-//! For macOS, iOS, Android and FreeBSD it compiles. [`guide::limits`] lists all limits.
-//!
-//! # How records are stored and read
-//!
-//! [`Producer::send`] chooses a partition by the record's key and adds the record to the open batch of that
-//! partition. A full batch is compressed, gets a checksum, and is appended to the log, which assigns the
-//! offsets. One sync commits the records of all threads that wait. Then the high watermark passes the record,
-//! its [`Delivery`] completes, and consumers can read it.
-//!
-//! [`Consumer::poll`] visits its partitions in turn. It finds the segment and the batch with the next record,
-//! checks the batch and decompresses it once. The returned [`Records`] own this memory, and each
-//! [`RecordRef`] borrows from it.
-//!
-//! # Where to find what
+//! Begin with the [tutorial](guide::tutorial) or the [recipes](guide::recipes). The module [`guide`] has all guides.
 //!
 //! This page lists the types that most programs need. The others are in modules by subject. Settings have the names of
 //! Kafka's properties, so a search for `linger.ms` finds [`ProducerConfig::linger_ms`].
-//!
-//! # Guides
-//!
-//! - [`guide::tutorial`]: a first program, in ten minutes
-//! - [`guide::writing_and_reading`]: one way for each everyday task, and when to take another
-//! - [`guide::stores`]: topics, files, and readers in other processes
-//! - [`guide::inbox`]: sending and administering from another process
-//! - [`guide::acks`]: which guarantee holds when, and who receives an error
-//! - [`guide::exactly_once`]: how to store each record once, even if the program crashes
-//! - [`guide::transactions`]: records in several partitions that count together or not at all
-//! - [`typed`]: topics whose keys and values have types, with a [`codec`] such as JSON
-//! - [`guide::groups`]: consumers that share topics and remember their positions
-//! - [`guide::worker_pool`]: threads that handle the records of a group, with retries
-//! - [`guide::timers`]: records that are sent at a later time
-//! - [`guide::events`]: streams of events with expected versions, views, and aggregates (with the feature `events`)
-//! - [`guide::changing_events`]: new fields, new names, and events that are split or corrected
-//! - [`guide::views`]: rows in key order that follow the events, in memory or in a database
-//! - [`guide::streams`]: tables, windows and joins that follow the topics (with the feature `stream`)
-//! - [`guide::retention`]: when records are deleted
-//! - [`guide::compaction`]: how to keep only the last record of each key
-//! - [`guide::keys`]: how to find records by their keys and headers
-//! - [`guide::encryption`]: encrypted topics, and how to forget a customer (with the feature `encryption`)
-//! - [`guide::backup`]: checkpoints, archives, restoring to a time, and repair
-//! - [`guide::running`]: limits, stopping and restarting, and what to do when something is wrong
-//! - [`guide::kafka`]: how to exchange data with Kafka's tools and brokers
-//! - [`guide::platforms`]: Windows, macOS, phones and 32-bit systems
-//! - [`guide::metrics`]: metrics and `tracing` spans
-//! - [`guide::glossary`]: the terms of these guides
 //!
 //! # Features
 //!
@@ -310,6 +253,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/platforms.md")]
     pub mod platforms {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/recipes.md")]
+    pub mod recipes {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}

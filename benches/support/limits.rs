@@ -12,7 +12,7 @@ use memmap2::Mmap;
 
 use super::{Random, rate};
 
-/// Large enough for the page cache to use large folios, see `docs/where-the-time-goes.md`.
+/// Large enough for the page cache to use large folios, which are cheaper for each byte.
 const BUFFER_BYTES: usize = 256 * 1024;
 /// The number of bytes per checksum in a mapped scan.
 const PIECE_BYTES: usize = 1 << 20;

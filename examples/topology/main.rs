@@ -25,6 +25,11 @@
 //!               {"op": "to", "topic": "out"}],
 //!  "input": [{"topic": "in", "key": "a", "value": 7, "timestamp": 3}, {"advance": 100}]}
 //! ```
+//!
+//! If a run has several sub-topologies and a timer that follows stream time, only its tables are compared, and the
+//! program says so. The reason is that Kafka's test driver has one stream time for the whole topology. A running
+//! application has one for each task, here as in Kafka Streams. A table that follows such a timer can differ for the
+//! same reason.
 
 // The crate itself may not read files in this way, but a program that uses it may.
 #![allow(clippy::disallowed_methods, reason = "the input file does not belong to a store")]

@@ -50,6 +50,17 @@ impl Store {
     /// The archiver has threads of its own, also with [`Maintenance::Manual`](crate::admin::Maintenance::Manual). It
     /// runs until the store is closed or [`Archiver::stop`] is called, even if its handle is dropped.
     ///
+    /// A damaged partition stops the rounds until it is repaired, so that the archive keeps its good state. An archiver
+    /// in a second process opens every partition for each round, so give it a longer interval if there are many. It
+    /// begins its round again when the writer has deleted more than 8 MiB that were not sent.
+    ///
+    /// A round that has failed, also in an earlier process, sends only the pieces that have not arrived. Segments that
+    /// retention deletes before they are sent stay open, and count for `max_store_bytes`. When an append needs their
+    /// space, the round begins again. If that keeps happening, no round succeeds.
+    ///
+    /// After a loss of objects, the statistics show `ErrorKind::ArchiveDamaged` for one day. A new process cannot tell
+    /// a deleted archive from a new one, and a restore cannot notice that the newest rounds are lost.
+    ///
     /// ```
     /// use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
     /// use logstead::{Record, Store, TopicConfig};
@@ -192,6 +203,10 @@ impl Archiver {
     ///
     /// This begins a round at once. All callers that wait at the same time share it.
     ///
+    /// This is the counterpart of `acks=all` with `min.insync.replicas=2`. But consumers see a record before the
+    /// archive has it, and a write succeeds while the archive is away. So after an error, wait again, and do not send
+    /// the record again.
+    ///
     /// # Errors
     /// After an error the records are still in the store, and a later round archives them.
     /// - [`ErrorKind::ArchiveUnavailable`] if a request keeps failing, or has no answer within
@@ -230,6 +245,13 @@ impl Archiver {
     ///
     /// Once a day this round builds on no other, so that older ones can expire. If the archive is full, the history is
     /// deleted first. [`Archiver::stats`] tells how many rounds were deleted.
+    ///
+    /// At least the last 3,600 rounds are kept, and every 60th of the last 86,400. So is the last round before each
+    /// pause: of a minute within the last day, and of an hour before that. Only objects with the names of an archive
+    /// are deleted. To keep calls from cron short, an archiver's first pruning deletes at most eight expired rounds,
+    /// unless one of them expired more than six hours ago.
+    ///
+    /// The last round is deleted only after the next full one has arrived. So the storage needs room for both.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].

@@ -74,6 +74,8 @@ impl ArchiveConfig {
 
     /// Lets the first round continue an archive that has the history of another store, such as the one from which this
     /// store was restored. That history stays until it expires. Only what differs is sent.
+    ///
+    /// If the old store still runs, its archiver gets `ErrorKind::ArchiveTaken` with its next change.
     #[must_use]
     pub fn take_over(mut self, take_over: bool) -> Self {
         self.take_over = take_over;

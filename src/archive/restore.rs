@@ -64,6 +64,8 @@ impl Restore {
     }
 
     /// Restores the last round at or before a time, in milliseconds since 1970.
+    ///
+    /// A round has the time of the wall clock. If that was wrong, find the round by its number.
     pub fn at_ms(time_ms: i64) -> Restore {
         Restore { point: Point::Time(time_ms), ..Restore::default() }
     }

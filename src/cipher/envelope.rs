@@ -1,18 +1,4 @@
-//! The envelope of a record: what is stored in place of its value and headers.
-//!
-//! ```text
-//! byte  0       0x10 + the number of the codec with which the content is compressed (0: not compressed)
-//! bytes 1..9    the id of the key
-//! bytes 9..25   the salt from which the key of the record is derived
-//! bytes 25..    the content, encrypted with AES-256-GCM, and its tag of 16 bytes
-//! ```
-//!
-//! - The content is the value and the headers, encoded as in a Kafka record: from the length of the value to the end.
-//! - The key of the record is HKDF-SHA256(key, salt, info = "logstead record key").
-//! - The nonce is four zero bytes and the offset of the record (8 bytes, big-endian).
-//! - Authenticated with it are bytes 0 to 9 of the envelope, the length of the topic's name (4 bytes, big-endian) and
-//!   the name, the partition (4 bytes), the timestamp (8 bytes), and the key of the record: one byte 1 and the key, or
-//!   one byte 0 if it has none.
+//! The envelope of a record: what is stored in place of its value and headers. `encryption/mod.rs` has its format.
 
 use ring::aead;
 

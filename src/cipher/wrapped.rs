@@ -1,15 +1,5 @@
 //! A key that is encrypted with a passphrase, together with everything else that is needed to decrypt it.
-//!
-//! ```text
-//! byte  0       1, the version of this format
-//! bytes 1..5    how often the passphrase was changed
-//! bytes 5..17   the memory in KiB, the passes and the lanes of Argon2id, 4 bytes each
-//! bytes 17..33  a random salt
-//! bytes 33..81  the key, encrypted with AES-256-GCM, and its tag of 16 bytes
-//! ```
-//!
-//! Numbers are big-endian. The key for AES-256-GCM is Argon2id (version 1.3) of the passphrase in Unicode's form NFKC.
-//! It is used only once, so the nonce is zero. Bytes 0 to 33 are authenticated.
+//! `encryption/mod.rs` has its format. Each hash of a passphrase is used only once, so the nonce can be zero.
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use ring::aead;

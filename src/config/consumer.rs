@@ -171,6 +171,16 @@ impl ConsumerConfig {
     /// known position was deleted, reading continues at the oldest record, and
     /// [`Consumer::take_gaps`](crate::Consumer::take_gaps) tells what was missed. A value that is set here decides in
     /// all these cases.
+    ///
+    /// With `latest`, a partition still starts at its first record if it was created while a member was subscribed and
+    /// polling. By default it also does if it was created while the program was stopped, and the group had subscribed
+    /// to its name or to a pattern that it matches. A seek before the first `poll` chooses the start of a new group,
+    /// for the partitions that the consumer has then.
+    ///
+    /// The stored start of a [group](crate::guide::groups) is no committed offset: `Group::committed` does not return
+    /// it, and a later consumer with `auto.offset.reset=earliest` still reads everything. Kafka's tools show it as an
+    /// offset with the metadata `logstead:start`. A topic that a group waits for has the offset 0 with
+    /// `logstead:start-of-new`.
     #[doc(alias = "auto.offset.reset")]
     #[must_use]
     pub fn auto_offset_reset(mut self, reset: AutoOffsetReset) -> Self {

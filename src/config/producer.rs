@@ -109,6 +109,16 @@ impl ProducerConfig {
     /// `enable.idempotence`: whether each batch carries a producer id and a sequence number. With them the
     /// log detects duplicate and missing batches. Enabled by default with [`Acks::All`], and disabled
     /// otherwise, as in Kafka. Enabling it with another value of `acks` is an error.
+    ///
+    /// | the batch | result |
+    /// |---|---|
+    /// | continues where the last batch ended | It is appended. |
+    /// | is one of the last five batches, sent again | Nothing is written. The delivery returns the original offsets. |
+    /// | leaves a gap, or overlaps another batch | It is refused with `OutOfOrderSequence`. |
+    /// | has an older epoch | It is refused with `InvalidProducerEpoch`. |
+    ///
+    /// A `Writer` keeps the batches that it could not append, and sends them again with the same numbers. A producer
+    /// without a name has a random id of 62 bits, so opening one writes nothing.
     #[doc(alias = "enable.idempotence")]
     #[must_use]
     pub fn enable_idempotence(mut self, enable: bool) -> Self {

@@ -58,6 +58,9 @@ impl Consumer {
     /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::PartitionMetrics::missed)
     /// counts all of them.
     ///
+    /// A backup does not record that deleted offsets were only markers or aborted records. So in a restored store, a
+    /// reader that had stopped before these gets a gap.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # use logstead::{Record, Store, TopicConfig};

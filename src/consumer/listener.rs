@@ -15,6 +15,8 @@ use crate::types::TopicPartition;
 /// The calls contain only partitions that change, not those that stay. A consumer that is dropped without
 /// [`Consumer::close`] does not call its listener.
 ///
+/// After `assigned` has failed, each `poll` calls it again. With several members, this is the place to seek.
+///
 /// ```
 /// use std::time::Duration;
 /// use logstead::groups::RebalanceListener;

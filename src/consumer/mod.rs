@@ -43,6 +43,8 @@ use whole_topics::WholeTopics;
 /// supplies the records of one fetch (`max.partition.fetch.bytes`), over as many polls as necessary, and then
 /// it is the next one's turn.
 ///
+/// A partition with records waits at most for one fetch of each other partition.
+///
 /// ```
 /// use std::time::Duration;
 /// use logstead::{Record, Store, TopicConfig};

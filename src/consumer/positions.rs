@@ -99,6 +99,9 @@ impl Consumer {
     /// deleted and created again. Topics that are not in the file keep their positions. If the record at a
     /// saved position was deleted, reading continues at the oldest one: see [`Consumer::take_gaps`].
     ///
+    /// A restored store is noticed by the last record before each position. That fails if this record was compacted,
+    /// erased or deleted, or if the file has no checksum of it.
+    ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if no partition is assigned, or if the file is in the store's directory or
     /// in one that does not exist, [`ErrorKind::BadFile`] if the file is damaged, contains something else, or has a

@@ -49,6 +49,10 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// The keys are in a store of their own, which has a main key. Do not copy it together with the data, because whoever
 /// has an old copy of the keys can read old copies of the data.
 ///
+/// If the keys were restored from an older backup than the data, the records of the newest subjects return
+/// `ErrorKind::KeyNotFound`, and queries by tag, views and subscriptions stop there. `SubjectKeys::forget` gives them
+/// up. If a subject was forgotten before, the records of its lost new key count as forgotten at once.
+///
 /// ```
 /// use logstead::encryption::{Key, SubjectKeys};
 /// use logstead::{Acks, Record, Store, TopicConfig};
@@ -158,6 +162,9 @@ impl SubjectKeys {
 
     /// Opens the keys like [`SubjectKeys::open`], and finds the subject of a record by its topic and key. `subject_of`
     /// must always return the same for the same record.
+    ///
+    /// `subject_of` also gets the keys of rows and the ids of timers. In a tuple, a zero byte follows each string. The
+    /// rows of windows and joins belong to the subject of their records' key.
     ///
     /// ```
     /// # use logstead::Store;
@@ -302,7 +309,7 @@ impl SubjectKeysInner {
         Ok(())
     }
 
-    /// Appends the keys again that earlier versions have stored in large segments. So such a segment is written again
+    /// Appends the keys again that are stored in large segments. So such a segment is written again
     /// only once, and not for each key that is deleted.
     fn empty_large_segments(&self) -> Result<()> {
         let (end, topic) = (self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?, self.partition.topic());

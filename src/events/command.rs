@@ -41,6 +41,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// Begins a command on the state that follows from the events of a query, whatever their streams. Its events belong
     /// to no stream, and are appended only if the query has matched nothing new since. The state of a query is
     /// remembered like that of a stream, so the next command reads only newer events.
+    ///
+    /// An encrypted event store remembers it only if its keyring implements `Keyring::deletions`, as those of this
+    /// crate do.
     pub fn command_over(&self, query: Query) -> Command<'_, A> {
         Command::new(self, Scope::query(query))
     }
@@ -180,6 +183,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// An id counts for one stream or for one query, so a repeated request must use the same one. It is stored with the
     /// events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was refused or had no
     /// events is decided again. It still counts after a kind of the query was renamed.
+    ///
+    /// A repeated request returns the state as it was after the first attempt, computed from the nearest earlier state
+    /// in memory or in a snapshot. Without one, the stream is read from its first event. If only `upgrade` renames a
+    /// kind, and `RENAMED` does not list it, a repeated request over a query can return an error.
     pub fn once(mut self, id: impl Into<String>) -> Self {
         self.request = Some(id.into());
         self

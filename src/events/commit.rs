@@ -148,6 +148,9 @@ impl Events {
     /// Nothing happens before the first poll. If the future is dropped after that, either all events are committed or
     /// none: those that were written are not taken back, and those that were not written never will be.
     ///
+    /// The task blocks its thread for a sync if the append starts a new segment, finds 16 MiB unsynced, has to free
+    /// space, collides with an append of another handle, or makes a new encryption key.
+    ///
     /// # Errors
     /// Returns the errors of [`Events::commit`].
     pub async fn commit_async(&self, append: Append) -> Result<Range<Offset>> {

@@ -1,4 +1,7 @@
 //! Functions for views and snapshots, which follow from the events and are stored in topics of their own.
+//!
+//! Rows of views and snapshots choose their encryption keys first, and are stored only if no subject was forgotten
+//! since they were computed.
 
 use super::Events;
 use crate::{

@@ -55,6 +55,21 @@ impl Events {
     /// [`guide::events`](crate::guide::events) has the steps for the other places that can have the data, such as
     /// views, timers, dead letters and backups.
     ///
+    /// A command that is deciding during an erasure decides again. After an erasure, the version of a stream is that of
+    /// its last remaining event. So new events can get the versions of erased ones. Do not append with an expected
+    /// version that you read before the erasure.
+    ///
+    /// After all steps of the guide, these places can still have the data:
+    ///
+    /// - files named `quarantine-…`, which a recovery or a repair has left in a partition's directory, until you delete
+    ///   them
+    /// - on Windows, the old file of a segment, until the first maintenance after the program has dropped its records
+    /// - earlier versions of objects in a bucket with versioning
+    /// - the memory of programs, and files that a reader in another process has open
+    /// - errors that your program has logged, which can quote a value that is not encrypted
+    /// - the index of the topic, as hashes of the names of streams and tags, until it is written again
+    /// - free blocks of the disk
+    ///
     /// ```
     /// use logstead::Store;
     /// use logstead::events::{Event, Events, Expected};

@@ -3,6 +3,9 @@
 //! A store knows the types of events that its handles have used. A query gets the earlier names of its kinds from them.
 //! If a type converts events with code, that code is asked about each event that only its kind keeps out of the query.
 //!
+//! No such code runs under the lock of the appends. Once a condition needs the converted kinds of new events, each
+//! append computes them before it takes the lock.
+//!
 //! Invariants:
 //! - The list of known types only grows, so its length identifies it.
 //! - A reader that has left out an event which it would take with the types that are known now gets an error.

@@ -83,6 +83,15 @@ pub use {EventIter as Reading, RecordedEvent as Recorded};
 ///
 /// The handle is cheap to clone, and can be used from any thread. Clones share what they remember of the
 /// streams, so clone a handle instead of opening the event store again. It keeps the store open.
+///
+/// Handles from several calls of `Events::open` still detect all conflicts, but their commands do not take turns.
+///
+/// Each event is a record that any Kafka tool can read. The key is the stream, and the value is the data. The headers
+/// `type`, `version` and `tag` have the kind, the version as decimal text, and the tags. An event without a stream has
+/// the version 0 and an empty key. If it has a subject, that is its key, and is also in the header `logstead-subject`.
+/// If another program writes records without a kind and a version to the topic, they are not returned as events. A
+/// transaction cannot send to the topic. Views and snapshots raise `max.message.bytes` of their topics as they need, up
+/// to 1 GiB.
 #[derive(Clone, Debug)]
 pub struct Events {
     inner: Arc<EventsInner>,

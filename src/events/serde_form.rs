@@ -144,8 +144,8 @@ impl Form {
         }
     }
 
-    /// Returns whether this is an enum with untagged variants and others. Earlier versions of this crate gave all its
-    /// events the name of the type as their kind.
+    /// Returns whether this is an enum with untagged variants and others. Any of its stored events can
+    /// have the name of the type as its kind.
     pub(super) fn is_partly_untagged(&self) -> bool {
         self.is_untagged && self.layout != Layout::TypeName
     }

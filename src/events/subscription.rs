@@ -484,6 +484,9 @@ impl fmt::Debug for Subscription {
 /// and lets other tasks run while it works through a backlog. With the feature `futures` it is a
 /// `futures_core::Stream`.
 ///
+/// A subscription with a name blocks its thread for a sync when it begins, takes over from another one, or stores the
+/// first position of the store.
+///
 /// ```
 /// use logstead::events::{Events, Query};
 ///

@@ -136,6 +136,15 @@ impl Events {
     /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
     /// open a view. A reader that has left out such events gets an error when the type becomes known, at the latest
     /// from [`RecordedEvent::decode`].
+    ///
+    /// With only `RENAMED`, a query also looks for the earlier names, at no extra cost. With `upgrade`, `split`, an
+    /// alias or an untagged variant, it converts each event that matches in everything but its kind, and uses no index
+    /// of kinds. A command over a query applies only those parts of a split event whose kinds are in the query. All
+    /// parts have the stored tags. Of an aggregate with its own encoding, queries know only `Aggregate::RENAMED`.
+    ///
+    /// All types of an event store share one set of kinds. So never reuse the old name of a kind. If another known type
+    /// has a kind that `RENAMED` lists, a query for the old or the new name returns `ErrorKind::InvalidConfig`, unless
+    /// it names a stream or a prefix. Two types with the same kind are not noticed otherwise.
     #[must_use]
     pub fn with_type<T: EventType>(self) -> Events {
         self.inner.types.add(changes::<T>());

@@ -17,6 +17,21 @@ use crate::types::TopicPartition;
 /// starts to exist with its first member or committed offset. The handle is cheap to clone and can be used
 /// from any thread.
 ///
+/// The commits are in the topic `__consumer_offsets`, in Kafka's format. Kafka's tools can read them, and a directory
+/// that a broker wrote keeps its groups. The topic has one partition, so that all groups share their syncs. For more,
+/// create it with more partitions before the first commit. It is always compacted and synced, whatever settings you
+/// create it with. The committed offsets of a topic are deleted with it. The metadata of an offset has at most 4 KiB,
+/// as in Kafka.
+///
+/// An offset past the end of a partition is moved back to the end when the partition is opened, because the group would
+/// skip the next records. Such offsets occur if a `PageCache` topic has lost records in a crash, or if a partition was
+/// restored from an older copy. The recovery report lists this only for partitions that were opened together with the
+/// store.
+///
+/// If `__consumer_offsets` is damaged, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
+/// their commits could be the lost ones. That ends a week after the damaged records were written, or after
+/// `offsets.retention.minutes` if it is set.
+///
 /// ```
 /// use std::time::Duration;
 /// use logstead::{Record, Store, TopicConfig};

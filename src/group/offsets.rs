@@ -1,5 +1,9 @@
 //! Writing the records about groups to `__consumer_offsets`, and reading committed offsets back.
 //!
+//! The offsets of pools, subscriptions and streams must not expire. So they are written in version 1 of Kafka's offset
+//! record, which has an expiration time, and that time is set to the maximum. A group that has one such offset writes
+//! all later ones in this way, whoever commits them.
+//!
 //! Invariants:
 //! - Only committed records are read. A read first waits until everything is committed that the group wrote
 //!   before.

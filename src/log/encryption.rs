@@ -1,4 +1,10 @@
 //! Encrypted logs: records are encrypted before the log's end is locked, for the offsets that they are going to get.
+//!
+//! If a marker of a transaction takes this offset first, the records are encrypted again. Compression, checksums and
+//! sequence numbers are added before that, so the paths of all writers are the same as without encryption. A read
+//! decrypts a batch into a buffer with the layout of a plain one, and only as many records as the reader wants. The
+//! index by keys and headers, compaction and retention need no values, so they work without keys; only indexed headers
+//! have to be decrypted.
 
 #[cfg(feature = "encryption")]
 pub(crate) mod topic_keys;

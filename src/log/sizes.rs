@@ -30,8 +30,8 @@ const SPAN_MS_MIN: u64 = 1_000;
 /// Unless a limit needs it, a segment is not closed before it has this size. Closing it costs several files and syncs.
 pub(super) const WORTH_CLOSING: u64 = 1024 * 1024;
 
-/// Returns `true` if the program has not chosen the size of the segments. Earlier versions of this crate gave fixed
-/// sizes to their own topics.
+/// Returns `true` if the program has not chosen the size of the segments. Internal topics can be stored
+/// with these fixed sizes, which no program has chosen.
 pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     match config.segment_bytes {
         TopicConfig::SEGMENT_BYTES => true,

@@ -96,6 +96,10 @@ impl PoolConfig {
     }
 
     /// Which records are handled one after another. Default [`OrderBy::Partition`].
+    ///
+    /// With `OrderBy::Key`, the metadata of a committed offset says which later records are done, so the next pool
+    /// leaves them out after a stop or a rebalance. It has room for about 500 different keys of a partition that wait.
+    /// With more, and after a reset of the group, the later records are handled again.
     #[must_use]
     pub fn order_by(mut self, order: OrderBy) -> Self {
         self.order = order;
@@ -137,6 +141,13 @@ impl PoolConfig {
     /// The number of consecutive failures, across all records, after which the circuit breaker pauses all
     /// attempts for [`breaker_pause_ms`](PoolConfig::breaker_pause_ms). 0 disables the circuit breaker.
     /// Default 10.
+    ///
+    /// After the pause the pool tries the newest record that can begin, or else a retry. This uses up one retry of that
+    /// record. If it fails, the pause doubles. A record that was never tried waits only for the first pause after a
+    /// failed retry. If a trial has not ended after the longest pause, another thread tries the next one.
+    ///
+    /// The breaker does not count permanent errors, errors of `HandlerError::retry_after`, failures of the halves of a
+    /// split batch, or retries of a record that was already failing while others succeeded.
     #[must_use]
     pub fn breaker_failures(mut self, failures: u32) -> Self {
         self.breaker_failures = failures;
@@ -245,6 +256,10 @@ impl PoolConfig {
 
     /// Topics whose records are handled first, the most urgent one first. A record of a later topic, or of one that is
     /// not named, begins only when no new record of an earlier one could. A batch never mixes them. Default: none.
+    ///
+    /// While new urgent records keep all threads busy, the others wait. Retries of urgent records do not block the
+    /// others: while any topic has new records, retries get at most half of the calls. An urgent batch does not wait to
+    /// fill up if a less urgent one is ready.
     #[must_use]
     pub fn prefer_topics<'t>(mut self, topics: impl IntoIterator<Item = &'t str>) -> Self {
         self.preferred_topics = topics.into_iter().map(str::to_owned).collect();
@@ -254,6 +269,18 @@ impl PoolConfig {
     /// A record is given up when the process has ended this often while the handler had it, without the handler
     /// returning in between. The first crash is not counted, because the pool watches single records only after it. The
     /// limit is at least 2, or 0 to count nothing. The default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
+    ///
+    /// With the limit 3, the next pool does this after each crash:
+    ///
+    /// 1. It handles the uncommitted records as usual, and writes down which of them the handler has. That costs two
+    ///    small writes for each call.
+    /// 2. It handles the records that the handler had one at a time, while its other threads wait.
+    /// 3. It does that again, with the one record that the handler had.
+    /// 4. It gives that record up, without calling the handler.
+    ///
+    /// So one ordinary kill or power cut blames no record. If something else ends the program at each start, a slow
+    /// record can be blamed wrongly; send it back then. The pool keeps these notes in the metadata of the group's
+    /// offsets. In normal operation it writes one note for every 10,000 records of a partition.
     #[must_use]
     pub fn crash_limit(mut self, crashes: u32) -> Self {
         self.crash_limit = Some(crashes);

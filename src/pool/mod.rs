@@ -221,6 +221,9 @@ impl Group {
     /// With [`PoolConfig::batch_records`], several records share a transaction, which is much faster. If the handler
     /// fails for one of them, the transaction is aborted, and the handler is called again for the records before it.
     ///
+    /// The failed record is then retried alone after its pause, once even with `retries(0)`. If the disk is still too
+    /// full for a transaction after all retries, the pool stops, whatever `OnError` says.
+    ///
     /// # Errors
     /// Returns the errors of [`Group::run_with`], and [`ErrorKind::InvalidConfig`] with [`OrderBy::Key`]: a
     /// transaction commits the next offset of a partition, so its records must be handled one after another.
@@ -295,6 +298,9 @@ impl Group {
 /// larger `max.message.bytes`. The record's own headers are also left out if there would be more than 1,000.
 ///
 /// Dropping a pool stops it as [`WorkerPool::stop`] does, but errors are ignored.
+///
+/// A dead letter keeps its key, so a dead-letter topic that you compact keeps only the last letter of each key. If the
+/// keyring fails or file descriptors run out, the pool shows that as its last error, and reads again a second later.
 ///
 /// ```
 /// use std::time::Duration;

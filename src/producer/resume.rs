@@ -147,6 +147,9 @@ impl Producer {
     /// topic gets more partitions. A program that resumes after a restart should therefore pass this result
     /// to [`Record::partition`](crate::Record::partition).
     ///
+    /// `send` returns `ErrorKind::KeysMoved` for a record that names no partition, if the program has called
+    /// `last_offset` and the topic has got more partitions since this name stored a record in it.
+    ///
     /// ```
     /// # use logstead::{ProducerConfig, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;

@@ -5,6 +5,9 @@
 //! its data, and the appends that follow write over them. They are written and not only reserved: the first
 //! write into a reserved block changes metadata, too.
 //!
+//! A broker would not remove zeros below the recovery point. So if that point is already at the end of the segment, the
+//! shortened file and its indexes are synced before the next segment is created.
+//!
 //! Invariants:
 //! - Readers see nothing of the zeros: they stop at [`Segment::visible`]. A walk over a file takes zeros up to its end
 //!   for the end of the data (`segment::scan`).

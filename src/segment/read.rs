@@ -1,6 +1,15 @@
 //! Reads the bytes of a segment: as parts of a memory map if one is available, otherwise as copies on the
 //! heap.
 //!
+//! The first read of a batch verifies its checksum and its place in the log. It also checks the structure of the
+//! records, unless this process has written them. A segment remembers each batch of at least 1 KiB that was
+//! read from a memory map. As long as the segment is open, later reads only check the place of such a batch. If a file
+//! is not mapped, every read checks everything.
+//!
+//! A batch that `Partition::get` has searched gets a table in memory, with 4 bytes for each KiB. An entry says where
+//! the first record of that KiB starts, and whether its records all have the same size. If they do, the position of a
+//! record is computed.
+//!
 //! Invariants:
 //! - A map is read only below [`Segment::visible`]. Those bytes are in the file, and this process does not change
 //!   them any more. A file that a writer in another process may still cut is not mapped.

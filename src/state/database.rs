@@ -2,6 +2,8 @@
 //!
 //! Changes collect in memory. If they become too many before the commit, they are written without a sync, and that
 //! transaction removes the position. So after a crash the file has the last commit, or no position.
+//!
+//! redb reaches its file through `storage`, starts no threads, and keeps to its memory.
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -46,6 +46,14 @@ impl StateStorage {
     ///
     /// The database is the file `logstead-state` in each partition of the rows' topic. It is built again from that
     /// topic if it is missing, is damaged, or does not match. It needs the feature `database`.
+    ///
+    /// You can delete the file while the store is closed. It counts for `max_store_bytes`, and stays when a program
+    /// changes back to memory. It is checked when it is opened, and not again. Backups leave it out, and a read-only
+    /// store keeps the rows in memory. That of an encrypted view has keys and offsets, but no values.
+    ///
+    /// After `Events::erase`, the next read builds a new file without a trace of deleted rows. On a full disk, a read
+    /// that needs to build or commit it returns `ErrorKind::Full`. Only one handle of a view can have the database, so
+    /// clone that handle.
     #[cfg(feature = "database")]
     pub fn database(memory_bytes: usize) -> Self {
         StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }

@@ -190,6 +190,13 @@ struct OwnedResources {
 /// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not
 /// change its files. Its reads can block for ever. So [fork before you open a store](crate::guide::stores).
 ///
+/// A child of a `fork()` cannot open another store either, but it can drop its handles. An inherited store in memory
+/// refuses only `close` there.
+///
+/// The lock also holds if the file `.lock` was deleted, but a broker knows only that file. The store creates it again
+/// at its next sync. It stops writing, with `ErrorKind::LockLost`, if another program has locked a new `.lock`, or if
+/// the directory was moved away or replaced.
+///
 /// ```
 /// use logstead::{Record, Store, TopicConfig};
 /// # let dir = tempfile::tempdir().unwrap();
@@ -212,6 +219,20 @@ impl Store {
     /// This also opens a directory that a Kafka broker created. After a crash it repairs the files, and
     /// [`Store::recovery_report`] tells what was found. A damaged partition does not prevent the use of the
     /// others.
+    ///
+    /// A store leaves files and directories of other programs alone, also those with names such as `orders-2024`. A
+    /// directory counts as a partition only if it has the files of one. Deleting a topic deletes everything in the
+    /// directories of its partitions. Subdirectories, hidden files and files such as `.DS_Store` do not keep a store
+    /// from being created. A copy of a partition's directory under another name is ignored while the original topic
+    /// exists.
+    ///
+    /// The directory of a partition can be on another disk, with a symbolic link in its place. Two stores whose links
+    /// lead to the same directory cannot be open at the same time. A copy made of hard links (`cp -al`) can be opened,
+    /// and gets files of its own when it is written to.
+    ///
+    /// If the last segment was shortened, removed or replaced while the store was closed, the missing records are
+    /// reported, and their offsets are not used again. If that happens while it is open, the next sync, new segment or
+    /// close returns an error that names the file.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Locked`] if the store is already open for writing, [`ErrorKind::NotAStore`] if
@@ -418,6 +439,8 @@ impl Store {
     /// in the [inbox](StoreOptions::inbox).
     ///
     /// Each call does only the work that is due. Call it again after `next_due` or earlier.
+    ///
+    /// One call checks the retention of up to 64 partitions, and compacts one.
     ///
     /// # Errors
     /// Returns the first error. The remaining work is done nevertheless.

@@ -145,6 +145,19 @@ impl StoreOptions {
     /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
     /// to [acks](crate::guide::acks) says what else changes.
+    ///
+    /// It is made when it would have saved 250 syncs in five seconds, if 256 MiB are free and `max_store_bytes` is not
+    /// below that. It is removed when the disk is full. These sync their own files instead: a commit to one partition,
+    /// one that writes more than 64 KiB to a partition, topics that a broker has created, and partitions on another
+    /// device. Each partition keeps up to 64 KiB of its unsynced data in memory for the journal.
+    ///
+    /// Records that retention or `Store::delete_records` have removed can stay in the journal for five seconds. A
+    /// compaction, an erasure and the deletion of a topic remove them before they return.
+    ///
+    /// If a write or a sync of the journal fails, the store syncs the partitions instead, and makes no journal for a
+    /// minute. If the sync of a partition fails, its committed records in the journal are written again until that
+    /// works. Until then, reading them returns `ErrorKind::Poisoned`. If a replay finds no room for a partition, that
+    /// partition returns `ErrorKind::Full` until there is some.
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
         (self.uses_journal, self.journal) = (Some(on), JournalOptions::default());
@@ -292,6 +305,9 @@ impl StoreOptions {
     /// Some offsets never expire: those of worker pools, event subscriptions and stream applications, and those in a
     /// topic that [holds records](crate::TopicConfig::hold_for) for the group. [`Group::delete`](crate::Group::delete)
     /// removes them.
+    ///
+    /// A consumer with `assign` is no member, so only its commits keep its offsets. A jump of the clock makes no offset
+    /// expire early, and a commit with a time before 2025 or in the future counts as made now.
     #[doc(alias = "offsets.retention.minutes")]
     #[must_use]
     pub fn offsets_retention_minutes(mut self, minutes: impl Into<Option<u64>>) -> Self {

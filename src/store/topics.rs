@@ -1,5 +1,8 @@
 //! Creating, changing and deleting topics while the store is open.
 //!
+//! Stricter settings first go to the logs, which sync what was written before, and then to the file. Looser settings go
+//! to the file first.
+//!
 //! Invariants:
 //! - Changes are made one at a time, with the catalog locked. Each of them changes the catalog file once. So
 //!   after a crash, a topic is in its old or its new state, and the next open completes the work.

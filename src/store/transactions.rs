@@ -26,6 +26,27 @@ const STATES_BYTES: u64 = 4 * 1024;
 /// aborted later. If a transaction is dropped, it is aborted. The guide to
 /// [transactions](crate::guide::transactions) describes what is promised.
 ///
+/// One `poll` returns a transaction from all partitions of the consumer or from none, unless it reaches a limit of its
+/// size, or an earlier transaction is still open in a partition. A read-only store sees the same outcomes, also after a
+/// crash of the writer. It learns of the crash from the writer's lock. On a file system without locks, it waits at an
+/// open transaction until the store is opened for writing.
+///
+/// The *decision* is the record in the topic `__transaction_state` that commits or aborts a transaction. After it, each
+/// partition gets a *marker* with the outcome. A crash alone never loses a decision. A transaction can end up
+/// incomplete if two things come together: a crash before all its markers were synced, and damage to its decision in
+/// `__transaction_state`. Its records and offsets then count only in the partitions that have a marker.
+/// `Store::recovery_report` tells which of two cases applies:
+///
+/// - The report names damage in that topic. The transaction stays open in the other partitions. `Store::transactions`
+///   lists it, and `Store::abort_transaction` aborts it there.
+/// - The report says that the end of that topic was cut off. After a power cut, damage to the newest records looks like
+///   an interrupted write. The transaction is aborted in the other partitions.
+///
+/// On a full disk, a committed transaction counts even without space for its markers. An abort needs space for its
+/// markers, and for 34 bytes in an index of each partition. If a partition returns `ErrorKind::Poisoned` after an
+/// abort, free some space and call `Store::recover`. Each abort takes about 40 bytes of memory in each of its
+/// partitions, until its segment is deleted.
+///
 /// ```
 /// use logstead::{Record, Store, TopicConfig};
 ///
@@ -64,6 +85,13 @@ impl Producer {
     /// outside of them are not affected.
     ///
     /// The transaction uses the settings of this producer, except `acks` and the delivery hook.
+    ///
+    /// Each open transaction has a transactional id and buffers of its own, which the producer keeps for later
+    /// transactions. An id can be used again two syncs after its commit, so a thread that keeps writing to the same
+    /// partitions needs three ids. If 256 ids of a producer wait for these syncs, `Producer::begin` syncs instead of
+    /// taking another one. An id takes some memory for each partition that it has written to, and its last record stays
+    /// in `__transaction_state` until the id has been unused for a week. The first transaction of a store also waits
+    /// for a sync.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Closed`], [`ErrorKind::ProducerFenced`] if another producer was opened with the same

@@ -22,8 +22,8 @@ use super::task::{Memory, Remembered, Task};
 /// The counts are released when those of a task take about this much memory.
 const BYTES_MAX: usize = 4 << 20;
 
-/// The beginning of a partial count in the internal topic. Any other value is a single record, which an earlier version
-/// of this crate has left in the repartition topic of `group_by`.
+/// The beginning of a partial count in the internal topic. Any other value is a single record, which is left
+/// in a stored repartition topic of `group_by`.
 const MARK: &[u8; 8] = b"\xff\0counts";
 
 /// The keys are in one piece of memory, because the speed depends on how much of this fits into the CPU's cache.
@@ -49,8 +49,10 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
     ///
     /// So a row does not change with each record. It changes about every 100 ms, at each commit, and when the input is
     /// at its end. The counts in between depend on timing, so use `group_by` if a window or a join with a stream
-    /// follows. A [`TestDriver`](super::TestDriver) changes the row after each record. The
-    /// [guide](crate::guide::streams#counting-faster) has the other differences.
+    /// follows. A [`TestDriver`](super::TestDriver) changes the row after each record.
+    ///
+    /// Its results have no headers. If a later step fails for a change, there is no dead letter, and the count stays
+    /// right. An application can change between this and `group_by`, and the table continues.
     ///
     /// ```
     /// use logstead::stream::{Builder, TestDriver};

@@ -79,6 +79,9 @@ pub trait Serde: Sized + 'static {
 /// Marks a type that is stored as JSON. If [`codec::Json`] refuses a value, such as one with a NaN, the record fails
 /// that has caused it.
 ///
+/// In a stored row of a [stream application](crate::guide::streams), `null` in place of a float is read as NaN. Within
+/// a tagged or untagged enum or a flattened struct, make the field an `Option` to read such a row.
+///
 /// ```
 /// use logstead::stream::Json;
 /// use serde::{Deserialize, Serialize};

@@ -300,6 +300,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// so that it does not process them a second time.
     ///
     /// The key of a window loses its end on this way. Use [`Stream::to`] and [`Builder::stream_of_windows`] for it.
+    ///
+    /// Records are not passed on in memory if they can come back to the same topic, or if it has `LogAppendTime`.
     pub fn through(&self, topic: &str) -> Stream<'b, K, V> {
         self.to(topic);
         self.app.stream(topic)

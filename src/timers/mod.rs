@@ -65,6 +65,9 @@ impl Store {
     /// Like [`Store::timers`], with settings for the topic. Timers whose records go to an encrypted topic need
     /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted, by default at least daily.
     ///
+    /// The ids can still be read, like all keys. With `SubjectKeys` a timer belongs to the subject that its id names,
+    /// and does not fire once that is forgotten.
+    ///
     /// # Errors
     /// Returns the errors of [`Store::timers`].
     pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
@@ -124,6 +127,38 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) get the record exactly once.
 ///
 /// The handle is cheap to clone, and keeps the store open.
+///
+/// Timers with equal times fire in the order in which they were set. While a commit that may change a timer is under
+/// way, later timers wait for it. Timers follow the wall clock. If it jumps back, they wait longer, and none fires
+/// twice. If it jumps forward, those that it has passed fire within five seconds. That includes timers of
+/// `Timers::send_after`, which only adds the delay to the current time. Only the time and a hash of the id of each
+/// timer are in memory.
+///
+/// | what has happened | the timers |
+/// |---|---|
+/// | Their record's topic is gone, refuses it, or has a failed partition. | These are tried again within a minute. |
+/// | A transaction in their topic cannot be ended. | Calls wait up to a second, and then return the cause. |
+/// | A sync of their topic or of `__transaction_state` has failed. | All wait for `Store::recover` or the next start. |
+/// | The store is restored from a backup. | Those that were waiting at the backup fire again. |
+///
+/// With `max_store_bytes`, setting a timer fails with `ErrorKind::StoreFull` if less than a sixteenth of the limit
+/// would stay free. If other records take that space and no retention deletes them, the timers wait for ever and cannot
+/// be cancelled. Then delete records or topics, or open the store with a higher limit.
+///
+/// If records in the topic of [timers](crate::guide::timers) are damaged, the timers in these records are lost. Timers
+/// that were set before them count as failing, because the damaged records may have cancelled or fired them. Set these
+/// again with `Timer::record`, or cancel them. The first item of `Timers::list` is then the error for the damage, so
+/// skip errors there instead of using `?`.
+///
+/// The timers `deadlines` are in the compacted topic `deadlines.timers`. The key of a record is the id, and a tombstone
+/// deletes the timer. The value and the headers are those of the record to send, followed by these headers:
+///
+/// | header | value |
+/// |---|---|
+/// | `__timer.due` | milliseconds since 1970, as text |
+/// | `__timer.topic` | the topic of the record |
+/// | `__timer.key`, `__timer.partition`, `__timer.timestamp` | these parts of the record, if it has them |
+/// | `__timer.tombstone` | `true` if the record has no value |
 #[derive(Clone)]
 #[must_use = "timers fire only while they have a handle"]
 pub struct Timers {
@@ -281,6 +316,25 @@ impl Timers {
     /// Fires the timers that are due on the calling thread, and tries the failing ones again. Returns how many this
     /// call has fired. A test calls this after it has moved its [`ManualClock`](crate::clock::ManualClock), and need
     /// not wait.
+    ///
+    /// ```rust
+    /// use std::time::Duration;
+    /// use logstead::clock::ManualClock;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// fn main() -> Result<(), Box<dyn std::error::Error>> {
+    ///     let (dir, clock) = (tempfile::tempdir()?, ManualClock::new(1_800_000_000_000));
+    ///     let store = Store::options().clock(clock.clone()).open(dir.path())?;
+    ///     let reminders = store.open_topic("reminders", TopicConfig::keep_all())?;
+    ///     let timers = store.timers("reminders")?;
+    ///     timers.send_after("ada", Duration::from_secs(86_400), Record::to(&reminders).value("Your trial ends"))?;
+    ///
+    ///     clock.advance(Duration::from_secs(86_400));
+    ///     timers.fire_due()?; // when this returns, this call or the thread has fired the timer
+    ///     assert!(reminders.partition(0)?.get(0)?.is_some());
+    ///     Ok(())
+    /// }
+    /// ```
     ///
     /// # Errors
     /// Returns an error that keeps all timers from firing, such as [`ErrorKind::Full`] or [`ErrorKind::ReadOnly`].

@@ -324,6 +324,9 @@ impl Partition {
     /// Returns the record at an offset. Returns `None` if compaction has removed the record, or if the offset
     /// belongs to a transaction marker.
     ///
+    /// On Linux, a read by offset or key takes only its batch from the device. If the system drops that batch from its
+    /// cache while the segment is open, the next read takes the whole read-ahead.
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::read`]. The end of the log is out of range here.
     pub fn get(&self, offset: Offset) -> Result<Option<SharedRecord>> {

@@ -5,6 +5,9 @@
 //! records go by the decisions: see `log::producers::stable_offset`. As long as there is a writer, only those count
 //! that it has synced. If there is none, what it has written last counts too, after a sync, because a recovery would
 //! find it.
+//!
+//! A decision has a header that says where the transaction begins in each partition. With it, the reader leaves out the
+//! records of transactions that were decided while it looked.
 
 use std::time::Duration;
 

@@ -4,6 +4,10 @@
 //!
 //! If the journal can take all records of the round, they and the decisions need only one frame.
 //!
+//! The system may write a page at any time, so `PrepareCommit` must not be in its file before that frame is durable. It
+//! gets its place as zeros, which are overwritten after the sync. Other threads can append behind that place meanwhile,
+//! but cannot sync the log. If the writer is killed in between, readers find the decision in the journal.
+//!
 //! Invariants:
 //! - A decision is written after everything that the transaction has written is durable, whatever the durability of
 //!   its topics. Markers are written after the decision is synced.

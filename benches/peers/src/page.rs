@@ -1,5 +1,5 @@
 //! Replaces the tables in `docs/benchmarks/`. Each is between two comments, such as `<!-- logs -->` and
-//! `<!-- end -->`. The text around them is written by hand.
+//! `<!-- end -->`. The text around them stays as it is.
 
 use std::fmt::Write;
 use std::path::Path;

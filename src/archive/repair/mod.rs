@@ -44,6 +44,12 @@ use survey::Facts;
 ///
 /// `Repair::default()` has no backup. It repairs only what can be computed.
 ///
+/// Of an archive, only the last round is used. To use an earlier one, restore it and repair from that directory. A
+/// backup from before a compaction is compacted again, and used only where that gives exactly the bytes that the
+/// segment had. So a repair brings back nothing that was erased or compacted. That needs the `seg-<base>.sum` of the
+/// segment. It fails for a batch with tombstones whose header is damaged, unless another batch has the same delete
+/// horizon. A lost segment of a broker's topic is not brought back.
+///
 /// ```
 /// use logstead::archive::Repair;
 /// use logstead::{Record, Store, TopicConfig};

@@ -137,7 +137,7 @@ fn levels(json: &[u8]) -> usize {
     most
 }
 
-/// Decodes state that this crate has written. Earlier versions wrote NaN and infinity as `null`, which is read as NaN.
+/// Decodes state that this crate has written. A `null` in place of a float is read as NaN.
 #[cfg(feature = "stream")]
 pub(crate) fn decode_state<T: Serialize + DeserializeOwned>(json: &[u8]) -> Result<T, CodecError> {
     Json.decode(json).or_else(|error| {

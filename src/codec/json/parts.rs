@@ -3,6 +3,10 @@
 //! A part is a number, a text, a variant without content, a `None`, a field that is left out, or the beginning of a
 //! collection. Its path consists of the types, variants and fields that lead to it, and of its own type. All elements
 //! of a collection have the same path, because a hash map returns them in any order.
+//!
+//! Decoding each value would take longer than sending it. So a table of 64 KiB remembers the paths of the parts that
+//! were decoded correctly, and a value that has only such parts is not decoded again. Types that choose what to read by
+//! the content, such as tagged enums, are always decoded, and so are events.
 
 use std::fmt::Display;
 

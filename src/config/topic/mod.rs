@@ -167,7 +167,7 @@ impl TopicConfig {
     /// waits for it. A buffer of less than 10 MB can exceed its size by 400 KiB of small files, and by batches that are
     /// larger than a twentieth of it.
     ///
-    /// [`guide::retention`](crate::guide::retention) has a whole program. This sets `retention.ms` to -1,
+    /// [`guide::recipes`](crate::guide::recipes) has a whole program. This sets `retention.ms` to -1,
     /// `retention.bytes` to 0, [`TopicConfig::hold_for`] and [`TopicConfig::hold_max_bytes`].
     ///
     /// ```
@@ -253,8 +253,18 @@ impl TopicConfig {
     /// `segment.bytes`: the maximum size of a segment file. Default 1 GiB, less than 2 GiB.
     ///
     /// With the default, segments are smaller where that frees space sooner. Their size then follows from the limits of
-    /// the topic and the store, and from what compaction leaves: see [`guide::retention`](crate::guide::retention).
-    /// With any other value, segments are filled up to it.
+    /// the topic and the store, and from what compaction leaves. With any other value, segments are filled up to it.
+    /// With the default, the lowest of these sizes counts:
+    ///
+    /// - With `retention.bytes` or `logstead.hold.max.bytes`, a quarter of the lower limit, and at least 16 KiB. With a
+    ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit.
+    /// - With `max_store_bytes`, a sixteenth of that, and at least 16 KiB, unless the topic is append-only.
+    /// - With compaction, a quarter of the closed segments, at least 1 MiB and at most 64 MiB.
+    ///
+    /// A segment takes at least one batch, so these sizes do not limit a record. It is also closed `segment.ms` after
+    /// its first write, or when its timestamps would span more than that. With the default `segment.ms`, the topic's
+    /// limits decide that time. With `retention.ms` it is a quarter of that, and at least a second. With compaction it
+    /// is `max.compaction.lag.ms`, and at most 7 days. With neither it is 7 days, if the segment has 1 MiB.
     #[doc(alias = "segment.bytes")]
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
@@ -311,6 +321,10 @@ impl TopicConfig {
     /// 1000.
     ///
     /// Kafka does not sync by default, because it relies on replication. This crate relies on the disk.
+    ///
+    /// A partition is also synced as soon as it has 8 MiB of unsynced data. Writes continue during a sync, until the
+    /// unsynced data of the partition would exceed 16 MiB plus two batches of `max.message.bytes`. Then they wait for a
+    /// sync. After a crash, recovery uses this limit to tell the effects of a power cut from damage.
     #[doc(alias = "flush.ms")]
     #[must_use]
     pub fn flush_ms(mut self, ms: u64) -> Self {

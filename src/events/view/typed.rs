@@ -116,7 +116,19 @@ impl Events {
 /// A view whose keys and values have types. Created by [`Events::view_with`].
 ///
 /// Each read first applies the events that were committed since the last one. The handle is cheap to clone, and can be
-/// used from any thread. [`guide::views`](crate::guide::views) says what blocks, for use in async code.
+/// used from any thread.
+///
+/// These make a read wait:
+///
+/// - building the view and loading its rows, at the first read
+/// - your function, for the events since the last read
+/// - another reader of the view that does such work
+/// - a few syncs, after several MiB of changed rows
+/// - with a database, reads from the disk, and a commit after 256 KiB of changed rows and when the last handle is
+///   dropped
+///
+/// While a view is built, it keeps 4 MiB of rows in memory. If your function reads more rows than that, each further
+/// `Rows::get` is a search by key, and an event takes several times as long.
 pub struct TypedView<K, V> {
     view: View,
     codecs: Arc<Codecs<K, V>>,

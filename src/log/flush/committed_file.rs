@@ -205,7 +205,7 @@ impl Stop {
         (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
     }
 
-    /// Reads what the last orderly stop has written. An older version of this crate or a broker may have
+    /// Reads what the last orderly stop has written. A program that does not know this file may have
     /// appended since. So it counts only if the store's recovery point agrees, or if the last segment is
     /// unchanged, as after the whole directory was restored from an older copy.
     pub(crate) fn read(

@@ -1,5 +1,9 @@
 //! Keeps track of the data that a log has written and not synced, and of a store's logs that have such data.
 //!
+//! A file with unsynced bytes stays open, because the error of a failed write can be lost when the file is closed. So
+//! the number of logs with unsynced bytes is limited to half of `max_open_files`. An append to one more log first syncs
+//! the log that has waited longest.
+//!
 //! Invariants:
 //! - A partition of a `Disk` topic never has more than [`TopicConfig::unsynced_window`] unsynced bytes.
 //!   Recovery relies on this. Bytes are counted while the tail is locked, before readers see them. Those that

@@ -38,8 +38,8 @@ pub(crate) struct Decision {
     pub(crate) epoch: i16,
     /// By topic.
     pub(crate) partitions: Vec<(String, Vec<i32>)>,
-    /// Where the transaction begins in each of these partitions, or -1 where it has written nothing. Empty if an
-    /// earlier version of this crate has committed it.
+    /// Where the transaction begins in each of these partitions, or -1 where it has written nothing. Empty if the
+    /// stored decision has no such header.
     pub(crate) first_offsets: Vec<Offset>,
     /// The offset of its record, so that two decisions about the same partitions differ.
     pub(crate) at: Offset,

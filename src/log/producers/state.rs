@@ -1,5 +1,9 @@
 //! The state of a partition's producers, like Kafka's `ProducerStateManager`. This module opens no files.
 //!
+//! The id of a producer is a random number of 62 bits, of which the highest is set, so nothing has to be written before
+//! a producer can send. Among a million producers, two have the same id with a probability of 1 in 10 million. A broker
+//! counts from 0 and uses other numbers.
+//!
 //! Invariants:
 //! - The state follows from the batches of the log, in order, and from nothing else. Expired producers are
 //!   missing.

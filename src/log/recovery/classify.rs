@@ -1,5 +1,14 @@
 //! What opening a partition has found and done, and the rule that distinguishes what a crash leaves from
 //! damage to committed data (rot).
+//!
+//! An invalid byte in the synced part is damage. So is one that is followed by more whole batches than a crash can
+//! leave unsynced. When only the process ends, the operating system still writes everything that it has got. So in a
+//! `PageCache` topic, any whole batch after a damaged place means that committed records are damaged. Pages can be
+//! missing only if the machine has restarted since the file was written. Then the log ends at the first gap.
+//!
+//! Bytes that cannot be read are never cut, because `logstead-committed` can be behind the committed end. A failed
+//! write can leave such bytes, so the thread whose sync fails cuts the log at its committed end
+//! (`log/flush/group_commit.rs`).
 
 use std::fmt;
 use std::ops::Range;

@@ -25,6 +25,8 @@ use crate::types::Offset;
 /// It is called with no lock held, by whoever looks for segments to delete: a background thread,
 /// [`Store::maintain`](crate::Store::maintain), or an append that found the store full. It must not wait for
 /// the store.
+///
+/// The store notices within 15 seconds that a group no longer holds a segment.
 pub trait GroupPositions: Send + Sync {
     /// Returns the offset after the last record that the group has finally processed. `None` means that the
     /// group has no position yet. In that case, and after an error, everything is held.

@@ -9,8 +9,8 @@
 //! {"end":40,"partition":1,"records":[[7,1700000000000],[9,1700000000350]],"sequence":0,"topic":"orders"}
 //! {"stored":2}
 //! ```
-//! A record is named by its offset and its timestamp. Earlier versions wrote no `sequence`. They had the store for
-//! themselves, so the offsets after `end` tell the number.
+//! A record is named by its offset and its timestamp. An entry without `sequence` was written while
+//! nothing else wrote to the store, so the offsets after `end` tell the number.
 
 use std::collections::HashSet;
 use std::str::FromStr;

@@ -55,6 +55,9 @@ impl Store {
     /// Nothing is lost silently: this returns an error if the broker would not return the same records. If its
     /// directory cannot tell how many partitions its topic has, [`TransferReport::may_lack_partitions`] is set.
     ///
+    /// The files are replaced by Kafka's swap protocol. So after an interruption, the broker has all of a partition or
+    /// nothing.
+    ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();

@@ -49,6 +49,11 @@ impl Store {
     /// stop before it. If the broker can still be started, end the transaction there (`kafka-transactions.sh
     /// abort`) and stop the broker. Then delete the topic here and call this again.
     ///
+    /// The number of partitions is checked against `__cluster_metadata-0`, which a broker keeps in the first of its
+    /// `log.dirs` or in `metadata.log.dir`. Segments that are only in tiered storage are left out, and a segment that
+    /// is missing in the middle of a log looks like compaction. Neither is noticed. If the broker did not stop cleanly,
+    /// first recover its directory with `Store::open`.
+    ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();

@@ -100,6 +100,10 @@ impl Store {
     /// checks both. Other programs do not know which files are shared, so give them a copy made with `cp -r`
     /// if they write to it.
     ///
+    /// If the store is lost and the copy is refused as not finished, a repair of the copy completes it. A damaged copy
+    /// can be repaired from the store. A store that was set back to an older state, without one of the two signs below,
+    /// seems to have deleted its newer topics, and so a refresh deletes them in the copy.
+    ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();

@@ -71,6 +71,15 @@ impl Store {
     ///
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///
+    /// Like Kafka's cleaner, each compaction keeps the last batch of each producer and the batch that ends at the high
+    /// watermark, both without records if these are replaced. It removes aborted records. The marker that ended a
+    /// transaction is removed `delete.retention.ms` after the last of its records. If that setting has its default,
+    /// logstead removes its own commit markers without this wait. Markers alone start no compaction.
+    ///
+    /// Background compactions take one partition at a time: first those that are overdue, then the one with the largest
+    /// share of new bytes. One that is interrupted continues in the next run of the program. A run must be long enough
+    /// for one segment, counting the second that `Store::close` spends on it.
+    ///
     /// ```
     /// use logstead::{CleanupPolicy, Record, Store, TopicConfig};
     ///

@@ -459,6 +459,15 @@ impl Store {
     /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
     /// tells what is kept and why.
     ///
+    /// Before [retention](crate::guide::retention) deletes segments, it writes two files of a few kilobytes. If there
+    /// is no space even for them, it first removes the indexes of these segments, and then the store's file of high
+    /// watermarks, which is written again later. Changing and deleting a topic make room with that file too, and
+    /// `Store::delete_records` also with the indexes of the segment in which the log then starts. If that is not
+    /// enough, or another program takes the space, they return `ErrorKind::Full`.
+    ///
+    /// Readers in other processes see the new start within a second, and close the deleted files within five. With
+    /// `Maintenance::Manual` they must call `Store::maintain` for that.
+    ///
     /// # Errors
     /// Returns the first error. The other partitions are processed nevertheless. Returns
     /// [`ErrorKind::ReadOnly`] for a read-only store, and [`ErrorKind::WouldWaitForItself`] if a delivery
@@ -532,6 +541,14 @@ impl Store {
     /// forward by more than five minutes, it is not trusted, because all records would suddenly be old. The
     /// age of records is then measured by the steady clock. This ends when you call this method, when the
     /// wall clock is set back, or when the store is reopened.
+    ///
+    /// The steady clock also counts while the machine sleeps. `RetentionReport` and the gauge
+    /// `logstead_clock_ahead_seconds` show when the wall clock is ignored.
+    ///
+    /// If the clock jumps back by more than an hour, the active segment is closed, and earlier records count as from
+    /// the future. If it returns while the store is open, the records from in between count with their real times,
+    /// until the store is closed. That needs a check of retention that has seen the wrong time. A tombstone that was
+    /// first compacted in between can be removed early, by as much as the clock was behind.
     pub fn trust_clock(&self) {
         self.shared().env.trust_clock();
     }

@@ -65,6 +65,16 @@ impl Default for AppConfig {
 impl AppConfig {
     /// The number of threads, at least 1. More threads than partitions are of no use. The results are the same
     /// with any number. Default 1.
+    ///
+    /// With several threads, records are begun in rounds of up to 200 for each thread, and `RunningApp::stop` finishes
+    /// the current round. These tasks run on one thread at a time, while the steps before and after a repartition can
+    /// use the other threads:
+    ///
+    /// - tasks that send records to each other in a circle, as those of `join_foreign` do
+    /// - tasks with a step that holds results back
+    /// - the only task of a step at which the keys of a `TypedTopic` meet those of another topic
+    /// - if `AppConfig::on_error` lets the application go on, and a table is before or after a repartition: the tasks
+    ///   after each repartition, and those with a table before one
     #[doc(alias = "num.stream.threads")]
     #[must_use]
     pub fn threads(mut self, threads: usize) -> Self {
@@ -77,6 +87,9 @@ impl AppConfig {
     /// [`exactly_once`](AppConfig::exactly_once).
     ///
     /// After a crash, the records since the last commit are processed again.
+    ///
+    /// After a start, the pause begins at 100 ms and doubles up to this. With an encrypted input the application also
+    /// commits whenever it has caught up.
     #[doc(alias = "commit.interval.ms")]
     #[must_use]
     pub fn commit_interval_ms(mut self, ms: u64) -> Self {
@@ -122,8 +135,10 @@ impl AppConfig {
     /// record for a dead letter, so it is only counted.
     ///
     /// A record that is skipped or sent to a dead-letter topic changes no table and has no results. For this, tasks
-    /// with tables that pass records to each other run on one thread at a time: see the
-    /// [guide](crate::guide::streams#records-that-are-left-out).
+    /// with tables that pass records to each other run on one thread at a time: see [`AppConfig::threads`].
+    ///
+    /// What your functions have done outside of the application is not undone, and neither are the fields of a
+    /// processor. If the result of a timer or of a closed window fails, the tables that it has reached keep the change.
     #[must_use]
     pub fn on_error(mut self, on_error: OnError) -> Self {
         self.on_error = on_error;
@@ -139,6 +154,8 @@ impl AppConfig {
     ///
     /// Set this if the application has windows and does not control the timestamps. Otherwise one record with a wrong
     /// time closes all windows, and the records after it are dropped as late.
+    ///
+    /// A record with a timestamp above `i64::MAX / 2` always fails when it reaches a window or a join of streams.
     #[must_use]
     pub fn max_future_ms(mut self, ms: u64) -> Self {
         self.max_future_ms = Some(ms);

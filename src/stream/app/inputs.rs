@@ -175,7 +175,7 @@ impl<'a> Inputs<'a> {
         consumer: Consumer,
     ) -> Result<Self> {
         let mut inputs = Inputs::new(context, plan, consumer, topics(plan, resume), &resume.offsets);
-        // What an earlier version has left in a repartition topic is older than what the topics before it will send.
+        // What is left in a repartition topic is older than what the topics before it will send.
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();

@@ -46,6 +46,22 @@ static RUNNING: Mutex<Vec<Group>> = Mutex::new(Vec::new());
 impl Builder {
     /// Starts the application on a store, with one thread and the default settings of [`AppConfig`].
     ///
+    /// The topic `<application>-stream-progress` describes the stored tables, and the guide says what a start does
+    /// after a change. A table without a name is identified by the steps before it, and so is the state of joins,
+    /// `suppress` and processors. A start is also refused if the group or an input was deleted, and tables depend on
+    /// these offsets.
+    ///
+    /// While a table is built, `peek`, `for_each` and processors are not called, and other functions are called again
+    /// for old records. So a record that had failed only in `peek`, `for_each` or a processor counts in the new table.
+    /// A new table after a processor or `through` gets only the rows of the stored tables before it. An input that is
+    /// new too is read afterwards, so old records of a stream find no rows of its table.
+    ///
+    /// Numbers of each type, `bool`, strings and JSON count as different types. From one JSON type to another, and from
+    /// or to bytes or a `Serde` of your own, the table continues if the new types can read its rows, as they can after
+    /// a struct was renamed or has got a field with a default. A key must also keep its bytes. The start tries this
+    /// with up to 100 of the latest rows of each partition. If another row cannot be read later, the application ends
+    /// with `ErrorKind::StreamFailed`.
+    ///
     /// ```
     /// use std::time::Duration;
     /// use logstead::stream::Builder;
@@ -155,6 +171,13 @@ impl Drop for NameGuard {
 /// [`exactly_once`](AppConfig::exactly_once), no result of their first processing is left.
 ///
 /// Dropping this stops the application as [`RunningApp::stop`] does, but errors are ignored.
+///
+/// **Stream time.** Some steps hold results back until a stream time: `emit_on_window_close`,
+/// `suppress_until_window_closes` with the windows before it, `suppress_for_ms`, and left and outer joins of streams.
+/// Such a step has one stream time for all tasks, so a record of any key closes the windows of all keys. Other windows
+/// and joins, and the timers of processors, have a stream time for each task. If one input of a step can lag behind
+/// another, the grace period has to cover that. A join of two tables with windows needs none: it keeps each window
+/// until both sides have passed it.
 #[must_use = "an application that is dropped stops"]
 pub struct RunningApp {
     context: Arc<AppContext>,

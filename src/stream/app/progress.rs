@@ -22,7 +22,7 @@ pub(super) struct Description {
     pub(super) states: Vec<StateDescription>,
     /// The names of states whose changelogs are not complete yet.
     pub(super) unfinished: Vec<String>,
-    /// Repartition topics of an earlier version of this crate that still have records to process.
+    /// Stored repartition topics that still have records to process.
     pub(super) leftovers: Vec<String>,
 }
 
@@ -32,9 +32,9 @@ pub(super) struct StateDescription {
     /// The meaning of the rows. Rows that were stored with another text cannot be used.
     pub(super) meaning: String,
     /// The windows and the steps of tables from which the rows follow. Rows that were stored with other ones cannot be
-    /// used. Earlier versions of this crate have not stored this.
+    /// used. A stored description can lack this.
     pub(super) inputs: Option<Vec<String>>,
-    /// `Stored::encodings` of the keys and values. Earlier versions of this crate have stored none.
+    /// `Stored::encodings` of the keys and values. A stored description can have none.
     pub(super) encodings: Vec<String>,
     pub(super) partitions: u32,
     /// Whether each row is in the task of its key. Otherwise it is in that of the partition of its records.
@@ -69,7 +69,7 @@ pub(super) struct StateMetadata {
     pub(super) written: Option<Offset>,
     /// Where it ended before the last commit that deleted a row.
     pub(super) deleted: Option<Offset>,
-    /// Where it began when it had all rows. Earlier versions of this crate have not stored this.
+    /// Where it began when it had all rows. A stored record can lack this.
     pub(super) start: Option<Offset>,
 }
 
@@ -247,7 +247,7 @@ impl StateMetadata {
 
     fn decode(value: &Value) -> Option<StateMetadata> {
         let (now, closed) = (field(value, "now")?, field(value, "closed")?);
-        // Earlier versions of this crate have not stored this.
+        // A stored record can lack this.
         let closes = field(value, "closes").unwrap_or(Clock::default().closes);
         Some(StateMetadata {
             clock: Clock { now, closes, closed, oldest: field(value, "oldest")?, due: field(value, "due")? },

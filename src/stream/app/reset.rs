@@ -12,6 +12,8 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// [`StateStore`](crate::stream::StateStore) of the program are deleted by the next start. So are the changelogs of an
 /// application that has not stored a description of its tables, because only their names tell whose they are.
 ///
+/// It deletes the consumer group of this name, even if other consumers have used that group.
+///
 /// ```
 /// use logstead::stream::{self, Builder};
 /// use logstead::{Store, TopicConfig};

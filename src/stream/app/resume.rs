@@ -40,7 +40,7 @@ pub(super) struct Resume {
     /// The description that the first commit has to store.
     pub(super) description: Option<Description>,
     pub(super) offsets: Offsets,
-    /// Repartition topics that an earlier version of this crate has left with records to process.
+    /// Stored repartition topics that still have records to process.
     pub(super) leftovers: Vec<(TopicId, Topic)>,
 }
 

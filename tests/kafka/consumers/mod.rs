@@ -93,9 +93,8 @@ fn differences() -> Vec<Value> {
 #[test]
 fn each_intended_difference_is_in_the_guide() {
     let guide = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/kafka.md")).unwrap();
-    let table = guide.lines().skip_while(|line| !line.starts_with("| call or case |")).skip(2);
-    let rows: Vec<_> =
-        table.map_while(|line| Some(json!(line.strip_prefix("| ")?.split(" | ").next()?))).collect();
+    let case = |line: &str| Some(json!(line.strip_prefix("| consumer | ")?.split(" | ").next()?));
+    let rows = Vec::from_iter(guide.lines().filter_map(case));
     assert_eq!(rows, Vec::from_iter(differences().iter().map(|script| script["name"].clone())));
     for script in differences() {
         let last = script["calls"].as_array().unwrap().len() - 1;

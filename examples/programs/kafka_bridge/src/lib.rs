@@ -2,7 +2,7 @@
 //!
 //! Partitions, order, keys, headers and timestamps stay the same; offsets can differ. Each record arrives once, whenever
 //! the program or a broker is killed and started again, because the bridge saves its position together with the records,
-//! in one transaction of the target. `docs/kafka.md` describes how to run it, and how to move to a cluster with it.
+//! in one transaction of the target. `README.md` describes how to run it, and how to move to a cluster with it.
 //!
 //! ```no_run
 //! use kafka_bridge::Bridge;

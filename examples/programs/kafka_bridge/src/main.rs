@@ -6,7 +6,7 @@
 //!
 //! Use it when one machine is no longer enough: other machines read your topics from Kafka, and their results come
 //! back with `--from-kafka`. This file only reads the arguments and prints the progress. The bridge is the library in
-//! `lib.rs`, and `docs/kafka.md` is its manual.
+//! `lib.rs`, and `README.md` is its manual.
 //!
 //! With `--from-kafka`, the bridge is the one program that writes to the store. Otherwise it opens the store read-only,
 //! so the program that writes to it keeps running. A program that needs both runs the library itself.

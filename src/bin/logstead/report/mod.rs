@@ -29,6 +29,7 @@ use chart::Sample;
 ///
 /// The page is one file, needs no network and runs no scripts. It has the newest records of each topic, but never the
 /// values of an encrypted one.
+/// Above 5,000 records, the chart of a topic is estimated from a sample.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data report > report.html

@@ -39,9 +39,35 @@ pub(crate) use position::{POSITION, restore_positions};
   logstead -d data write log --follow app.log                 each line once, also over rotation
   logstead -d copy write orders export.jsonl --format records --create
 
-The value of a CSV row is the row with commas between its fields, without the header. A key that is empty is no key.
+A key that is empty is no key.
 Times without an offset are in your time zone; TZ=UTC before the command makes them UTC.
-A row can have 32 MiB and 65,536 fields.")]
+A row can have 32 MiB and 65,536 fields.
+
+Files may be UTF-8, with or without a byte-order mark, or UTF-16, with any line ends. Times may have
+any offset, and must not be before 1970. A number is a time in seconds or milliseconds since 1970,
+unless it is a date like 20260102. A date like 01/02/2026 is refused, because it can mean two days.
+
+A record's value is the row as standard CSV, with commas between the fields. Empty rows, and spaces
+around fields that are not in quotes, are left out. The names of columns may differ in letter case.
+
+The header is the first row that has the columns of --key and --time. Without these options it is
+the first row. A title above the header is left out. Lines count as a title if each has only one
+field, and either an empty line follows them or a column of the table has only numbers or dates. For
+the separator, the command tries comma, semicolon, tab and |, and takes the one with which the first
+100 lines have the same number of fields. If either is not certain, the input is refused. A first
+row that has only words cannot be told from a header, so check the summary, or use --no-header. The
+command warns of a row of units below the header and of a last row of totals, and stores them.
+
+A pipe that is named as the file can have 192 MiB of rows, because it cannot be read twice. An
+export's records that were not committed or are erased are left out and counted.
+
+With --follow the file must be UTF-8, and the position is in the topic TOPIC.position.NUMBER. Delete
+that topic to begin again. A renamed file is read until the new one has content and the old one has
+not changed for a second. After a copy and truncation, the rest is read from the copy; lines written
+between these two steps can be in neither file. Files that were rotated while the command was off
+are read in the order of their times. If one is gone or compressed, the start stops; with logrotate,
+use delaycompress. If a symbolic link has got another target, the rest of the old one is read first.
+In a page-cache topic, a power cut can lose lines for good.")]
 pub(crate) struct Write {
     topic: String,
     /// The file; standard input if it is - or missing

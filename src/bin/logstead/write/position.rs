@@ -40,7 +40,7 @@ struct Saved {
     /// The id of the topic at that time, and the one that `restore-topic` has given it since.
     topic_id: Value,
     restored_id: Value,
-    /// For each partition the last offset of the producer. Earlier versions did not save this.
+    /// For each partition the last offset of the producer. A stored position can lack this.
     last: Option<Vec<Option<i64>>>,
     /// For each partition the next sequence number of the producer, if the rows go through an inbox.
     sequences: Option<Vec<i32>>,

@@ -1,4 +1,4 @@
-//! A program moves to the cluster as `docs/kafka.md` describes it, and its groups neither miss nor repeat a record.
+//! A program moves to the cluster as `README.md` describes it, and its groups neither miss nor repeat a record.
 
 use std::sync::mpsc;
 use std::time::Duration;
