@@ -209,12 +209,12 @@ impl Caller {
         let watch = idle.unwrap_or_else(|| self.dir.storage.watch());
         let (began, mut checked) = (Instant::now(), Instant::now());
         let attempt = loop {
-            let is_watched = watch.watch(&self.dir.path).is_some();
+            let is_watched = watch.watch_renames(&self.dir.path).is_some();
             let is_due = checked.elapsed() >= PAUSE_MAX;
             let is_gone = is_due && matches!(self.served(), Ok(None));
             checked = if is_due { Instant::now() } else { checked };
             let is_over = deadline.is_over();
-            match self.look(id, is_gone, is_over) {
+            match if is_due || is_over { self.look(id, is_gone, is_over) } else { self.take_answer(id) } {
                 Ok(Some(attempt)) => break attempt,
                 Err(error) if is_over => break Attempt::Answered(Outcome::InDoubt { error }),
                 Ok(None) | Err(_) => {}
@@ -241,13 +241,17 @@ impl Caller {
             let is_dead = is_writer_gone && !self.dir.storage.may_be_locked(&self.root.join(LOCK_FILE));
             return Ok(if is_dead { Some(Attempt::Lost) } else { is_over.then_some(Attempt::Running) });
         }
-        let Some(file) = open(Stage::Answer)? else { return Ok(Some(Attempt::Lost)) };
+        Ok(Some(self.take_answer(id)?.unwrap_or(Attempt::Lost)))
+    }
+
+    fn take_answer(&self, id: u128) -> Result<Option<Attempt>> {
+        let path = self.dir.file(id, Stage::Answer);
+        let Some(file) = if_there(self.dir.storage.open(&path, Open::Read))? else { return Ok(None) };
         let bytes = format::read(file.as_ref())?;
         drop(file);
         // If this fails, the writer removes the file later.
         let _ = self.dir.remove(id, Stage::Answer);
-        let outcome = format::decode(ANSWER, &bytes, &self.dir.file(id, Stage::Answer));
-        Ok(Some(outcome.map_or(Attempt::Lost, Attempt::Answered)))
+        Ok(Some(format::decode(ANSWER, &bytes, &path).map_or(Attempt::Lost, Attempt::Answered)))
     }
 }
 

@@ -93,7 +93,7 @@ impl Server {
         let Some(watch) = &self.watch else { return };
         let mut last_work = Instant::now();
         while !self.is_stopped.load(Ordering::SeqCst) {
-            let is_watched = watch.watch(&self.dir.path).is_some();
+            let is_watched = watch.watch_renames(&self.dir.path).is_some();
             // After an error or a panic, the callers repeat their requests or run out of time.
             if matches!(catch_unwind(AssertUnwindSafe(|| self.serve())), Ok(Ok(true))) {
                 last_work = Instant::now();

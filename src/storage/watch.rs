@@ -30,6 +30,8 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     /// Requests a report of the next change in a directory: bytes written, or a name created or removed.
     /// Returns `None` if the system cannot report changes; the caller must then check at intervals.
     fn watch(&self, dir: &Path) -> Option<i32>;
+    /// Like `watch`, for the next file that is renamed in a directory. Use it where many names come and go.
+    fn watch_renames(&self, dir: &Path) -> Option<i32>;
     /// Waits until a change is reported, `wake` is called, or the time is up. Only one thread may wait.
     fn wait(&self, timeout: Option<Duration>) -> Changes;
     /// Ends the current wait, or the next one if no thread is waiting.
@@ -45,6 +47,10 @@ pub(super) struct NoReports {
 
 impl Watch for NoReports {
     fn watch(&self, _dir: &Path) -> Option<i32> {
+        None
+    }
+
+    fn watch_renames(&self, _dir: &Path) -> Option<i32> {
         None
     }
 
@@ -65,6 +71,10 @@ impl Watch for NoReports {
 impl Watch for Notifier {
     fn watch(&self, dir: &Path) -> Option<i32> {
         Notifier::watch(self, dir)
+    }
+
+    fn watch_renames(&self, dir: &Path) -> Option<i32> {
+        Notifier::watch_renames(self, dir)
     }
 
     fn wait(&self, timeout: Option<Duration>) -> Changes {
@@ -170,6 +180,11 @@ mod tests {
             std::fs::File::options().write(true).open(dir.join("f")).unwrap().set_len(1).unwrap()
         });
         change(true, &|| std::fs::rename(dir.join("f"), dir.join("g")).unwrap());
+        let number = watch.watch_renames(&dir).unwrap();
+        std::fs::write(dir.join("f"), b"bytes").unwrap();
+        assert_eq!(watch.wait(NOW), Changes::In(vec![]), "nothing was renamed");
+        std::fs::rename(dir.join("f"), dir.join("g")).unwrap();
+        assert_eq!(wait_long(), Changes::In(vec![(number, true)]));
         change(true, &|| std::fs::remove_file(dir.join("g")).unwrap());
         change(true, &|| std::fs::remove_dir(&dir).unwrap());
         assert_eq!(watch.watch(&dir), None, "it is gone");

@@ -16,6 +16,10 @@ impl Notifier {
         match *self {}
     }
 
+    pub(crate) fn watch_renames(&self, _dir: &Path) -> Option<i32> {
+        match *self {}
+    }
+
     pub(crate) fn wait(&self, _timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
         match *self {}
     }

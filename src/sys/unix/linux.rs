@@ -138,15 +138,19 @@ impl Notifier {
 
     /// Requests one report of the next change in a directory, and returns the number under which it comes.
     pub(crate) fn watch(&self, dir: &Path) -> Option<i32> {
-        let flags = WatchFlags::MODIFY
-            | WatchFlags::CREATE
-            | WatchFlags::DELETE
-            | WatchFlags::MOVE
-            | WatchFlags::DELETE_SELF
-            | WatchFlags::MOVE_SELF
-            | WatchFlags::ONLYDIR
-            | WatchFlags::ONESHOT;
-        inotify::add_watch(&self.events, dir, flags).ok()
+        self.watch_for(dir, WatchFlags::MODIFY | WatchFlags::CREATE | WatchFlags::DELETE | WatchFlags::MOVE)
+    }
+
+    /// For each watch of writes, the kernel visits all names that it has cached in the directory, also those that do
+    /// not exist any more. For renames it does not.
+    pub(crate) fn watch_renames(&self, dir: &Path) -> Option<i32> {
+        self.watch_for(dir, WatchFlags::MOVED_TO)
+    }
+
+    fn watch_for(&self, dir: &Path, changes: WatchFlags) -> Option<i32> {
+        let always =
+            WatchFlags::DELETE_SELF | WatchFlags::MOVE_SELF | WatchFlags::ONLYDIR | WatchFlags::ONESHOT;
+        inotify::add_watch(&self.events, dir, changes | always).ok()
     }
 
     /// Returns the directories that have changed, and whether their names have. `None` says that reports were lost.
