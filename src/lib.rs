@@ -70,6 +70,8 @@ pub mod pool;
 mod producer;
 mod record;
 mod segment;
+#[cfg(feature = "cli")]
+pub mod shell;
 mod sorted;
 #[cfg(any(feature = "events", feature = "stream"))]
 pub mod state;

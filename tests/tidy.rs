@@ -35,7 +35,7 @@ const LAYERS: &[(u8, &[&str])] = &[
     (7, &["store"]),
     (8, &["workers", "state", "typed", "archive"]),
     (9, &["pool", "timers", "events", "encryption", "stream", "inspect"]),
-    (10, &["inbox"]),
+    (10, &["inbox", "shell"]),
     (11, &["fuzzing", "bin"]),
 ];
 /// The modules that use a topic only through its public methods and `topic/internal.rs`.

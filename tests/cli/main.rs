@@ -23,6 +23,7 @@ mod inbox;
 mod read;
 mod shell;
 mod tables;
+mod texts;
 mod timers;
 mod usage;
 mod write;

@@ -14,16 +14,13 @@
 )]
 
 mod admin;
-mod archive;
 mod copies;
 mod dead_letters;
 mod decode;
 mod dump_log;
 mod events;
-mod failure;
 mod groups;
 mod keys;
-mod output;
 mod owners;
 mod read;
 mod records;
@@ -34,7 +31,6 @@ mod timers;
 mod topics;
 mod transactions;
 mod views;
-mod when;
 mod write;
 
 use std::io::Write as _;
@@ -47,6 +43,7 @@ use logstead::admin::{Maintenance, RecoveryEvent};
 use logstead::encryption::SubjectKeys;
 use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
+use logstead::shell::{archive, failure, output, when};
 use logstead::{ErrorKind, Store, StoreOptions};
 
 use failure::{Done, Failure};
@@ -130,7 +127,7 @@ impl Common {
         let remote = |url: &str| {
             let other =
                 "for S3, use the program in examples/programs/s3_archive, which has the same commands";
-            Err(Failure::Usage(format!("{url} is no directory; {other}")))
+            Err(format!("{url} is no directory; {other}"))
         };
         Ok(archive::Context { dir: &self.dir, json: self.json, options: self.options()?, remote })
     }

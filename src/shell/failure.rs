@@ -5,15 +5,15 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
 
-use logstead::{Error, ErrorKind};
+use crate::{Error, ErrorKind};
 
-use crate::output::text;
+use crate::shell::output::text;
 
 /// How a command ends.
-pub(crate) type Done = Result<(), Failure>;
+pub type Done = Result<(), Failure>;
 
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     /// The library returned an error.
     Store(Error),
     /// The command cannot be run as it was typed.
@@ -50,18 +50,18 @@ impl fmt::Display for Failure {
 }
 
 /// Prints a line to standard error. It can quote the input, so control characters are escaped.
-pub(crate) fn warn(line: impl fmt::Display) {
+pub fn warn(line: impl fmt::Display) {
     let _ = writeln!(io::stderr(), "logstead: {}", text(line.to_string().as_bytes()));
 }
 
 /// Errors after which a command continues. Each is printed at once, and the exit code tells that there were some.
-#[derive(Default)]
-pub(crate) struct Problems {
+#[derive(Debug, Default)]
+pub struct Problems {
     last: Option<String>,
 }
 
 impl Problems {
-    pub(crate) fn tell(&mut self, problem: impl Into<Failure>) {
+    pub fn tell(&mut self, problem: impl Into<Failure>) {
         let text = problem.into().to_string();
         if self.last.as_ref() != Some(&text) {
             warn(&text);
@@ -70,18 +70,17 @@ impl Problems {
     }
 
     /// Returns the value, or tells the error.
-    pub(crate) fn ok<T>(&mut self, result: logstead::Result<T>) -> Option<T> {
+    pub fn ok<T>(&mut self, result: crate::Result<T>) -> Option<T> {
         result.map_err(|error| self.tell(error)).ok()
     }
 
-    pub(crate) fn end(self) -> Done {
+    pub fn end(self) -> Done {
         if self.last.is_some() { Err(Failure::Told) } else { Ok(()) }
     }
 }
 
 /// What to do about damage in a store.
-pub(crate) const REPAIR: &str =
-    "\"logstead repair --from BACKUP\" shows what an archive or a backup can put back";
+pub const REPAIR: &str = "\"logstead repair --from BACKUP\" shows what an archive or a backup can put back";
 
 const DATA: u8 = 1;
 const USAGE: u8 = 2;
@@ -89,7 +88,7 @@ const USAGE: u8 = 2;
 impl Failure {
     /// Prints the error to standard error and returns the exit code. If the reader of the output has closed
     /// the pipe, as `head` does, that is no error.
-    pub(crate) fn tell(&self) -> ExitCode {
+    pub fn tell(&self) -> ExitCode {
         let code = match self {
             Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => return ExitCode::SUCCESS,
             Failure::Told => return ExitCode::from(DATA),
@@ -164,7 +163,7 @@ fn explain(error: &Error) -> (String, u8) {
 }
 
 /// Advice of the library, and what a shell user can do instead.
-pub(crate) const COMMANDS: [(&str, &str); 15] = [
+pub const COMMANDS: [(&str, &str); 15] = [
     ("find out with Inbox::ask_again", "look at the store before you repeat the command"),
     ("call Store::recover, or open the store again", "repeat the command, which recovers the partition"),
     (
@@ -194,41 +193,15 @@ fn for_the_shell(text: &str) -> String {
 }
 
 /// Returns true if the records are encrypted, and the command did not get their keys.
-pub(crate) fn lacks_key(error: &Error) -> bool {
+pub fn lacks_key(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NoKeyring { .. } | ErrorKind::KeyNotFound { .. })
 }
 
-pub(crate) fn not_a_store(path: &Path, why: &str) -> String {
+pub fn not_a_store(path: &Path, why: &str) -> String {
     let why = for_the_shell(why);
     format!(
         "{} is not a store: {}",
         path.display(),
         why.trim_end_matches("; use an empty or a new directory")
     )
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn advice_for_programs_becomes_a_command_or_is_left_out() {
-        let (topic, path) = (|| "t".to_owned(), || std::path::PathBuf::from("data"));
-        for (kind, end) in [
-            (ErrorKind::TooManyOpenFiles { path: path() }, "\"ulimit -n\""),
-            (ErrorKind::TransactionsInCopy { path: path() }, "try again, or stop that program"),
-            (ErrorKind::ReadOnly { path: path() }, "or work in a copy"),
-            (
-                ErrorKind::Poisoned { topic: topic(), partition: 0, from: 0, why: topic() },
-                "recovers the partition",
-            ),
-            (
-                ErrorKind::UnpackedTooLarge { file: path(), position: 0, needed: 2, limit: 1 },
-                "only 1 are allowed",
-            ),
-        ] {
-            let text = Failure::from(Error::from(kind)).to_string();
-            assert!(text.ends_with(end) && !text.contains("::"), "{text}");
-        }
-    }
 }

@@ -1,44 +1,41 @@
 //! The commands `archive`, `history`, `restore` and `repair`.
-//!
-//! `examples/programs/s3_archive` compiles this file too. So it uses only `failure`, `output` and `when`.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::admin::Finding;
+use crate::archive::{self, Archive, ArchiveConfig, Archiver, Directory, Loss, Objects, RepairReport, Round};
+use crate::stats::ArchiveStats;
+use crate::{ErrorKind, StoreOptions};
 use indicatif::ProgressBar;
-use logstead::admin::Finding;
-use logstead::archive::{
-    self, Archive, ArchiveConfig, Archiver, Directory, Loss, Objects, RepairReport, Round,
-};
-use logstead::stats::ArchiveStats;
-use logstead::{ErrorKind, StoreOptions};
 use serde_json::{Value, json};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use crate::failure::{Done, Failure, Problems, not_a_store, warn};
-use crate::output::{self, count, size};
-use crate::when::{self, Point, Times};
+use crate::shell::failure::{Done, Failure, Problems, not_a_store, warn};
+use crate::shell::output::{self, count, size};
+use crate::shell::when::{self, Point, Times};
 
 /// How often `archive --follow` looks for something to print.
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Returns the objects of an archive whose name is no directory, such as `s3://bucket`.
-pub(crate) type Remote = fn(&str) -> Result<Arc<dyn Objects>, Failure>;
+pub type Remote = fn(&str) -> Result<Arc<dyn Objects>, String>;
 
 /// What the commands need of the program.
-pub(crate) struct Context<'c> {
-    pub(crate) dir: &'c Path,
-    pub(crate) json: bool,
-    pub(crate) options: StoreOptions,
-    pub(crate) remote: Remote,
+#[derive(Debug)]
+pub struct Context<'c> {
+    pub dir: &'c Path,
+    pub json: bool,
+    pub options: StoreOptions,
+    pub remote: Remote,
 }
 
 impl Context<'_> {
     fn objects(&self, place: &Path) -> Result<Arc<dyn Objects>, Failure> {
         match place.to_str().filter(|place| place.contains("://")) {
-            Some(url) => (self.remote)(url),
+            Some(url) => (self.remote)(url).map_err(Failure::Usage),
             None if is_store(place) => {
                 Err(Failure::Usage(format!("{} is a store or a checkpoint, not an archive", place.display())))
             }
@@ -46,7 +43,7 @@ impl Context<'_> {
         }
     }
 
-    pub(crate) fn archive(&self, place: &Path) -> Result<Archive, Failure> {
+    pub fn archive(&self, place: &Path) -> Result<Archive, Failure> {
         self.objects(place).map(Archive::new)
     }
 }
@@ -65,7 +62,7 @@ fn progress(doing: &'static str) -> (ProgressBar, impl Fn(u64, u64) + Send + Syn
     })
 }
 
-pub(crate) fn round_json(round: &Round) -> Value {
+pub fn round_json(round: &Round) -> Value {
     json!({ "round": round.number, "time_ms": round.time_ms, "bytes": round.bytes })
 }
 
@@ -74,7 +71,7 @@ fn round_text(round: &Round) -> String {
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum ArchiveCommand {
+pub enum ArchiveCommand {
     Archive(AddRounds),
     History(History),
     Restore(Restore),
@@ -82,7 +79,7 @@ pub(crate) enum ArchiveCommand {
 }
 
 impl ArchiveCommand {
-    pub(crate) fn run(&self, context: &Context<'_>) -> Done {
+    pub fn run(&self, context: &Context<'_>) -> Done {
         match self {
             ArchiveCommand::Archive(command) => command.run(context),
             ArchiveCommand::History(command) => command.run(context),
@@ -101,7 +98,7 @@ impl ArchiveCommand {
 #[command(after_help = "Examples:
   logstead -d data archive /backup/archive
   logstead -d data archive /backup/archive --follow --keep 90d")]
-pub(crate) struct AddRounds {
+pub struct AddRounds {
     /// A new directory, or the archive of this store
     archive: PathBuf,
     /// Keep running, and add rounds as the store changes. SIGTERM and Ctrl-C end it after a last round
@@ -221,7 +218,7 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
   logstead history /backup/archive
   logstead history /backup/archive --round 17      what this round has
   logstead history /backup/archive --verify        read every byte")]
-pub(crate) struct History {
+pub struct History {
     archive: PathBuf,
     /// List the partitions of this round instead
     #[arg(long, value_name = "NUMBER", conflicts_with = "verify")]
@@ -285,7 +282,7 @@ fn partitions(context: &Context<'_>, archive: &Archive, round: u64) -> Done {
 #[command(after_help = "Examples:
   logstead -d new restore /backup/archive
   logstead -d new restore /backup/archive --to \"2026-01-02 15:04\" --topic orders")]
-pub(crate) struct Restore {
+pub struct Restore {
     archive: PathBuf,
     /// Restore the last round at or before this time: "2026-01-02 15:04", 2026-01-02T15:04:00Z or -2h
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = time, conflicts_with = "round")]
@@ -362,7 +359,7 @@ impl Restore {
   logstead -d data repair --from /backup/archive
   logstead -d data repair --from /backup/archive --execute
   logstead -d data repair --execute --accept-loss      give up what cannot be read")]
-pub(crate) struct Repair {
+pub struct Repair {
     /// An archive, or a directory of "logstead backup". Without it, only what can be computed is repaired
     #[arg(long, value_name = "DIR")]
     from: Option<PathBuf>,
@@ -430,7 +427,7 @@ impl Repair {
     }
 }
 
-pub(crate) fn findings_json(findings: &[Finding]) -> Value {
+pub fn findings_json(findings: &[Finding]) -> Value {
     findings.iter().map(|it| json!({ "file": it.file, "position": it.position, "why": it.why })).collect()
 }
 
@@ -445,7 +442,7 @@ fn losses_json(lost: &[Loss]) -> Value {
 }
 
 /// Returns the warning for a topic that has come back with records that are older than its retention.
-pub(crate) fn expiring(dir: &Path, topic: &str) -> String {
+pub fn expiring(dir: &Path, topic: &str) -> String {
     format!(
         "retention deletes records of {topic} as soon as a program opens the store; to keep them, run \
          \"logstead -d {} alter {topic} retention.ms=-1 retention.bytes=-1\" first",

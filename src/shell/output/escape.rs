@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Write as _;
 
 /// Returns true if all bytes are printable ASCII. Most text is, and needs no escapes then.
-pub(crate) fn is_plain(bytes: &[u8]) -> bool {
+pub fn is_plain(bytes: &[u8]) -> bool {
     // There is no branch for each byte, so the compiler can compare the bytes of a chunk at once.
     let are = |bytes: &[u8]| bytes.iter().fold(true, |plain, byte| plain & (byte.wrapping_sub(b' ') < 95));
     match bytes.last_chunk::<16>() {
@@ -15,7 +15,7 @@ pub(crate) fn is_plain(bytes: &[u8]) -> bool {
 }
 
 /// Returns bytes as one line of text. Control characters and bytes that are not UTF-8 become escapes.
-pub(crate) fn text(bytes: &[u8]) -> Cow<'_, str> {
+pub fn text(bytes: &[u8]) -> Cow<'_, str> {
     if is_plain(bytes) {
         return String::from_utf8_lossy(bytes);
     }
@@ -32,7 +32,7 @@ pub(crate) fn text(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Escapes the control characters that JSON allows in its strings. The values stay the same.
-pub(crate) fn json_text(json: &str) -> Cow<'_, str> {
+pub fn json_text(json: &str) -> Cow<'_, str> {
     let is_control = |c: char| ('\u{7f}'..='\u{9f}').contains(&c);
     // Their UTF-8 begins with one of these bytes.
     if !json.as_bytes().contains(&0x7f) && !json.as_bytes().contains(&0xc2) {

@@ -11,7 +11,7 @@ const WITH_OFFSET: &str = "write the time with its offset from UTC, such as 2026
 
 /// A position in a log: an offset, or a time in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Point {
+pub enum Point {
     Offset(i64),
     Time(i64),
 }
@@ -30,7 +30,7 @@ impl FromStr for Point {
 
 impl Point {
     /// Refuses an offset that is beyond the end of its topic and can be read as a time, which was probably meant.
-    pub(crate) fn check(self, topic: &str, end: i64) -> Result<(), String> {
+    pub fn check(self, topic: &str, end: i64) -> Result<(), String> {
         let Point::Offset(number) = self else { return Ok(()) };
         match as_time(number).filter(|_| number > end) {
             Some(time) => Err(format!(
@@ -71,12 +71,12 @@ fn local_zone() -> Option<TimeZone> {
 }
 
 /// Returns true if the text has the form of a time, even if it names no single moment.
-pub(crate) fn is_date(text: &str) -> bool {
+pub fn is_date(text: &str) -> bool {
     text.trim().parse::<DateTime>().is_ok()
 }
 
 /// Parses a time, or a duration before now such as `-2h`, and returns it in milliseconds since 1970.
-fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
+pub fn time(text: &str, now: Timestamp, zone: Option<TimeZone>) -> Result<i64, String> {
     if let Some((_, name)) = text.strip_suffix(']').and_then(|text| text.split_once('[')) {
         let time = text.parse::<ZonedDateTime>().map_err(|error| format!("{error}; {WITH_OFFSET}"))?;
         return match text.parse::<Timestamp>() {
@@ -111,7 +111,7 @@ fn in_zone(time: DateTime, zone: &TimeZone, name: &str) -> Result<i64, String> {
 }
 
 /// Parses a duration with a unit, such as `10s` or `7d`.
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+pub fn duration(text: &str) -> Result<Duration, String> {
     let day = jiff::SpanRelativeTo::days_are_24_hours();
     let duration = text.parse::<Span>().ok().and_then(|span| span.to_duration(day).ok()?.try_into().ok());
     duration.ok_or_else(|| {
@@ -119,25 +119,26 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-pub(crate) fn now_ms() -> i64 {
+pub fn now_ms() -> i64 {
     Timestamp::now().as_millisecond()
 }
 
 /// Formats milliseconds since 1970 as dates in a time zone.
-pub(crate) struct Times(TimeZone);
+#[derive(Debug)]
+pub struct Times(pub TimeZone);
 
 impl Times {
-    pub(crate) fn local() -> Self {
+    pub fn local() -> Self {
         Times(TimeZone::system())
     }
 
-    pub(crate) fn zone(&self) -> &TimeZone {
+    pub fn zone(&self) -> &TimeZone {
         &self.0
     }
 
     /// Formats a time, such as `2026-01-02 15:04:05.678`. The timestamp of a record can be any number, so one
     /// that is not a date is printed as a number.
-    pub(crate) fn show(&self, ms: i64) -> String {
+    pub fn show(&self, ms: i64) -> String {
         match Timestamp::from_millisecond(ms) {
             Ok(time) if ms != -1 => self.0.to_datetime(time).strftime("%Y-%m-%d %H:%M:%S%.3f").to_string(),
             _ => ms.to_string(),
@@ -145,94 +146,11 @@ impl Times {
     }
 
     /// Like `show`, without milliseconds.
-    pub(crate) fn show_seconds(&self, ms: i64) -> String {
+    pub fn show_seconds(&self, ms: i64) -> String {
         let mut text = self.show(ms);
         if let Some(point) = text.find('.') {
             text.truncate(point);
         }
         text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(text: &str) -> Result<i64, String> {
-        let zone = TimeZone::fixed(jiff::tz::offset(2));
-        time(text, Timestamp::from_millisecond(1_700_000_000_000).unwrap(), Some(zone))
-    }
-
-    #[test]
-    fn times_are_read_as_people_type_them() {
-        for (text, ms) in [
-            ("1970-01-02", 22 * 3_600_000),
-            ("1970-01-01 15:04", 13 * 3_600_000 + 240_000),
-            ("1970-01-01T15:04:05.5", 13 * 3_600_000 + 245_500),
-            ("1970-01-01T00:00:01Z", 1_000),
-            ("1970-01-01 01:00:00+01:00", 0),
-            ("-2h", 1_700_000_000_000 - 7_200_000),
-            ("-1d", 1_700_000_000_000 - 86_400_000),
-            ("15 minutes ago", 1_700_000_000_000 - 900_000),
-        ] {
-            assert_eq!(at(text), Ok(ms), "{text}");
-        }
-        for text in ["", "yesterday", "2026-13-01", "01/02/2026", "2h"] {
-            assert!(at(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn a_time_with_a_zone_is_read_in_it_and_one_that_names_no_single_moment_is_refused() {
-        assert_eq!(at("1970-01-01 10:00[+09:00]"), Ok(3_600_000));
-        assert_eq!(at("1970-01-01T10:00+09:00[+09:00]"), Ok(3_600_000));
-        for text in ["1970-01-01 10:00[Asia/Tokio]", "1970-01-01T10:00+01:00[+09:00]"] {
-            assert!(at(text).is_err(), "{text}");
-        }
-        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").ok();
-        let in_zone = |text, zone: &Option<TimeZone>| time(text, Timestamp::UNIX_EPOCH, zone.clone());
-        for text in ["2026-10-25 02:30", "2026-03-29 02:30"] {
-            assert!(in_zone(text, &zone).unwrap_err().contains("offset from UTC"), "{text}");
-        }
-        assert!(in_zone("2026-10-25 03:30", &zone).is_ok() && in_zone("2026-10-25 03:30", &None).is_err());
-        assert!(in_zone("2026-10-25 02:30+01:00", &None).is_ok() && in_zone("-2h", &None).is_ok());
-    }
-
-    #[test]
-    fn digits_are_an_offset() {
-        assert_eq!("17".parse(), Ok(Point::Offset(17)));
-        assert!("99999999999999999999".parse::<Point>().is_err());
-    }
-
-    #[test]
-    fn a_number_beyond_the_end_is_refused_if_it_can_be_a_time() {
-        for (number, time) in [
-            (2024, "2024-01-01T00:00:00"),
-            (202_402, "2024-02-01T00:00:00"),
-            (19_991_231, "1999-12-31T00:00:00"),
-            (2_024_010_112, "2024-01-01T12:00:00"),
-            (202_401_011_230, "2024-01-01T12:30:00"),
-            (20_240_101_123_059, "2024-01-01T12:30:59"),
-            (20_240_101_123_059_999, "2024-01-01T12:30:59"),
-            (1_700_000_000, "2023-11-14T22:13:20Z"),
-            (1_700_000_000_123, "2023-11-14T22:13:20Z"),
-            (1_700_000_000_123_456, "2023-11-14T22:13:20Z"),
-            (1_700_000_000_123_456_789, "2023-11-14T22:13:20Z"),
-        ] {
-            assert!(Point::Offset(number).check("t", 10).unwrap_err().contains(time), "{number}");
-            assert!(matches!(time.parse(), Ok(Point::Time(_))), "{time}");
-            assert_eq!(Point::Offset(number).check("t", number), Ok(()));
-        }
-        for number in [11, 3_000, 20_240, 202_413, 999_999_999, 1_000_000_000, i32::MAX.into(), i64::MAX] {
-            assert_eq!(Point::Offset(number).check("t", 10), Ok(()), "{number}");
-        }
-    }
-
-    #[test]
-    fn a_timestamp_that_is_no_date_is_shown_as_a_number() {
-        assert_eq!(Times(TimeZone::UTC).show(1_700_000_000_123), "2023-11-14 22:13:20.123");
-        assert_eq!(Times(TimeZone::UTC).show_seconds(1_700_000_000_123), "2023-11-14 22:13:20");
-        assert_eq!(Times(TimeZone::UTC).show(-1), "-1");
-        assert_eq!(Times(TimeZone::UTC).show(i64::MAX), i64::MAX.to_string());
     }
 }

@@ -10,17 +10,17 @@ use comfy_table::{CellAlignment, Table, presets};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::Value;
 
-use crate::failure::Done;
+use crate::shell::failure::Done;
 
-pub(crate) use escape::{is_plain, json_text, text};
+pub use escape::{is_plain, json_text, text};
 
 /// For commands that print records, and end when the reader has closed the pipe.
-pub(crate) fn out() -> BufWriter<StdoutLock<'static>> {
+pub fn out() -> BufWriter<StdoutLock<'static>> {
     BufWriter::with_capacity(1 << 16, io::stdout().lock())
 }
 
 /// If the reader has closed the pipe, the command goes on, so that its exit code still tells the result.
-pub(crate) fn bytes(bytes: &[u8]) -> Done {
+pub fn bytes(bytes: &[u8]) -> Done {
     let mut out = io::stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
@@ -28,26 +28,26 @@ pub(crate) fn bytes(bytes: &[u8]) -> Done {
     }
 }
 
-pub(crate) fn line(line: impl std::fmt::Display) -> Done {
+pub fn line(line: impl std::fmt::Display) -> Done {
     bytes(format!("{}\n", text(line.to_string().as_bytes())).as_bytes())
 }
 
-pub(crate) fn json(value: &Value) -> Done {
+pub fn json(value: &Value) -> Done {
     bytes(json_text(&format!("{value:#}\n")).as_bytes())
 }
 
 /// Prints one of several JSON values, on one line.
-pub(crate) fn json_line(value: &Value) -> Done {
+pub fn json_line(value: &Value) -> Done {
     bytes(json_text(&format!("{value}\n")).as_bytes())
 }
 
 /// Prints what a command has done, for people or for programs.
-pub(crate) fn said(is_json: bool, text: impl std::fmt::Display, value: &Value) -> Done {
+pub fn said(is_json: bool, text: impl std::fmt::Display, value: &Value) -> Done {
     if is_json { json(value) } else { line(text) }
 }
 
 /// Returns a progress bar on standard error, until it is dropped. It is invisible if that is not a terminal.
-pub(crate) fn progress(total: u64, doing: &'static str) -> ProgressBar {
+pub fn progress(total: u64, doing: &'static str) -> ProgressBar {
     let bar = ProgressBar::new(total).with_message(doing).with_finish(ProgressFinish::AndClear);
     match ProgressStyle::with_template("{msg} {wide_bar} {percent}%, {eta} left") {
         Ok(style) => bar.with_style(style),
@@ -57,7 +57,7 @@ pub(crate) fn progress(total: u64, doing: &'static str) -> ProgressBar {
 
 /// Prints a table with a header line. If the name of a column begins with `>`, the column is aligned to the
 /// right.
-pub(crate) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Done {
+pub fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> Done {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     table.set_header(names.map(|name| name.trim_start_matches('>')));
@@ -74,44 +74,22 @@ pub(crate) fn table<const N: usize>(names: [&str; N], rows: impl IntoIterator<It
 }
 
 /// Returns the beginning of a text that is too long for a message.
-pub(crate) fn short(text: &str) -> Cow<'_, str> {
+pub fn short(text: &str) -> Cow<'_, str> {
     const CHARS_MAX: usize = 240;
     text.char_indices().nth(CHARS_MAX).map_or(text.into(), |(end, _)| format!("{}…", &text[..end]).into())
 }
 
 /// Returns `-` for a figure that is not known.
-pub(crate) fn or_dash(figure: Option<impl ToString>) -> String {
+pub fn or_dash(figure: Option<impl ToString>) -> String {
     figure.map_or_else(|| "-".to_owned(), |figure| figure.to_string())
 }
 
 /// Formats a number of bytes, such as `12.3 MiB`.
-pub(crate) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     indicatif::BinaryBytes(bytes).to_string()
 }
 
 /// Formats a number, such as `1,234,567`.
-pub(crate) fn count(n: impl TryInto<u64>) -> String {
+pub fn count(n: impl TryInto<u64>) -> String {
     n.try_into().map_or_else(|_| "-".to_owned(), |n| indicatif::HumanCount(n).to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_of_users_can_not_control_the_terminal() {
-        assert!((0..=255).all(|byte| is_plain(&[b'a', byte]) == matches!(byte, b' '..=b'~')));
-        assert_eq!(text(b"2 apples"), "2 apples");
-        assert_eq!(text("größe 返".as_bytes()), "größe 返");
-        assert_eq!(text(b"\x1b[31mred\x07\r\n"), "\\u{1b}[31mred\\u{7}\\r\\n");
-        assert_eq!(text("\u{9b}2J".as_bytes()), "\\u{9b}2J");
-        assert_eq!(text(b"caf\xe9 \xff"), "caf\\xe9 \\xff");
-        assert_eq!(json_text("\"\u{9b}2J\u{7f}\u{a0}\""), "\"\\u009b2J\\u007f\u{a0}\"");
-    }
-
-    #[test]
-    fn figures_are_written_for_people() {
-        assert_eq!((size(1_536), count(1_234_567)), ("1.50 KiB".to_owned(), "1,234,567".to_owned()));
-        assert_eq!(count(-1_i64), "-");
-    }
 }
