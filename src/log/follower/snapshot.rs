@@ -169,33 +169,9 @@ impl DirectorySnapshot<'_> {
     /// Lists the files with the names that they have when no exchange of segments is under way. Returns `None`
     /// if some were created, renamed or removed during the listing, so that it may lack others.
     fn list(&self, cleaned: &Cleaned) -> Result<Option<SortedMap<String, Entry>>> {
-        let before = self.storage.list(self.dir)?;
-        let mut entries = self.storage.list(self.dir)?;
-        if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
-            return Ok(None);
-        }
-        let ids: HashMap<&str, (u64, u64)> =
-            before.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
-        let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
-        let is_known = |entry: &Entry| ids.get(entry.name.as_str()) == Some(&entry.file);
-        // The length of a segment is read after the next one was seen, so it is complete. A segment that is new
-        // in the second listing does not count.
-        entries.retain(|entry| !is_log(entry) || is_known(entry));
-        let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
-        if logs(&entries) != logs(&before) {
-            return Ok(None);
-        }
-        let Some(swap) = cleaned.swap else {
-            return Ok(Some(entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect()));
-        };
-        let moving = |entries: &[Entry]| -> SortedMap<String, (u64, u64)> {
-            let of_swap = entries.iter().filter(|entry| {
-                name::split_suffix(&entry.name)
-                    .is_some_and(|(base, ..)| (swap.base..swap.end).contains(&base))
-            });
-            of_swap.map(|entry| (entry.name.clone(), entry.file)).collect()
-        };
-        Ok((moving(&before) == moving(&entries)).then(|| settled(swap, entries)))
+        let (before, entries) = (self.storage.list(self.dir)?, self.storage.list(self.dir)?);
+        let is_unchanged = compact::readable(self.storage.as_ref(), self.dir)? == *cleaned;
+        Ok(is_unchanged.then(|| agreed(&before, entries, cleaned.swap)).flatten())
     }
 
     /// Opens a file so that it can be read after the writer has removed it.
@@ -232,6 +208,33 @@ impl DirectorySnapshot<'_> {
     }
 }
 
+/// Returns the files of the second of two listings, or `None` if one of them may lack a segment. A listing can lack a
+/// file that is renamed meanwhile under both of its names.
+fn agreed(before: &[Entry], mut entries: Vec<Entry>, swap: Option<Swap>) -> Option<SortedMap<String, Entry>> {
+    let moving = |entries: &[Entry]| -> SortedMap<String, (u64, u64)> {
+        let of_swap = entries.iter().filter(|entry| {
+            let base = name::split_suffix(&entry.name).map(|(base, ..)| base);
+            swap.zip(base).is_some_and(|(swap, base)| (swap.base..swap.end).contains(&base))
+        });
+        of_swap.map(|entry| (entry.name.clone(), entry.file)).collect()
+    };
+    if moving(before) != moving(&entries) {
+        return None;
+    }
+    let ids: HashMap<&str, (u64, u64)> =
+        before.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
+    let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
+    let is_known = |entry: &Entry| ids.get(entry.name.as_str()) == Some(&entry.file);
+    // The length of a segment is read after the next one was seen, so it is complete. A segment that is new
+    // in the second listing does not count.
+    entries.retain(|entry| !is_log(entry) || is_known(entry));
+    let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
+    (logs(&entries) == logs(before)).then(|| match swap {
+        Some(swap) => settled(swap, entries),
+        None => entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect(),
+    })
+}
+
 /// Returns the files by the names that they have when an exchange of segments is complete or, if its new files
 /// are not all renamed yet, by those that they had before it.
 fn settled(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
@@ -265,4 +268,29 @@ fn small_file(name: &str, bytes: Vec<u8>, modified_ms: i64) -> SnapshotFile {
     let (len, name) = (bytes.len() as u64, name.to_owned());
     let entry = Entry { name: name.clone(), kind: EntryKind::File, len, file: (0, 0), links: 1, modified_ms };
     SnapshotFile { entry, name, kept: Kept::Bytes(bytes.into()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_that_has_missed_the_renamed_segment_of_an_exchange_is_not_used() {
+        let file = |name: String, inode| Entry { file: (1, inode), ..small_file(&name, Vec::new(), 0).entry };
+        let others = [
+            file(name::log(0) + ".deleted", 1),
+            file(name::digest(0) + compact::SWAP, 2),
+            file(name::log(40), 3),
+        ];
+        let with = |suffix| [&others[..], &[file(name::log(0) + suffix, 4)]].concat();
+        let swap = Some(Swap { base: 0, end: 40, bytes: 0, sum: 0 });
+        let first_segment = |before: &[Entry], entries| {
+            agreed(before, entries, swap).map(|shown| shown.get(&name::log(0)).map(|entry| entry.file))
+        };
+        assert_eq!(first_segment(&others, with("")), None);
+        assert_eq!(first_segment(&with(compact::SWAP), others.to_vec()), None);
+        for suffix in [compact::SWAP, ""] {
+            assert_eq!(first_segment(&with(suffix), with(suffix)), Some(Some((1, 4))));
+        }
+    }
 }
