@@ -11,7 +11,7 @@ use super::gather::gather;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Log;
 use crate::segment::Segment;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
+use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
 use crate::types::Offset;
 
 /// Whether a thread leads a sync, and who waits for it.
@@ -235,33 +235,42 @@ impl Log {
         drop(one_at_a_time);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
-        if commits {
-            self.flush.committed_file.write(&active, position, end);
+        for segment in covered.sealed.iter().filter(|_| commits) {
+            segment.show(segment.written());
         }
-        // Set after the file was written. So a transaction is decided only when readers in other processes know all
-        // of its records.
         let proven = if active_too { end } else { active.base() };
-        let before = self.ends.recovery_point.fetch_max(proven, Ordering::AcqRel);
-        let bytes = self.flush.unsynced.end();
+        let committed = commits.then_some((active.as_ref(), position));
+        let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
         // The first recovery point shows that a partition is not empty, also if its directory is lost.
         let can_wait = commits && before > 0 && covered.sealed.is_empty();
         if before < proven {
             if can_wait { self.env.note_committed(bytes) } else { self.env.ask_for_offset_files() }
         }
-        if commits {
-            for segment in &covered.sealed {
-                segment.show(segment.written());
-            }
-            self.show_committed(&active, position, end);
-        }
         Ok((active, position, end))
     }
 
-    /// Moves the high watermark to an end that is durable, and that `logstead-committed` has.
-    pub(in crate::log) fn show_committed(&self, active: &Segment, position: u64, end: Offset) {
-        active.show(position);
-        self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
-        self.waiters.notify();
+    /// Ends a sync or a frame of the journal, which has made the log durable below `end`, and raises `point` to that.
+    /// With the active segment and the position of `end` in it, this also commits the records. Returns the earlier
+    /// value of `point`, and the number of bytes that were covered.
+    pub(in crate::log) fn publish_durable(
+        &self,
+        point: &AtomicI64,
+        end: Offset,
+        committed: Option<(&Segment, u64)>,
+    ) -> (Offset, u64) {
+        if let Some((active, position)) = committed {
+            self.flush.committed_file.write(active, position, end);
+        }
+        // Set after the file was written. So a transaction is decided only when readers in other processes know all
+        // of its records.
+        let before = point.fetch_max(end, Ordering::AcqRel);
+        let bytes = self.flush.unsynced.end();
+        if let Some((active, position)) = committed {
+            active.show(position);
+            self.ends.high_watermark.fetch_max(end, Ordering::SeqCst);
+            self.waiters.notify();
+        }
+        (before, bytes)
     }
 
     /// Calls `sync`, unless the log has failed. If the sync fails, so does the log, and this returns the error of the

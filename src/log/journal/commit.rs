@@ -3,7 +3,7 @@
 //! A commit leads the sync of each of its logs. It waits for no leader while it leads another log, because that leader
 //! may be waiting for this one. A log that cannot take part is left to the caller, which syncs its file.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::{FRAME_AGE, Journal, Journaled, Member, Place};
@@ -15,8 +15,7 @@ use crate::log::{Log, LogEnv};
 use crate::record::Sealed;
 use crate::segment::Segment;
 use crate::storage::Open;
-use crate::sync::{Arc, MutexGuard, Ordering, callback};
-use crate::types::Offset;
+use crate::sync::{Arc, MutexGuard, callback};
 
 /// A frame and its logs. If it is dropped before it is published, their batches wait for a sync as before.
 struct Commit<'c> {
@@ -31,7 +30,18 @@ struct Part<'c> {
     log: &'c Arc<Log>,
     end: Journaled,
     covered: Covered,
-    lead: LeaderGuard<'c>,
+    _lead: LeaderGuard<'c>,
+}
+
+impl Part<'_> {
+    /// Commits the batches, after the frame has become durable in this time.
+    fn publish(&self, took: Duration) {
+        let (log, Journaled { segment, position, offset }) = (self.log, &self.end);
+        log.flush.times.add(took);
+        segment.set_journaled(*position);
+        let committed = log.settings.on_disk().then_some((segment.as_ref(), *position));
+        log.publish_durable(&log.ends.journaled, *offset, committed);
+    }
 }
 
 impl LogEnv {
@@ -126,7 +136,7 @@ impl<'c> Commit<'c> {
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
-        self.parts.push(Part { log, end, covered: log.flush.unsynced.cover_active(), lead });
+        self.parts.push(Part { log, end, covered: log.flush.unsynced.cover_active(), _lead: lead });
         Some((segment, last_at))
     }
 
@@ -140,11 +150,7 @@ impl<'c> Commit<'c> {
     /// Commits the logs in their order, after the frame has become durable.
     fn publish(&mut self, began: Instant) {
         let took = began.elapsed();
-        for Part { log, end, lead, .. } in self.parts.drain(..) {
-            log.flush.times.add(took);
-            publish_journaled(log, &end.segment, end.position, end.offset);
-            drop(lead);
-        }
+        self.parts.drain(..).for_each(|part| part.publish(took));
     }
 
     /// Commits the logs. `fill` writes the end of the last one, when all else is durable.
@@ -155,14 +161,11 @@ impl<'c> Commit<'c> {
             Some(began) => {
                 // Readers in other processes must know all records before they see the end of the last log.
                 self.publish(began);
-                fill().map(|()| {
-                    last.log.flush.times.add(began.elapsed());
-                    publish_journaled(last.log, &last.end.segment, last.end.position, last.end.offset);
-                })
+                fill().map(|()| last.publish(began.elapsed()))
             }
             None => {
                 last.log.flush.unsynced.put_back(last.covered);
-                let others = each(self.parts.drain(..).map(|Part { log, covered, lead: _lead, .. }| {
+                let others = each(self.parts.drain(..).map(|Part { log, covered, _lead, .. }| {
                     log.flush.unsynced.put_back(covered);
                     log.sync(true).map(drop)
                 }));
@@ -249,19 +252,4 @@ fn can_be_journaled(log: &Log, active: &Segment, device: u64) -> bool {
         && log.flush.unsynced.sealed_len() == 0
         && active.needs_only_data_sync()
         && active.file(Open::Write).is_ok_and(|file| file.id().0 == device)
-}
-
-/// Does what a sync does after it has made the log durable up to here.
-fn publish_journaled(log: &Log, segment: &Segment, position: u64, end: Offset) {
-    let commits = log.settings.on_disk();
-    segment.set_journaled(position);
-    if commits {
-        log.flush.committed_file.write(segment, position, end);
-    }
-    // Set after the file was written, for the same reason as the recovery point.
-    log.ends.journaled.fetch_max(end, Ordering::AcqRel);
-    log.flush.unsynced.end();
-    if commits {
-        log.show_committed(segment, position, end);
-    }
 }

@@ -340,6 +340,20 @@ fn the_records_of_the_journal_come_back_if_their_segment_is_lost() {
     assert!(Vec::from_iter(partition.scan(0).flatten().flat_map(first_bytes)).ends_with(b"23"));
 }
 
+#[test]
+fn neither_a_flush_nor_a_transaction_is_acknowledged_after_one_of_its_segments_was_deleted() {
+    for (dir, commit) in [
+        ("t-1", Site::flush as fn(&mut Site) -> _),
+        ("t-1", Site::transact),
+        ("__transaction_state-0", Site::transact),
+    ] {
+        let mut site = Site::journaled();
+        site.disk.delete_file(format!("{DIR}/{dir}/{:020}.log", 0)).unwrap();
+        let error = commit(&mut site).unwrap_err();
+        assert!(error.to_string().contains("0.log"), "{dir}: {error}");
+    }
+}
+
 #[cfg(unix)]
 #[test]
 fn no_commit_succeeds_after_another_program_has_deleted_its_segment() {
