@@ -14,6 +14,7 @@
 use std::ops::Range;
 
 use crate::limits::SEGMENT_BYTES_MAX;
+use crate::record::Input;
 use crate::types::{Offset, TopicName};
 
 const NAME: &[u8; 16] = b"logstead-journal";
@@ -62,18 +63,18 @@ impl Header {
     }
 
     pub(super) fn decode(file: &[u8]) -> Header {
-        let check_sum = |rest: &mut Reader<'_>| {
+        let check_sum = |rest: &mut Input<'_>| {
             let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
-            (rest.array()? == sum.to_be_bytes()).then_some(())
+            (rest.number() == Some(sum)).then_some(())
         };
         let decode = || {
-            let mut rest = Reader(file);
-            let (name, version, mark) = (rest.array()?, rest.array().map(u32::from_be_bytes)?, rest.array()?);
+            let mut rest = Input(file);
+            let (name, version, mark) = (rest.array()?, rest.number()?, rest.array()?);
             check_sum(&mut rest).filter(|()| name == *NAME)?;
             match version {
                 1 => Some(Header::Valid { mark, len: None }),
                 VERSION => {
-                    let len = usize::try_from(u32::from_be_bytes(rest.array()?)).ok()?;
+                    let len = usize::try_from(rest.number::<u32>()?).ok()?;
                     check_sum(&mut rest).map(|()| Header::Valid { mark, len: Some(len) })
                 }
                 _ => Some(Header::Unknown),
@@ -110,15 +111,11 @@ impl<'b> Entry<'b> {
         ENTRY_FIELDS_BYTES + self.topic.len() + self.bytes.len()
     }
 
-    fn decode(rest: &mut Reader<'b>) -> Option<Entry<'b>> {
-        let [topic_len] = rest.array()?;
-        let topic = std::str::from_utf8(rest.take(topic_len.into())?).ok()?;
-        let partition = i32::from_be_bytes(rest.array()?);
-        let base = Offset::from_be_bytes(rest.array()?);
-        let position = u32::from_be_bytes(rest.array()?).into();
-        let next_offset = Offset::from_be_bytes(rest.array()?);
-        let len = usize::try_from(u32::from_be_bytes(rest.array()?)).ok()?;
-        let entry = Entry { topic, partition, base, position, next_offset, bytes: rest.take(len)? };
+    fn decode(rest: &mut Input<'b>) -> Option<Entry<'b>> {
+        let topic = std::str::from_utf8(rest.counted::<u8>()?).ok()?;
+        let (partition, base, position) = (rest.number()?, rest.number()?, rest.number::<u32>()?.into());
+        let (next_offset, bytes) = (rest.number()?, rest.counted::<u32>()?);
+        let entry = Entry { topic, partition, base, position, next_offset, bytes };
         let is_valid =
             partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
         // The name becomes a part of a path.
@@ -211,14 +208,14 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
 
 /// Returns the bytes that belong to a valid header of a frame, and the checksum that they should have.
 fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
-    let mut fields = Reader(header.strip_prefix(&mark)?);
-    let [len, sum, own_sum] = [fields.array()?, fields.array()?, fields.array()?].map(u32::from_be_bytes);
+    let mut fields = Input(header.strip_prefix(&mark)?);
+    let [len, sum, own_sum]: [u32; 3] = [fields.number()?, fields.number()?, fields.number()?];
     let bytes = rest.get(..usize::try_from(len).ok()?)?;
     (own_sum == crc32fast::hash(&header[..16])).then_some((bytes, sum))
 }
 
 fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {
-    let (mut rest, mut entries) = (Reader(bytes), Vec::new());
+    let (mut rest, mut entries) = (Input(bytes), Vec::new());
     while !rest.0.is_empty() {
         entries.push(Entry::decode(&mut rest)?);
     }
@@ -240,18 +237,6 @@ pub(super) fn by_partition<'e, 'b>(entries: &'e [Entry<'b>]) -> impl Iterator<It
 /// Splits the sorted entries of a partition into those of each segment.
 pub(super) fn by_segment<'e, 'b>(entries: &'e [Entry<'b>]) -> impl Iterator<Item = &'e [Entry<'b>]> {
     entries.chunk_by(|one, next| one.base == next.base)
-}
-
-struct Reader<'b>(&'b [u8]);
-
-impl<'b> Reader<'b> {
-    fn take(&mut self, len: usize) -> Option<&'b [u8]> {
-        self.0.split_off(..len)
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok()
-    }
 }
 
 #[cfg(test)]
