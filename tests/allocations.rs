@@ -16,6 +16,12 @@ use logstead::{Acks, Compression, Durability, ProducerConfig, Record, Store, Top
 struct Counting;
 
 static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
+static ALLOCATED_BYTES: AtomicU64 = AtomicU64::new(0);
+
+fn count(bytes: usize) {
+    ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+    ALLOCATED_BYTES.fetch_add(bytes as u64, Ordering::Relaxed);
+}
 
 /// A size that no other allocation of these tests has.
 const ARGON2_KIB: usize = 1_744;
@@ -26,20 +32,20 @@ static ARGON2_FREED: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 // SAFETY: every call is forwarded to the system allocator unchanged.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+        count(layout.size());
         // SAFETY: the caller fulfils the requirements of `GlobalAlloc::alloc`, which are the same for
         // `System`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+        count(layout.size());
         // SAFETY: as in `alloc`.
         unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, at: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
-        ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
+        count(bytes);
         // SAFETY: as in `alloc`.
         unsafe { System.realloc(at, layout, bytes) }
     }
@@ -117,6 +123,28 @@ fn no_allocation_per_record() {
         assert!(sending < 0.05, "{sending} allocations per record sent ({durability:?}, {acks:?})");
         assert!(reading < 0.05, "{reading} allocations per record read ({durability:?}, {acks:?})");
     }
+}
+
+#[test]
+fn a_small_batch_gets_a_small_buffer() {
+    const PARTITIONS: i32 = 64;
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let config = TopicConfig::keep_all().partitions(PARTITIONS as u32).durability(Durability::PageCache);
+    let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
+    let flush = || {
+        for partition in 0..PARTITIONS {
+            producer.send(Record::to(&topic).partition(partition).value(&VALUE)).unwrap();
+        }
+        producer.flush().unwrap();
+    };
+    flush();
+    let before = ALLOCATED_BYTES.load(Ordering::Relaxed);
+    let allocations = allocations_of(flush);
+    let bytes = (ALLOCATED_BYTES.load(Ordering::Relaxed) - before) / PARTITIONS as u64;
+    println!("{allocations} allocations for {PARTITIONS} batches, and {bytes} bytes for each");
+    assert!(bytes < 4_096, "{bytes} bytes for each batch");
 }
 
 #[test]

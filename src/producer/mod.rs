@@ -550,9 +550,7 @@ impl ProducerShared {
     }
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.
-    fn builder(&self, batch_size: usize) -> BatchBuilder {
-        // There can be many transactions, and most are small. So their buffers grow with the records.
-        let capacity = if self.slot.is_some() { 0 } else { batch_size };
+    fn builder(&self, capacity: usize) -> BatchBuilder {
         self.spare.1.try_recv().map_or_else(|_| BatchBuilder::new(capacity), BatchBuilder::from_buffer)
     }
 

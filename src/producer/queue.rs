@@ -50,6 +50,7 @@ pub(super) struct QueueState {
     open: Option<OpenBatch>,
     pub(super) full: VecDeque<OpenBatch>,
     pub(super) full_bytes: usize,
+    last_batch_bytes: usize,
     /// Sealed batches that wait for a sync or for free space. They come before those in `full`. The draining
     /// thread takes them out while it works.
     pub(super) appender: Appender<BatchOwner>,
@@ -293,7 +294,8 @@ impl PartitionQueue {
             drop(state);
             self.shared.make_room(reserved_bytes)?;
         };
-        let builder = self.shared.builder(batch_size);
+        // A new buffer is filled with zeros, and with many partitions or transactions most batches are small.
+        let builder = self.shared.builder(batch_size.min(2 * state.last_batch_bytes));
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
         let owner = BatchOwner { cell, reserved_bytes };
@@ -312,7 +314,8 @@ impl PartitionQueue {
         if let Some(mut open) = state.open.take() {
             self.has_open.store(false, Ordering::Relaxed);
             open.due = Duration::ZERO;
-            state.full_bytes += open.builder.bytes();
+            state.last_batch_bytes = open.builder.bytes();
+            state.full_bytes += state.last_batch_bytes;
             state.full.push_back(open);
         }
     }
