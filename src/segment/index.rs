@@ -42,6 +42,8 @@ pub(super) struct GrowingIndex {
     pub(super) first_timestamp: Option<i64>,
     /// The number of bytes of each index that are already in the files.
     pub(super) flushed: (usize, usize),
+    /// The same when the files were last synced.
+    synced: Option<(usize, usize)>,
 }
 
 impl GrowingIndex {
@@ -55,6 +57,7 @@ impl GrowingIndex {
             max_timestamp_offset: base,
             first_timestamp: None,
             flushed: (0, 0),
+            synced: None,
         }
     }
 
@@ -233,7 +236,7 @@ impl Segment {
     pub(crate) fn remove_index_files(&self) {
         self.index.lacks_files.store(true, Ordering::Release);
         match &mut *self.index.entries.write() {
-            Index::Growing(growing) => growing.flushed = (0, 0),
+            Index::Growing(growing) => (growing.flushed, growing.synced) = ((0, 0), None),
             // A map would keep the space of its file.
             other => *other = Index::NotLoaded,
         }
@@ -274,8 +277,16 @@ impl Segment {
 
     /// Makes the index files complete and durable.
     pub(crate) fn sync_index(&self) -> Result<()> {
+        let lens = self.with_loaded_index(|offsets, times| (offsets.len(), times.len()));
+        if matches!(&*self.index.entries.read(), Index::Growing(growing) if growing.synced == lens) {
+            return Ok(());
+        }
         self.flush_index(true)?;
-        self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?.sync_data()
+        self.storage.open(&self.dir.join(name::offset_index(self.base)), Open::Write)?.sync_data()?;
+        if let Index::Growing(growing) = &mut *self.index.entries.write() {
+            growing.synced = lens;
+        }
+        Ok(())
     }
 
     pub(super) fn write_index(&self, name: &str, bytes: &[u8], at: usize) -> Result<Arc<dyn File>> {

@@ -102,7 +102,7 @@ impl From<Error> for Fault {
 #[derive(Debug)]
 enum Hint {
     Nothing,
-    /// A batch that ends at or before the offset. The log confirms it.
+    /// A batch that begins at or before the offset. The log confirms it.
     Batch {
         position: u64,
         header: BatchHeader,
@@ -122,6 +122,10 @@ pub(crate) struct FoundBatch {
 /// Why the offsets between the last batch of a segment and the next segment cannot be read.
 pub(crate) const END_IS_MISSING: Invalid =
     Invalid::Field { name: "length", why: "records at the end of the file, or the next file, are missing" };
+
+/// A search begins where the last one has ended if it is for one of this many offsets from there. About as many small
+/// batches lie between two entries of the index.
+const NEAR_OFFSETS: Offset = 64;
 
 /// The value of [`Age::youngest`] until it is needed. No record has this timestamp.
 const NOT_ASKED: i64 = i64::MIN;
@@ -160,6 +164,9 @@ struct IndexState {
     lacks_files: AtomicBool,
     /// Set if the index was built from a damaged log. It lacks the timestamps of the damaged part.
     damaged: AtomicBool,
+    /// The batch at which the last search in the active segment has ended: its first offset relative to the base, and
+    /// its position, with 32 bits each.
+    last_found: AtomicU64,
 }
 
 /// The transactions that were aborted in the segment.
@@ -264,6 +271,7 @@ impl Segment {
                 is_due: false.into(),
                 lacks_files: false.into(),
                 damaged: false.into(),
+                last_found: AtomicU64::new(0),
             },
             aborted: AbortedState {
                 entries: RwLock::new(Aborted::InFile),
@@ -526,14 +534,19 @@ impl Segment {
         let visible = self.visible();
         let map = self.map(visible)?;
         let map = map.as_ref();
-        if let Some(landing) = self.indexed(map, offset, visible)? {
-            return Ok(Some(landing));
-        }
-        let mut hint = self.hint(map, offset, visible)?;
-        if matches!(hint, Hint::Wrong) && self.is_sealed() {
-            self.rebuild_index()?;
-            hint = self.hint(map, offset, visible)?;
-        }
+        let hint = match self.near_last_found(map, offset, visible) {
+            Some(hint) => hint,
+            None => match self.indexed(map, offset, visible)? {
+                Some(landing) => return Ok(Some(landing)),
+                None => match self.hint(map, offset, visible)? {
+                    Hint::Wrong if self.is_sealed() => {
+                        self.rebuild_index()?;
+                        self.hint(map, offset, visible)?
+                    }
+                    hint => hint,
+                },
+            },
+        };
         let (mut position, mut expected_base) = match hint {
             // The header of a wrapper (old message formats) does not contain its first offset.
             Hint::Batch { position, header } if header.is_legacy() => (position, None),
@@ -543,12 +556,27 @@ impl Segment {
         while position < visible {
             let header = self.header_at(map, position, visible)?;
             if header.last_offset() >= offset {
+                if expected_base == Some(header.base_offset) && !self.is_sealed() {
+                    let relative = header.base_offset.abs_diff(self.base);
+                    self.index.last_found.store(relative << 32 | position, Ordering::Relaxed);
+                }
                 return Ok(Some(FoundBatch { position, header, expected_base }));
             }
             expected_base = Some(header.next_offset());
             position += header.size() as u64;
         }
         Ok(None)
+    }
+
+    /// Returns the batch of the last search if `offset` is in it or shortly after it, and if the log confirms it. So a
+    /// reader at the end of a log does not pass all batches since the last entry of the index again and again.
+    fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<Hint> {
+        let found = self.index.last_found.load(Ordering::Relaxed);
+        let (first, position) = (self.base.checked_add_unsigned(found >> 32)?, found & u64::from(u32::MAX));
+        let is_near =
+            (1..visible).contains(&position) && (0..NEAR_OFFSETS).contains(&offset.checked_sub(first)?);
+        let header = is_near.then(|| self.header_at(map, position, visible))?.ok()?;
+        (header.base_offset == first).then_some(Hint::Batch { position, header })
     }
 
     /// Returns the batch that contains `offset` if it has an index entry, which is the case for large batches.

@@ -130,6 +130,44 @@ fn a_search_finds_the_first_batch_that_ends_at_or_after_the_offset() {
 }
 
 #[test]
+fn a_search_near_the_last_one_does_not_pass_the_batches_before_that_again() {
+    let disk = SimDisk::new(1);
+    let mut bench = Bench::new(Arc::new(disk.clone()), None, 100, 1 << 20);
+    bench.config.maps = false;
+    bench.segment = Segment::create(&bench.storage, &bench.dir, 100, bench.config, &Arc::default()).unwrap();
+    (50..100).for_each(|pair| bench.append(&run(2 * pair..2 * pair + 2)));
+    let reads_for = |offset: Offset| {
+        let before = disk.counts().reads;
+        assert_eq!(bench.find(offset), Some(offset - offset % 2));
+        disk.counts().reads - before
+    };
+    assert_eq!([190, 191, 193, 189].map(reads_for), [46, 2, 3, 45]);
+    // The checksum of a batch does not cover its first offset.
+    let position = bench.segment.find(188).unwrap().unwrap().position;
+    disk.rot(bench.segment.path(), position + 7, 1).unwrap();
+    assert_eq!(bench.segment.find(189).unwrap().unwrap().expected_base, Some(188));
+}
+
+#[test]
+fn an_index_that_is_durable_is_not_synced_again_when_it_is_closed() {
+    let disk = SimDisk::new(1);
+    let bench = Bench::new(Arc::new(disk.clone()), None, 0, 1);
+    let syncs_of = |work: &dyn Fn(&Segment)| {
+        let before = disk.counts().syncs;
+        work(&bench.segment);
+        disk.counts().syncs - before
+    };
+    for first in [0, 10] {
+        (first..first + 10).for_each(|offset| bench.append(&batch(&[(offset, offset)])));
+        assert_eq!(syncs_of(&|segment| assert!(segment.settle_index())), 2);
+    }
+    bench.segment.remove_index_files();
+    assert_eq!(syncs_of(&|segment| assert!(segment.settle_index())), 2);
+    assert_eq!(syncs_of(&Segment::close_index), 0);
+    assert_eq!(bench.bytes_of(&name::offset_index(0)).len(), 19 * offset_index::ENTRY_BYTES);
+}
+
+#[test]
 fn a_closed_index_is_exact_and_keeps_its_entries() {
     each(0, 0, |bench| {
         for offset in 0..4 {
