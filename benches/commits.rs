@@ -1,5 +1,5 @@
-//! Durable commits of one thread that touch several partitions, with the journal and records of 100 random bytes. The
-//! baseline is the same store without it. The comparison with other stores has the same rows.
+//! Durable commits of one thread that touch several partitions, with the default settings and records of 100 random
+//! bytes. The baseline is the same store without the journal. The comparison with other stores has the same rows.
 //!
 //! - `flush-N`: sends 100 records with keys to N partitions, and flushes.
 //! - `two-topics`: a transaction with one record in each of two topics.
@@ -49,7 +49,8 @@ struct Service {
 impl Service {
     fn new(work: Work, partitions: u32, journal: bool) -> Service {
         let _dir = support::temp_dir();
-        let store = Store::options().journal(journal).open(_dir.path()).unwrap();
+        let options = if journal { Store::options() } else { Store::options().journal(false) };
+        let store = options.open(_dir.path()).unwrap();
         let input = store.create_topic("in", TopicConfig::keep_all()).unwrap();
         let output = store.create_topic("out", TopicConfig::keep_all().partitions(partitions)).unwrap();
         let polled = if let Work::Copy(records) = work { records } else { 1 };

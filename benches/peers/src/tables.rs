@@ -163,7 +163,7 @@ pub const TABLES: &[Table] = &[
         row("bytes from the device for it", "cold-offset-bytes", "KiB", &[Text("SQLite"), Ratio("SQLite")]),
         row("read by key, not in memory", "cold-key", "/s", &[Text("SQLite"), Ratio("SQLite")]),
         row("`ReadCommitted` read after 20,000 aborts", "aborts-many", "/s",
-            &[Text("2,000 aborts"), RatioTo("aborts-few", "logstead")]),
+            &[Text("no aborts"), RatioTo("aborts-few", "logstead")]),
         row("first update of a view, 250,000 streams", "view-update-many", "/s",
             &[Text("25,000 streams"), RatioTo("view-update-few", "logstead")]),
         row("`group_by` and `count` of JSON", "count", "/s", &[Text("a loop by hand"), Ratio("by hand")]),

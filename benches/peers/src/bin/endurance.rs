@@ -30,7 +30,7 @@ fn main() {
     let minutes = std::env::args().nth(1).map_or(30, |minutes| minutes.parse().unwrap());
     let dir = std::env::temp_dir().join(format!("logstead-endurance-{}", std::process::id()));
     // At this load, the indexes by key would grow for the whole run with their default limit.
-    let options = Store::options().journal(true).index_memory_bytes(2 << 20);
+    let options = Store::options().index_memory_bytes(2 << 20);
     let store = options.keyring(Key::random().unwrap()).open(dir.join("data")).unwrap();
     let (mut work, mut steps) = (service(&store, &dir), 0..);
     println!("the average in each period\n{}", COLUMNS.map(|name| format!("{name:>15}")).concat());

@@ -1,4 +1,4 @@
-//! `ReadCommitted` reads of the newest record of a partition, after few and after many aborted transactions.
+//! `ReadCommitted` reads of the newest record of a partition, without aborted transactions and after many.
 
 use logstead::{IsolationLevel, Record, Store, TopicConfig};
 
@@ -8,7 +8,7 @@ pub const GROUP: Group =
     Group::of(&[Workload { id: "aborts", sides: || vec!["logstead"], run }]).with(Cache::AsIs);
 
 fn run(step: &Step<'_>) {
-    for (figure, aborts) in [("aborts-few", 2_000), ("aborts-many", 20_000)] {
+    for (figure, aborts) in [("aborts-few", 0), ("aborts-many", 20_000)] {
         let store = Store::in_memory().unwrap();
         let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
         let producer = store.producer().unwrap();

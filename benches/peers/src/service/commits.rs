@@ -79,7 +79,7 @@ fn run(step: &Step<'_>) {
             "SQLite" => sqlite(&dir, work),
             "fjall" => fjall(&dir, work),
             "raft-engine" => raft_engine(&dir, work),
-            side => logstead(&dir, work, side == "logstead"),
+            side => logstead(open(side, &dir), work),
         };
         rustix::fs::sync();
         let mut numbers = 0..;
@@ -113,8 +113,12 @@ pub fn lacks_journal(side: &str, dir: &Path) -> bool {
     side == "logstead" && !catalog().lines().next().unwrap().contains("journal")
 }
 
-fn logstead(dir: &Path, work: Work, journal: bool) -> Commit {
-    let store = Store::options().journal(journal).open(dir).unwrap();
+/// The side `logstead` has the default settings.
+pub fn open(side: &str, dir: &Path) -> Store {
+    if side == "logstead" { Store::open(dir) } else { Store::options().journal(false).open(dir) }.unwrap()
+}
+
+fn logstead(store: Store, work: Work) -> Commit {
     let create = |name: &str, partitions: u64| {
         store.create_topic(name, TopicConfig::keep_all().partitions(partitions as u32)).unwrap()
     };

@@ -7,7 +7,7 @@ use logstead::pool::PoolConfig;
 use logstead::stream::Builder;
 use logstead::{ConsumerConfig, IsolationLevel, Record, Store, Topic, TopicConfig};
 
-use super::commits::{VALUE, lacks_journal, send};
+use super::commits::{VALUE, lacks_journal, open, send};
 use crate::step::{Cache, Group, Step, Workload, rate_in_threads, rate_of, report};
 
 pub const USERS: Group =
@@ -23,16 +23,12 @@ fn sides() -> Vec<&'static str> {
     vec!["logstead", "logstead-no-journal"]
 }
 
-fn open(step: &Step<'_>) -> Store {
-    Store::options().journal(step.side == "logstead").open(step.dir).unwrap()
-}
-
 fn create(store: &Store, name: &str, partitions: u32) -> Topic {
     store.create_topic(name, TopicConfig::keep_all().partitions(partitions)).unwrap()
 }
 
 fn features(step: &Step<'_>) {
-    let store = open(step);
+    let store = open(step.side, step.dir);
     let (producer, input) = (store.producer().unwrap(), create(&store, "in", 1));
     let (one, sixteen) = (create(&store, "one", 1), create(&store, "sixteen", 16));
     let records = step.size.records / 5;
@@ -108,7 +104,7 @@ fn stream(store: &Store, time: Duration) -> f64 {
 
 /// Leaves 1,000 partitions, all of which have had commits just before the kill.
 fn write_until_killed(step: &Step<'_>) {
-    let store = open(step);
+    let store = open(step.side, step.dir);
     let (producer, topic) = (store.producer().unwrap(), create(&store, "many", 1_000));
     let mut commit = (0..).map(|number| send(&producer, &topic, number * 100..(number + 1) * 100));
     while lacks_journal(step.side, step.dir) {
@@ -120,7 +116,7 @@ fn write_until_killed(step: &Step<'_>) {
 
 fn open_killed(step: &Step<'_>) {
     let start = Instant::now();
-    let store = open(step);
+    let store = open(step.side, step.dir);
     report("commits-open-killed", start.elapsed().as_secs_f64() * 1e3);
     let mut records = 0;
     super::scan(&store.topic("many").unwrap(), |_| records += 1);
