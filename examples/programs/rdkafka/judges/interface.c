@@ -31,6 +31,11 @@ static void on_log(const rd_kafka_t *client, int level, const char *facility, co
     warnings += rd_kafka_name(client) && strstr(line, "no effect: sasl.password, security.protocol");
 }
 
+static void on_rebalance(rd_kafka_t *client, rd_kafka_resp_err_t code, rd_kafka_topic_partition_list_t *list,
+                         void *opaque) {
+    assert(!rd_kafka_assign(client, code == RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS ? list : NULL));
+}
+
 static int32_t last_partition(const rd_kafka_topic_t *topic, const void *key, size_t len, int32_t count, void *of_topic,
                               void *of_message) {
     assert(of_topic == text && rd_kafka_topic_partition_available(topic, count - 1));
@@ -140,6 +145,7 @@ static void check_reading(void) {
     assert(!rd_kafka_conf_set(conf, "auto.offset.reset", "earliest", NULL, 0));
     /* In a slow run, an automatic commit would replace the one below. */
     assert(!rd_kafka_conf_set(conf, "enable.auto.commit", "false", NULL, 0));
+    rd_kafka_conf_set_rebalance_cb(conf, on_rebalance);
     rd_kafka_t *client = rd_kafka_new(RD_KAFKA_CONSUMER, conf, text, sizeof text);
     rd_kafka_queue_t *queue = rd_kafka_queue_get_consumer(client);
     int pipe_ends[2];

@@ -8,35 +8,54 @@ use logstead::{IsolationLevel, Store, TopicConfig};
 use crate::base::{Base, check_collision};
 use crate::error::{Code, Error, Result};
 use crate::offsets::{self, Entry};
+use crate::stores::Node;
 
 pub(crate) const BROKER_ID: i32 = 1;
 
-/// The name of the broker's host, and the id of the cluster.
+/// The host of the members of groups, and the id of the cluster.
 pub(crate) const HOST: &std::ffi::CStr = c"logstead";
 
 /// The type of a resource whose settings are read or changed.
 pub(crate) const RESOURCE_TOPIC: i32 = 2;
 
-/// Settings of Kafka's topics that make no difference to a store, with the only value that is accepted, if any.
-const WITHOUT_EFFECT: [(&str, Option<&str>); 15] = [
-    ("compression.gzip.level", None),
-    ("compression.lz4.level", None),
-    ("compression.zstd.level", None),
-    // A store syncs before it acknowledges, unless logstead.durability says otherwise.
-    ("flush.messages", None),
-    ("follower.replication.throttled.replicas", None),
-    ("leader.replication.throttled.replicas", None),
-    // Without tiered storage, a broker ignores these too.
-    ("local.retention.bytes", None),
-    ("local.retention.ms", None),
-    ("message.downconversion.enable", None),
-    ("min.insync.replicas", Some("1")),
-    ("preallocate", None),
-    ("remote.log.copy.disable", None),
-    ("remote.log.delete.on.disable", None),
-    ("remote.storage.enable", Some("false")),
-    ("unclean.leader.election.enable", None),
-];
+/// Returns whether a broker accepts the value, if this is a setting of Kafka's topics that a store does not need.
+fn without_effect(name: &str, value: &str) -> Option<bool> {
+    let is_pair = |pair: &str| pair.trim().split(':').map(|id| id.parse::<u32>().is_ok()).eq([true; 2]);
+    let is_flag = value.trim().to_lowercase().parse::<bool>().is_ok();
+    Some(match name {
+        "compression.gzip.level" => is_within(value, -1, -1) || is_within(value, 1, 9),
+        "compression.lz4.level" => is_within(value, 1, 17),
+        "compression.zstd.level" => is_within(value, -131_072, 22),
+        // A store syncs before it acknowledges, unless logstead.durability says otherwise.
+        "flush.messages" => is_within(value, 1, i64::MAX),
+        "follower.replication.throttled.replicas" | "leader.replication.throttled.replicas" => {
+            matches!(value, "" | "*") || value.split(',').all(is_pair)
+        }
+        // Without tiered storage, a broker ignores these too.
+        "local.retention.bytes" | "local.retention.ms" => is_within(value, -2, i64::MAX),
+        "remote.log.copy.disable" | "remote.log.delete.on.disable" => is_flag,
+        "preallocate" | "unclean.leader.election.enable" => is_flag,
+        "min.insync.replicas" if value == "1" => true,
+        "remote.storage.enable" if value == "false" => true,
+        _ => return None,
+    })
+}
+
+fn is_within(value: &str, low: i64, high: i64) -> bool {
+    value.trim().parse().is_ok_and(|number| (low..=high).contains(&number))
+}
+
+/// Returns false for a value that a broker refuses, and that the store would accept or ignore.
+fn suits_a_broker(name: &str, value: &str) -> bool {
+    match name {
+        "compression.type" => value != "none",
+        "max.compaction.lag.ms" => is_within(value, 1, i64::MAX),
+        "num.partitions" => false,
+        "segment.bytes" => is_within(value, 1 << 20, i64::MAX),
+        _ if value.parse::<u64>().is_ok_and(|number| number > i64::MAX as u64) => false,
+        _ => without_effect(name, value).unwrap_or(true),
+    }
+}
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options {
@@ -103,6 +122,7 @@ pub(crate) struct Request {
 pub(crate) struct Answer {
     pub(crate) kind: i32,
     pub(crate) opaque: usize,
+    pub(crate) node: Option<&'static Node>,
     /// The result for each subject, by its name.
     pub(crate) outcomes: Result<Vec<(String, Result<Detail>)>>,
 }
@@ -223,9 +243,7 @@ fn check_placement(subject: &Subject, new_partitions: u32) -> Result<()> {
 /// Returns the configuration with these settings and partitions.
 fn config(settings: &BTreeMap<String, String>, partitions: u32) -> Result<TopicConfig> {
     let partitions = partitions.to_string();
-    let has_effect = |(name, value): &(&str, &str)| {
-        !WITHOUT_EFFECT.iter().any(|(known, only)| known == name && only.is_none_or(|only| only == *value))
-    };
+    let has_effect = |(name, value): &(&str, &str)| without_effect(name, value).is_none();
     let settings = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).filter(has_effect);
     TopicConfig::from_properties(settings.chain([("num.partitions", partitions.as_str())])).map_err(|error| {
         let of_partitions =
@@ -244,13 +262,18 @@ fn own_settings(config: &TopicConfig) -> BTreeMap<String, String> {
     own.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) {
+fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) -> Result<()> {
     let defaults = TopicConfig::default().properties();
     for (name, edit, value) in &subject.settings {
         let Some(value) = value.as_deref().filter(|_| *edit != Edit::Delete) else {
             settings.remove(name);
             continue;
         };
+        if !suits_a_broker(name, value) {
+            let why =
+                format!("Kafka refuses {name} = {value:?}; choose a value that its documentation lists");
+            return Err(Code::INVALID_CONFIG.because(why));
+        }
         let default = defaults.iter().find(|(known, _)| known == name).map(|(_, value)| value);
         let old = settings.get(name).or(default).filter(|_| *edit != Edit::Set).cloned().unwrap_or_default();
         let mut list: Vec<&str> = old.split(',').filter(|item| !item.is_empty()).collect();
@@ -258,6 +281,7 @@ fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) {
         list.extend((*edit != Edit::Subtract).then_some(value));
         settings.insert(name.clone(), list.join(","));
     }
+    Ok(())
 }
 
 fn create_topic(store: &Store, subject: &Subject, validates_only: bool) -> Result<()> {
@@ -267,7 +291,7 @@ fn create_topic(store: &Store, subject: &Subject, validates_only: bool) -> Resul
     let partitions = subject.partitions.unwrap_or((subject.placement.len() as u32).max(1));
     check_placement(subject, partitions)?;
     let mut settings = BTreeMap::new();
-    edit(&mut settings, subject);
+    edit(&mut settings, subject)?;
     let config = config(&settings, partitions)?;
     check_collision(store, &subject.name)?;
     if !validates_only {
@@ -311,7 +335,7 @@ fn alter_settings(
     let mut settings = own_settings(&topic.config());
     // A program for Kafka does not know the store's own settings, so it must not reset them by leaving them out.
     settings.retain(|name, _| is_incremental || name.starts_with("logstead."));
-    edit(&mut settings, subject);
+    edit(&mut settings, subject)?;
     let mut config = config(&settings, topic.partitions())?;
     for name in own_settings(&topic.config()).keys().filter(|name| !settings.contains_key(*name)) {
         config = config.unset(name)?;

@@ -18,7 +18,7 @@ use crate::message::{Topic, TopicOptions, c_text};
 use crate::offsets::{self, Key};
 use crate::queue::{Event, Queue};
 use crate::settings::Settings;
-use crate::stores::{BROKERS_VARIABLE, Cluster, Lease};
+use crate::stores::{BROKERS_VARIABLE, Cluster, Lease, Node};
 
 /// Levels of syslog.
 pub(crate) const ERROR: i32 = 3;
@@ -43,6 +43,7 @@ impl Kind {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Wanted {
     pub(crate) reports: bool,
+    pub(crate) rebalances: bool,
     pub(crate) automatic_commits: bool,
     pub(crate) other_commits: bool,
     pub(crate) statistics: bool,
@@ -63,6 +64,8 @@ pub(crate) struct Base {
     pub(crate) log_level: AtomicI32,
     pub(crate) logger: Mutex<Option<Logger>>,
     pub(crate) client: OnceLock<Weak<Client>>,
+    /// `None` without a store.
+    pub(crate) node: Option<&'static Node>,
     lease: RwLock<Option<Lease>>,
     topic_options: TopicOptions,
     topics: RwLock<HashMap<String, Arc<Topic>>>,
@@ -79,11 +82,13 @@ impl Base {
         static CLIENTS: AtomicU32 = AtomicU32::new(1);
         let brokers = std::env::var(BROKERS_VARIABLE).unwrap_or_default();
         let lease = settings.text("bootstrap.servers").map(|servers| Lease::take(servers, &brokers));
+        let lease = lease.transpose()?.flatten();
         let (id, number) = (settings.text("client.id"), CLIENTS.fetch_add(1, Ordering::Relaxed));
         Ok(Base {
             kind,
             name: format!("{}#{}-{number}", id.unwrap_or_default(), kind.name()),
-            lease: RwLock::new(lease.transpose()?.flatten()),
+            node: lease.as_ref().map(|lease| lease.node),
+            lease: RwLock::new(lease),
             log_level: AtomicI32::new(settings.number("log_level")),
             settings,
             wanted,
@@ -134,6 +139,7 @@ impl Base {
             options: options.unwrap_or_else(|| self.topic_options.clone()),
             client: self.client.get().cloned().unwrap_or_default(),
             partitions: AtomicI32::new(0),
+            sticky: Mutex::default(),
         });
         Arc::clone(self.topics.write().entry(name.to_owned()).or_insert(topic))
     }

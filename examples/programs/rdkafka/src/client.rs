@@ -8,6 +8,7 @@ use crate::base::{Base, Kind, WARNING, Wanted};
 use crate::consumer::Consumer;
 use crate::error::{Code, Error, Result};
 use crate::fork::check_process;
+use crate::member;
 use crate::message::TopicOptions;
 use crate::producer::Producer;
 use crate::queue::{Deadline, Event, Queue};
@@ -28,6 +29,8 @@ impl Client {
         topics: TopicOptions,
         wanted: Wanted,
     ) -> Result<Arc<Client>> {
+        settings.check(kind)?;
+        member::classic_strategies(&settings)?;
         let base = Arc::new(Base::new(kind, settings, topics, wanted)?);
         let (producer, consumer) = match (kind, base.settings.text("group.id")) {
             (Kind::Producer, _) => (Some(Producer::start(&base)?), None),
@@ -70,30 +73,18 @@ impl Client {
 
     /// Returns the next event or record of a queue.
     pub(crate) fn poll(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
-        check_process().ok()?;
-        let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
-        loop {
-            let queue = queue.target();
-            let seen = match queue.pop() {
-                Ok(event) => return Some(event),
-                Err(version) => version,
-            };
-            if let Some(event) = self.consumer.as_ref().and_then(|consumer| consumer.read(&queue)) {
-                return Some(event);
-            }
-            if !queue.wait(seen, deadline) {
-                return None;
-            }
-        }
+        self.poll_for(true, queue, deadline)
     }
 
-    /// Returns the next event of a queue, and leaves the records for a caller that can take them.
-    pub(crate) fn poll_events(&self, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
+    /// Like [`Client::poll`], but without `records` it leaves them for a caller that can take them.
+    pub(crate) fn poll_for(&self, records: bool, queue: &Arc<Queue>, deadline: Deadline) -> Option<Event> {
         check_process().ok()?;
         let _polling = self.consumer.as_ref().and_then(|consumer| consumer.begin_poll(queue));
+        let consumer = self.consumer.as_ref().filter(|_| records);
         loop {
             let queue = queue.target();
-            match queue.pop() {
+            let read = |seen| consumer.and_then(|consumer| consumer.read(|all| all.read(&queue))).ok_or(seen);
+            match queue.pop().or_else(read) {
                 Ok(event) => return Some(event),
                 Err(seen) if queue.wait(seen, deadline) => {}
                 Err(_) => return None,
@@ -112,13 +103,19 @@ impl Client {
             if queue.count(|_| true) > 0 {
                 return None;
             }
-            if let Some(event) = consumer.read(&queue) {
+            if let Some(event) = consumer.read(|all| all.read(&queue)) {
                 return Some(event);
             }
             if !queue.wait(seen, deadline) {
                 return None;
             }
         }
+    }
+
+    /// Returns the number of events and records that a queue has.
+    pub(crate) fn length(&self, queue: &Queue) -> usize {
+        let records = self.consumer().ok().and_then(|own| own.read(|all| Some(all.read_ahead(queue))));
+        queue.count(|_| true) + records.unwrap_or(0)
     }
 
     /// Runs a request in the background, and puts its answer into a queue.
@@ -128,7 +125,7 @@ impl Client {
             let (kind, opaque) = (request.kind, request.options.opaque);
             let panicked = || Err(Code::_FAIL.because("logstead-rdkafka has panicked; create a new client"));
             let outcomes = base.guarded(|| request.run(&base)).unwrap_or_else(panicked);
-            queue.push(Event::Admin(Answer { kind, opaque, outcomes }));
+            queue.push(Event::Admin(Answer { kind, opaque, node: base.node, outcomes }));
         });
     }
 

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use crate::base::{Base, Thread, WARNING};
 use crate::error::{Code, Error, Result};
-use crate::member::{self, Command, Protocol};
+use crate::member::{self, Command, Protocol, Source};
 use crate::offsets::{self, Entry, Key};
 use crate::queue::{Deadline, Event, Queue};
 use crate::readers::Readers;
@@ -219,19 +219,19 @@ impl Consumer {
         })
     }
 
-    /// Returns the next record or error of the partitions that lead to this queue.
-    pub(crate) fn read(&self, queue: &Queue) -> Option<Event> {
+    /// Runs a function that reads, unless no record may be returned now.
+    pub(crate) fn read<T>(&self, read: impl FnOnce(&mut Readers) -> Option<T>) -> Option<T> {
         let mut state = self.state.lock();
         let is_held =
             state.life != Life::Open || state.pending.is_some() || state.changing > 0 || state.is_lost;
         if is_held || self.base.fatal().is_some() {
             return None;
         }
-        let event = state.readers.read(queue);
+        let found = read(&mut state.readers);
         let warnings = std::mem::take(&mut state.readers.warnings);
         drop(state);
         warnings.iter().for_each(|text| self.base.log(WARNING, "OFFSET", text));
-        event
+        found
     }
 
     /// Changes the state, and wakes those who poll, because there may be records now.
@@ -257,11 +257,15 @@ impl Consumer {
         self.base.cluster().err().or(self.base.fatal().cloned()).unwrap_or_else(closed)
     }
 
-    /// Runs a function on the member's thread, and waits for its result.
+    /// Runs a function on the member's thread, and waits for its result. That thread itself passes its `source`.
     fn call<T: Send + 'static>(
         &self,
-        run: impl FnOnce(&mut logstead::Consumer) -> T + Send + 'static,
+        source: Option<&mut Source>,
+        run: impl FnOnce(&mut Source) -> T + Send + 'static,
     ) -> Result<T> {
+        if let Some(source) = source {
+            return Ok(run(source));
+        }
         let (sender, result) = mpsc::sync_channel(1);
         let _ = self.commands.send(Command::Call(Box::new(move |source| drop(sender.send(run(source))))));
         result.recv().map_err(|_| self.no_member())
@@ -291,14 +295,18 @@ impl Consumer {
         }
     }
 
-    /// Queues a rebalance. Called by the member, which then waits for its end.
-    pub(crate) fn show(self: &Arc<Self>, assigns: bool, partitions: &BTreeSet<Key>) {
+    /// Queues a rebalance, or follows it if the program handles none. Called by the member, which waits for its end.
+    pub(crate) fn show(self: &Arc<Self>, source: &mut Source, assigns: bool, partitions: &BTreeSet<Key>) {
         let mut state = self.state.lock();
         (state.pending, state.has_joined) = (Some(Pending::default()), true);
         state.rebalances += u64::from(assigns);
         drop(state);
         let partitions = partitions.iter().map(|key| Entry::new(key.clone(), offsets::INVALID)).collect();
-        self.queue.push(Event::Rebalance(Rebalance { assigns, partitions, consumer: Arc::downgrade(self) }));
+        let rebalance = Rebalance { assigns, partitions, consumer: Arc::downgrade(self) };
+        match self.base.wanted.rebalances {
+            true => self.queue.push(Event::Rebalance(rebalance)),
+            false => _ = self.follow(&rebalance, Some(source)),
+        }
     }
 
     fn advance_rebalance(&self, step: impl FnOnce(&mut Pending)) {
@@ -310,19 +318,20 @@ impl Consumer {
         });
     }
 
-    /// Answers a rebalance for a program that does not do that itself.
-    pub(crate) fn follow(self: &Arc<Self>, rebalance: &Rebalance) -> Result<()> {
+    /// Answers a rebalance for a program that does not do that itself. An error also goes to the log.
+    pub(crate) fn follow(self: &Arc<Self>, rebalance: &Rebalance, source: Option<&mut Source>) -> Result<()> {
         let partitions = rebalance.partitions.clone();
-        self.assign(match (self.protocol, rebalance.assigns) {
+        let change = match (self.protocol, rebalance.assigns) {
             (Protocol::Eager, true) => Change::Replace(partitions),
             (Protocol::Eager, false) => Change::Replace(Vec::new()),
             (_, true) => Change::Add(partitions),
             (_, false) => Change::Remove(partitions),
-        })
+        };
+        self.assign(source, change).inspect_err(|error| self.base.log(WARNING, "ASSIGN", &error.text))
     }
 
     /// Changes the assignment. This is also the answer to a rebalance.
-    pub(crate) fn assign(self: &Arc<Self>, change: Change) -> Result<()> {
+    pub(crate) fn assign(self: &Arc<Self>, mut source: Option<&mut Source>, change: Change) -> Result<()> {
         let mut state = self.state.lock();
         let is_over = state.life != Life::Open || self.base.fatal().is_some();
         let change = if is_over { Change::Replace(Vec::new()) } else { change };
@@ -344,11 +353,11 @@ impl Consumer {
         drop(state);
         if self.commits_automatically && !removed.is_empty() {
             let own = Arc::clone(self);
-            let _ = self.call(move |source| own.commit_automatically(source, removed));
+            let _ = self.call(source.as_deref_mut(), move |source| own.commit_automatically(source, removed));
         }
         let is_stored = |entry: &Entry| matches!(entry.offset, offsets::STORED | offsets::INVALID);
         let (stored, placed): (Vec<Entry>, Vec<Entry>) = added.into_iter().partition(is_stored);
-        let committed = self.committed(stored.iter().map(|entry| entry.key.clone()).collect());
+        let committed = self.committed(source, stored.iter().map(|entry| entry.key.clone()).collect());
         self.change(|state| {
             placed.into_iter().for_each(|entry| state.readers.add(entry, Ok(None)));
             for (at, entry) in stored.into_iter().enumerate() {
@@ -376,11 +385,11 @@ impl Consumer {
         }
     }
 
-    pub(crate) fn committed(&self, keys: Vec<Key>) -> Result<Vec<Entry>> {
+    pub(crate) fn committed(&self, source: Option<&mut Source>, keys: Vec<Key>) -> Result<Vec<Entry>> {
         if keys.is_empty() {
             return Ok(Vec::new());
         }
-        self.call(move |source| {
+        self.call(source, move |source| {
             let found =
                 source.committed(keys.iter().map(|(topic, partition)| (topic.as_str(), *partition)))?;
             Ok(keys.into_iter().zip(found).map(|(key, found)| Entry::committed(key, found)).collect())
@@ -408,7 +417,7 @@ impl Consumer {
     pub(crate) fn commit(self: &Arc<Self>, entries: Option<Vec<Entry>>) -> Committed {
         let (own, entries) = (Arc::clone(self), entries.unwrap_or_else(|| self.stored()));
         let failed = |error| Committed { outcome: Err(error), entries: Vec::new(), callback: None };
-        self.call(move |source| own.write(source, entries, true)).unwrap_or_else(failed)
+        self.call(None, move |source| own.write(source, entries, true)).unwrap_or_else(failed)
     }
 
     /// Commits without waiting. `done` gets the result on the member's thread.
@@ -423,7 +432,7 @@ impl Consumer {
     }
 
     /// Called on the member's thread.
-    pub(crate) fn commit_automatically(&self, source: &mut logstead::Consumer, entries: Vec<Entry>) {
+    pub(crate) fn commit_automatically(&self, source: &mut Source, entries: Vec<Entry>) {
         let committed = self.write(source, entries, false);
         if !matches!(Code::of(&committed.outcome), Code::_NO_OFFSET | Code::_ASSIGNMENT_LOST | Code::_FATAL) {
             self.announce(committed, self.base.wanted.automatic_commits);
@@ -439,7 +448,7 @@ impl Consumer {
         }
     }
 
-    fn write(&self, source: &mut logstead::Consumer, mut entries: Vec<Entry>, syncs: bool) -> Committed {
+    fn write(&self, source: &mut Source, mut entries: Vec<Entry>, syncs: bool) -> Committed {
         let is_lost = self.state.lock().is_lost;
         let outcome = offsets::commit(&mut entries, |entries| {
             if let Some(fatal) = self.base.fatal() {

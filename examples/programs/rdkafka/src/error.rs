@@ -138,6 +138,7 @@ impl From<logstead::Error> for Error {
             ErrorKind::InvalidTopic { .. } => Code::TOPIC_EXCEPTION,
             ErrorKind::InvalidConfig { .. } => Code::INVALID_CONFIG,
             ErrorKind::NotDeletable { .. } => Code::POLICY_VIOLATION,
+            ErrorKind::RecordTooLarge { setting: "segment.bytes", .. } => Code::RECORD_LIST_TOO_LARGE,
             ErrorKind::RecordTooLarge { .. } => Code::MSG_SIZE_TOO_LARGE,
             ErrorKind::InvalidRecord { .. } => Code::INVALID_RECORD,
             ErrorKind::InvalidTimestamp { .. } => Code::INVALID_TIMESTAMP,

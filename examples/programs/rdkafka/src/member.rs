@@ -26,11 +26,11 @@ use crate::message::{ANY_PARTITION, Message};
 use crate::offsets::Key;
 use crate::queue::Event;
 use crate::settings::{Settings, require};
-use crate::stores::Cluster;
+use crate::stores::{Cluster, MOCK};
 use crate::subscription::Subscription;
 
 /// The store's consumer that is the member.
-type Source = logstead::Consumer;
+pub(crate) type Source = logstead::Consumer;
 
 /// How often the member looks whether the program polls, and whether readers should try again.
 const TICK: Duration = Duration::from_millis(100);
@@ -55,14 +55,7 @@ pub(crate) enum Command {
 
 /// Returns the protocol, and the settings of the store's consumer.
 pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> {
-    let bytes = |name| settings.number::<u64>(name);
-    let is_enough =
-        !settings.is_set("fetch.max.bytes") || bytes("fetch.max.bytes") >= bytes("message.max.bytes");
-    require(is_enough, "fetch.max.bytes must be at least message.max.bytes")?;
     let (protocol, strategies) = if settings.is("group.protocol", "consumer") {
-        let classic = ["partition.assignment.strategy", "session.timeout.ms", "heartbeat.interval.ms"];
-        let why = format!("with group.protocol=consumer, leave out {}", classic.join(", "));
-        require(!classic.iter().any(|name| settings.is_set(name)), &why)?;
         let strategy = match settings.text("group.remote.assignor") {
             None | Some("uniform") => AssignmentStrategy::CooperativeSticky,
             Some("range") => AssignmentStrategy::Range,
@@ -70,9 +63,7 @@ pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> 
         };
         (Protocol::Incremental, vec![strategy])
     } else {
-        let is_enough = settings.duration("max.poll.interval.ms") >= settings.duration("session.timeout.ms");
-        require(is_enough, "max.poll.interval.ms must be at least session.timeout.ms")?;
-        classic_strategies(settings.text("partition.assignment.strategy").unwrap_or("range"))?
+        classic_strategies(settings)?
     };
     let mut config = ConsumerConfig::default()
         .partition_assignment_strategy(strategies)
@@ -89,9 +80,10 @@ pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> 
     Ok((protocol, config))
 }
 
-fn classic_strategies(names: &str) -> Result<(Protocol, Vec<AssignmentStrategy>)> {
+pub(crate) fn classic_strategies(settings: &Settings) -> Result<(Protocol, Vec<AssignmentStrategy>)> {
     let mut strategies = Vec::new();
-    for name in names.split(',').map(str::trim) {
+    let names = settings.text("partition.assignment.strategy").unwrap_or("range");
+    for name in names.split(',').map(str::trim).filter(|name| !name.is_empty()) {
         let strategy = match name {
             "range" => AssignmentStrategy::Range,
             "roundrobin" => AssignmentStrategy::RoundRobin,
@@ -157,7 +149,7 @@ impl Dialog {
 
     fn assign(&mut self, source: &mut Source, partitions: BTreeSet<Key>) {
         if !self.is_overdue {
-            self.consumer.show(true, &partitions);
+            self.consumer.show(source, true, &partitions);
             self.shown.get_or_insert_default().extend(partitions);
             self.wait(source);
         }
@@ -181,7 +173,7 @@ impl Dialog {
         let (deleted, partitions): (BTreeSet<Key>, _) = partitions.into_iter().partition(is_deleted);
         if !deleted.is_empty() {
             let was_lost = std::mem::replace(&mut self.consumer.state.lock().is_lost, true);
-            self.consumer.show(false, &deleted);
+            self.consumer.show(source, false, &deleted);
             self.wait(source);
             self.consumer.change(|state| state.is_lost = was_lost || self.is_overdue);
         }
@@ -189,7 +181,7 @@ impl Dialog {
             // They are revoked as lost when the member has left.
             self.shown.get_or_insert_default().extend(partitions);
         } else if !partitions.is_empty() || self.consumer.protocol == Protocol::Eager {
-            self.consumer.show(false, &partitions);
+            self.consumer.show(source, false, &partitions);
             self.wait(source);
         }
     }
@@ -324,6 +316,12 @@ impl Member {
         if let Err(error) = self.check_instance() {
             self.consumer.base.raise_fatal(error);
             return;
+        }
+        let base = &self.consumer.base;
+        let is_allowed = (6_000..=1_800_000).contains(&base.settings.number::<u32>("session.timeout.ms"));
+        if !is_allowed && !base.node.is_some_and(|node| node.name.starts_with(MOCK)) {
+            let why = "session.timeout.ms must be 6000 to 1800000, as on a broker with its default settings";
+            return self.report(Code::INVALID_SESSION_TIMEOUT.because(why));
         }
         // Each subscription begins with a rebalance, also one that changes nothing.
         if self.consumer.protocol == Protocol::Eager {

@@ -3,7 +3,9 @@
 use std::ffi::CString;
 use std::sync::atomic::AtomicI32;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
 
 use crate::client::Client;
 use crate::error::Error;
@@ -29,6 +31,8 @@ pub(crate) struct Topic {
     pub(crate) client: Weak<Client>,
     /// How many partitions the producer has last found in the store. 0 before it has looked.
     pub(crate) partitions: AtomicI32,
+    /// The partition of the messages that may go to any, and when it was chosen.
+    pub(crate) sticky: Mutex<Option<(i32, Instant)>>,
 }
 
 /// Bytes that are followed by a zero, because C programs read the names and values of headers as strings.
@@ -103,6 +107,8 @@ pub(crate) struct Sent {
     pub(crate) opaque: usize,
     /// The address of the value, if the program wants to find it in the report.
     pub(crate) lent: Option<usize>,
+    /// What must live as long as the message.
+    pub(crate) _kept: Option<Arc<dyn std::any::Any + Send + Sync>>,
     pub(crate) error: Option<Error>,
     /// The delivery has failed after the store took the record.
     pub(crate) may_be_stored: bool,
@@ -128,7 +134,18 @@ impl Message {
     pub(crate) fn size(&self) -> usize {
         let header = |header: &Header| header.name.bytes().len() + header.value().map_or(0, <[u8]>::len);
         let headers: usize = self.headers.iter().map(header).sum();
-        self.key.as_ref().map_or(0, Vec::len) + self.value.as_ref().map_or(0, Vec::len) + headers
+        self.key.as_ref().map_or(0, Vec::len) + self.value_size() + headers
+    }
+
+    pub(crate) fn value_size(&self) -> usize {
+        self.value.as_ref().map_or(0, Vec::len)
+    }
+
+    /// Returns the size that librdkafka assumes: each header has two lengths, and the record 36 more bytes at most.
+    pub(crate) fn encoded_size(&self) -> usize {
+        let varint = |bytes: &[u8]| (2 * bytes.len() + 1).ilog2() as usize / 7 + 1;
+        let lengths = |one: &Header| varint(one.name.bytes()) + varint(one.value().unwrap_or_default());
+        self.size() + self.headers.iter().map(lengths).sum::<usize>() + 36
     }
 
     pub(crate) fn error(&self) -> Option<&Error> {

@@ -19,19 +19,19 @@ use crate::error::{Code, Error, Result};
 use crate::message::{self, ANY_PARTITION, Message, Timestamp, Topic};
 use crate::partitioner;
 use crate::queue::{Deadline, Event};
-use crate::settings::{Settings, require};
+use crate::settings::Settings;
 use crate::transactions::{Phase, Session};
 
 /// The most messages of one round. With more, the program would wait for space while the round is written.
 const ROUND_MAX: usize = 10_000;
 
-/// What a record needs beside its key, value and headers, at most.
-const RECORD_OVERHEAD: usize = 36;
+/// How far a timestamp may lie in the future on a broker with its default settings.
+const AHEAD_MAX_MS: i64 = 3_600_000;
 
 /// The messages whose reports the program has not handled yet.
 #[derive(Default)]
 pub(crate) struct Load {
-    /// Their number and their bytes.
+    /// Their number, and the bytes of their values.
     amount: Mutex<(usize, usize)>,
     changed: Condvar,
 }
@@ -69,11 +69,13 @@ pub(crate) struct Reports {
 
 pub(crate) struct State {
     queue: VecDeque<(Instant, Message)>,
+    /// The bytes that were queued since the queue was empty.
+    bytes: usize,
     pub(crate) phase: Phase,
     is_writing: bool,
     /// The number of rounds that have begun.
     rounds: u64,
-    /// Somebody waits, so the queue is written without `linger.ms`.
+    /// Somebody waits or a batch is full, so the queue is written without `linger.ms`.
     is_urgent: bool,
     is_stopped: bool,
 }
@@ -89,6 +91,8 @@ pub(crate) struct Producer {
     /// The messages and bytes that were delivered.
     pub(crate) delivered: [AtomicU64; 2],
     message_max: usize,
+    /// The messages and bytes that make a full batch.
+    batch_max: (usize, usize),
     thread: Thread,
 }
 
@@ -96,7 +100,9 @@ pub(crate) struct Producer {
 pub(crate) fn config(settings: &Settings) -> Result<ProducerConfig> {
     // Each partition allocates a batch, and larger ones are not faster.
     const BATCH_MAX: usize = 128 << 10;
-    let codec = settings.text("compression.type").unwrap_or("none");
+    let of_topics = settings.text("topic.compression.type").filter(|codec| *codec != "inherit");
+    let codec = of_topics.or(settings.text("compression.type")).unwrap_or("none");
+    let codec = if codec == "gzip" && settings.is("compression.level", "0") { "none" } else { codec };
     let config = ProducerConfig::from_properties([("compression.type", codec)])?
         .enable_idempotence(
             settings.flag("enable.idempotence") || settings.text("transactional.id").is_some(),
@@ -111,52 +117,15 @@ pub(crate) fn config(settings: &Settings) -> Result<ProducerConfig> {
     })
 }
 
-fn check(settings: &Settings) -> Result<()> {
-    let is_transactional = settings.text("transactional.id").is_some();
-    let is_idempotent = settings.flag("enable.idempotence");
-    require(
-        !is_transactional || is_idempotent || !settings.is_set("enable.idempotence"),
-        "transactional.id needs enable.idempotence; do not turn it off",
-    )?;
-    require(
-        !(is_transactional || is_idempotent) || settings.is("acks", "-1"),
-        "enable.idempotence and transactional.id need acks=all",
-    )?;
-    let in_flight = "max.in.flight.requests.per.connection";
-    require(
-        !(is_transactional || is_idempotent)
-            || (!settings.is_set(in_flight) || settings.number::<u32>(in_flight) <= 5)
-                && !settings.is("retries", "0"),
-        "enable.idempotence and transactional.id need max.in.flight of at most 5, and retries of at least 1",
-    )?;
-    require(
-        is_transactional || is_idempotent || !settings.flag("enable.gapless.guarantee"),
-        "enable.gapless.guarantee needs enable.idempotence",
-    )?;
-    require(
-        !(is_transactional && settings.is_set("message.timeout.ms"))
-            || settings.duration("message.timeout.ms") <= settings.duration("transaction.timeout.ms"),
-        "message.timeout.ms must be at most transaction.timeout.ms",
-    )?;
-    require(
-        !settings.is_set("linger.ms")
-            || settings
-                .period("message.timeout.ms")
-                .is_none_or(|limit| limit > settings.duration("linger.ms")),
-        "message.timeout.ms must be greater than linger.ms",
-    )
-}
-
 impl Producer {
     pub(crate) fn start(base: &Arc<Base>) -> Result<Arc<Producer>> {
         let settings = &base.settings;
-        check(settings)?;
         let phase = if settings.text("transactional.id").is_some() { Phase::New } else { Phase::Plain };
         let messages_max = Some(settings.number("queue.buffering.max.messages")).filter(|max| *max > 0);
         let (queue, is_writing, is_urgent, is_stopped) = Default::default();
         let producer = Arc::new(Producer {
             base: Arc::clone(base),
-            state: Mutex::new(State { queue, phase, is_writing, rounds: 0, is_urgent, is_stopped }),
+            state: Mutex::new(State { queue, bytes: 0, phase, is_writing, rounds: 0, is_urgent, is_stopped }),
             changed: Condvar::new(),
             session: Mutex::default(),
             load: Arc::default(),
@@ -166,6 +135,7 @@ impl Producer {
             ),
             delivered: Default::default(),
             message_max: settings.number("message.max.bytes"),
+            batch_max: (ROUND_MAX.min(settings.number("batch.num.messages")), settings.number("batch.size")),
             thread: Thread::default(),
         });
         let own = Arc::clone(&producer);
@@ -178,11 +148,10 @@ impl Producer {
         if let Some(fatal) = self.base.fatal() {
             return Err(Error { code: Code::_FATAL, ..fatal.clone() });
         }
-        let size = message.size();
-        if size + RECORD_OVERHEAD > self.message_max {
-            let why = format!(
-                "a message of {size} bytes is too large; make it smaller, or raise message.max.bytes"
-            );
+        let (size, value) = (message.encoded_size(), message.value_size());
+        if size > self.message_max {
+            let why =
+                format!("a record of {size} bytes is too large; shorten it, or raise message.max.bytes");
             return Err(Code::MSG_SIZE_TOO_LARGE.because(why));
         }
         self.check_partition(&message)?;
@@ -190,15 +159,17 @@ impl Producer {
             message.timestamp = Timestamp::Created(message::now().as_millis() as i64);
         }
         let mut amount = self.load.amount.lock();
-        let fits = |amount: &(usize, usize)| amount.0 < self.limits.0 && amount.1 + size <= self.limits.1;
-        if size > self.limits.1 || !space.wait(&self.load.changed, &mut amount, fits) {
+        let fits = |amount: &(usize, usize)| amount.0 < self.limits.0 && amount.1 + value <= self.limits.1;
+        if value > self.limits.1 || !space.wait(&self.load.changed, &mut amount, fits) {
             return Err(Code::_QUEUE_FULL.because("the queue is full; poll for reports, and send again"));
         }
         let mut state = self.state.lock();
         state.phase.check_sending()?;
-        *amount = (amount.0 + 1, amount.1 + size);
+        *amount = (amount.0 + 1, amount.1 + value);
+        state.bytes = size + if state.queue.is_empty() { 0 } else { state.bytes };
         state.queue.push_back((Instant::now(), message));
-        if matches!(state.queue.len(), 1 | ROUND_MAX) {
+        let is_full = state.queue.len() >= self.batch_max.0 || state.bytes >= self.batch_max.1;
+        if is_full && !std::mem::replace(&mut state.is_urgent, true) || state.queue.len() == 1 {
             self.changed.notify_all();
         }
         Ok(())
@@ -267,9 +238,11 @@ impl Producer {
         // Without a store, messages wait for their timeout, as they do for a broker that is down.
         let down = self.base.cluster().err().map(|error| Error { code: Code::_MSG_TIMED_OUT, ..error });
         let wait = if down.is_some() { timeout } else { Some(settings.duration("linger.ms")) };
+        let why = "a broker accepts only acks = 0, 1 or all";
+        let refusal = (settings.number::<i32>("acks") > 1).then(|| Code::INVALID_REQUIRED_ACKS.because(why));
         while let Some(round) = self.next_round(wait, down.is_none()) {
             let (queued, mut messages): (Vec<Instant>, Vec<Message>) = round.into_iter().unzip();
-            match down.as_ref().or(self.base.fatal()) {
+            match down.as_ref().or(self.base.fatal()).or(refusal.as_ref()) {
                 Some(error) => fail_all(&mut messages, error),
                 None if self.base.guarded(|| self.write(&mut messages)).is_some() => {}
                 None => fail_all(&mut messages, &Code::_FATAL.because("logstead-rdkafka has panicked")),
@@ -294,7 +267,7 @@ impl Producer {
             };
             let (due, now) = (*first + wait, Instant::now());
             let count = match can_write {
-                true if due <= now || state.is_urgent || state.queue.len() >= ROUND_MAX => state.queue.len(),
+                true if due <= now || state.is_urgent => state.queue.len(),
                 true => 0,
                 false => state.queue.partition_point(|(queued, _)| *queued + wait <= now),
             };
@@ -312,14 +285,15 @@ impl Producer {
     /// Writes a round, and gives each message its offset or its error.
     fn write(&self, messages: &mut [Message]) {
         let mut targets = HashMap::new();
-        let is_sticky = self.base.settings.period("sticky.partitioning.linger.ms").is_some();
+        let (settings, name) = (&self.base.settings, "sticky.partitioning.linger.ms");
+        let stay =
+            if settings.is_set(name) { settings.duration(name) } else { 2 * settings.duration("linger.ms") };
         for message in messages.iter_mut() {
-            let target =
-                targets.entry(Arc::as_ptr(&message.topic)).or_insert_with(|| self.target(&message.topic));
-            match target {
+            let topic = &message.topic;
+            match targets.entry(Arc::as_ptr(topic)).or_insert_with(|| self.target(topic, stay)) {
                 Ok(target) if message.partition == ANY_PARTITION => {
                     let partitioner = &message.topic.options.partitioner;
-                    message.partition = match is_sticky && partitioner.is_free(message.key.as_deref()) {
+                    message.partition = match !stay.is_zero() && partitioner.is_free(message.key.as_deref()) {
                         true => target.sticky,
                         false => partitioner.choose(message, target.partitions),
                     };
@@ -332,33 +306,40 @@ impl Producer {
         let mut session = self.session.lock();
         let mut send = |message: &Message| -> Option<Result<(Delivery, bool)>> {
             let target = targets.get(&Arc::as_ptr(&message.topic))?.as_ref().ok()?;
-            let delivery = with_record(message, &target.topic, |record| session.send(&self.base, record));
+            let delivery = with_record(message, target, |record| session.send(&self.base, record));
             Some(delivery.map(|delivery| (delivery, target.stamps)))
         };
         let deliveries: Vec<_> = messages.iter().map(&mut send).collect();
         session.flush(messages);
         drop(session);
+        // Without acknowledgements, a broker does not tell the offsets.
+        let tells = !settings.is("acks", "0");
         for (message, delivery) in messages.iter_mut().zip(deliveries) {
             match delivery {
-                Some(Ok((delivery, stamps))) => self.finish(message, delivery, stamps),
+                Some(Ok((delivery, stamps))) => self.finish(message, delivery, stamps && tells, tells),
                 Some(Err(error)) => message.fail(error),
                 None => {}
             }
         }
     }
 
-    fn target(&self, own: &Topic) -> Result<Target> {
+    fn target(&self, own: &Topic, stay: Duration) -> Result<Target> {
         let topic = self.base.find_or_create(&own.name)?;
         let partitions = topic.partitions().cast_signed();
         own.partitions.store(partitions, Ordering::Relaxed);
-        let stamps = topic.config().get_timestamp_type() == TimestampType::LogAppendTime;
-        Ok(Target { topic, partitions, sticky: partitioner::random(partitions), stamps })
+        let (config, mut sticky) = (topic.config(), own.sticky.lock());
+        sticky.take_if(|(partition, since)| *partition >= partitions || since.elapsed() >= stay);
+        let sticky = sticky.get_or_insert_with(|| (partitioner::random(partitions), Instant::now())).0;
+        let stamps = config.get_timestamp_type() == TimestampType::LogAppendTime;
+        let is_free = stamps || config.is_set("message.timestamp.after.max.ms");
+        let latest = if is_free { i64::MAX } else { message::now().as_millis() as i64 + AHEAD_MAX_MS };
+        Ok(Target { topic, partitions, sticky, stamps, latest })
     }
 
-    fn finish(&self, message: &mut Message, delivery: Delivery, stamps: bool) {
+    fn finish(&self, message: &mut Message, delivery: Delivery, stamps: bool, tells: bool) {
         match delivery.wait().map_err(Error::from) {
             Ok(receipt) => {
-                message.offset = receipt.offset;
+                message.offset = if tells { receipt.offset } else { message.offset };
                 if stamps {
                     message.timestamp = Timestamp::Appended(receipt.timestamp_ms);
                 }
@@ -377,7 +358,7 @@ impl Producer {
         if let Some(error) = messages.iter().find_map(Message::error) {
             self.note_failure(error);
         }
-        let amount = (messages.len(), messages.iter().map(Message::size).sum());
+        let amount = (messages.len(), messages.iter().map(Message::value_size).sum());
         let share = Share { load: Arc::clone(&self.load), amount };
         if self.base.settings.flag("delivery.report.only.error") {
             messages.retain(|message| message.error().is_some());
@@ -396,17 +377,20 @@ struct Target {
     sticky: i32,
     /// The store sets the timestamps.
     stamps: bool,
+    /// The highest timestamp that is accepted, if the store does not check that.
+    latest: i64,
 }
 
 fn fail_all(messages: &mut [Message], error: &Error) {
     messages.iter_mut().for_each(|message| message.fail(error.clone()));
 }
 
-fn with_record<T>(
-    message: &Message,
-    to: &logstead::Topic,
-    send: impl FnOnce(Record<'_>) -> Result<T>,
-) -> Result<T> {
+fn with_record<T>(message: &Message, to: &Target, send: impl FnOnce(Record<'_>) -> Result<T>) -> Result<T> {
+    if message.timestamp.ms() > Some(to.latest) {
+        let why =
+            "the timestamp is more than an hour ahead; correct it, or set message.timestamp.after.max.ms";
+        return Err(Code::INVALID_TIMESTAMP.because(why));
+    }
     let mut headers = Vec::with_capacity(message.headers.len());
     for header in &message.headers {
         let invalid =
@@ -414,7 +398,7 @@ fn with_record<T>(
         let key = str::from_utf8(header.name.bytes()).map_err(invalid)?;
         headers.push(logstead::Header { key, value: header.value() });
     }
-    let mut record = Record::to(to).partition(message.partition).headers(&headers);
+    let mut record = Record::to(&to.topic).partition(message.partition).headers(&headers);
     if let Some(key) = &message.key {
         record = record.key(key);
     }

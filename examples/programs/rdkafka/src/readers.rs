@@ -86,6 +86,7 @@ pub(crate) struct Reader {
     /// The records and bytes that were returned.
     pub(crate) returned: (u64, u64),
     pub(crate) buffer: VecDeque<Message>,
+    pub(crate) buffer_bytes: usize,
     topic: Arc<Topic>,
     source: Option<logstead::Consumer>,
     fetch: Fetch,
@@ -94,6 +95,8 @@ pub(crate) struct Reader {
     error: Option<Error>,
     /// When to try again after an error.
     retry_at: Option<Instant>,
+    /// Nothing is returned until then, after a seek.
+    held_until: Option<Instant>,
     /// The program knows that the partition does not exist.
     is_missing: bool,
     signal: Arc<Signal>,
@@ -181,12 +184,14 @@ impl Readers {
             is_paused: self.paused.contains(&entry.key),
             returned: (0, 0),
             buffer: VecDeque::new(),
+            buffer_bytes: 0,
             topic: self.rules.base.topic(&entry.key.0, None),
             source: None,
             fetch,
             end: None,
             error: committed.err().filter(|_| fetch == Fetch::Stopped),
             retry_at: None,
+            held_until: None,
             is_missing: false,
             signal: Arc::new(Signal { is_ready: AtomicBool::new(true), queue: self.queue(&entry.key) }),
             key: entry.key,
@@ -218,9 +223,15 @@ impl Readers {
             );
         }
         let reader = &mut self.readers[at];
-        reader.buffer.clear();
+        // librdkafka first waits for the fetch that is under way, on average for half of `fetch.wait.max.ms`. Programs
+        // rely on that, for example to abort a transaction before its records come again.
+        let wait = self.rules.base.settings.period("fetch.wait.max.ms");
+        if let Some(wait) = wait.filter(|_| reader.position.is_some() && !reader.is_paused) {
+            reader.held_until = Some(Instant::now() + wait / 2);
+        }
         (reader.position, reader.end, reader.end_reported) = (None, None, None);
-        (reader.fetch, reader.error, reader.retry_at) = (Fetch::From(offset), None, None);
+        (reader.error, reader.retry_at) = (None, None);
+        reader.restart(offset);
         reader.signal.is_ready.store(true, Ordering::SeqCst);
         reader.begin(&self.rules, &mut self.warnings);
         Ok(())
@@ -245,11 +256,12 @@ impl Readers {
         Ok(())
     }
 
-    /// Lets the readers try again whose wait after an error is over. Returns whether there are any.
+    /// Lets the readers try again whose wait after an error or a seek is over. Returns whether there are any.
     pub(crate) fn retry(&mut self) -> bool {
         let (now, mut any) = (Instant::now(), false);
         for reader in &mut self.readers {
-            if reader.retry_at.take_if(|at| *at <= now).is_some() {
+            let is_over = |time: &mut Option<Instant>| time.take_if(|at| *at <= now).is_some();
+            if is_over(&mut reader.retry_at) | is_over(&mut reader.held_until) {
                 reader.signal.is_ready.store(true, Ordering::SeqCst);
                 any = true;
             }
@@ -265,7 +277,7 @@ impl Readers {
             if !reader.has_work() || !reader.signal.queue.leads_to(queue) {
                 continue;
             }
-            reader.fill(&self.rules, &mut self.warnings);
+            reader.fill(|reader| reader.buffer.is_empty(), &self.rules, &mut self.warnings);
             if let Some(event) = reader.take(&self.rules) {
                 if let Event::Record(message) = &event {
                     for returned in [&mut self.returned, &mut reader.returned] {
@@ -273,11 +285,26 @@ impl Readers {
                     }
                 }
                 self.turn = at + usize::from(reader.buffer.is_empty());
-                reader.fill(&self.rules, &mut self.warnings);
+                reader.fill(|reader| reader.buffer.is_empty(), &self.rules, &mut self.warnings);
                 return Some(event);
             }
         }
         None
+    }
+
+    /// Reads as far ahead as librdkafka does for a queue, and returns the number of records and errors that wait.
+    pub(crate) fn read_ahead(&mut self, queue: &Queue) -> usize {
+        let limit = |name| self.rules.base.settings.number::<usize>(name);
+        let most = (limit("queued.min.messages"), limit("queued.max.messages.kbytes") * 1_000);
+        let (mut count, mut bytes) = (0, 0);
+        for reader in self.readers.iter_mut().filter(|r| r.has_work() && r.signal.queue.leads_to(queue)) {
+            let has_room = |r: &Reader| count + r.buffer.len() < most.0 && bytes + r.buffer_bytes < most.1;
+            reader.fill(has_room, &self.rules, &mut self.warnings);
+            let has_end = self.rules.reports_end && reader.end.is_some() && reader.end != reader.end_reported;
+            count += reader.buffer.len() + usize::from(has_end || reader.error.is_some());
+            bytes += reader.buffer_bytes;
+        }
+        count
     }
 
     /// Drops the readers, and what the queues of the partitions have.
@@ -302,11 +329,12 @@ impl Reader {
     fn has_work(&self) -> bool {
         let has_news =
             self.end.is_some() || self.error.is_some() || self.signal.is_ready.load(Ordering::SeqCst);
-        !self.is_paused && (!self.buffer.is_empty() || has_news)
+        !self.is_paused && self.held_until.is_none() && (!self.buffer.is_empty() || has_news)
     }
 
     fn take(&mut self, rules: &Rules) -> Option<Event> {
         if let Some(message) = self.buffer.pop_front() {
+            self.buffer_bytes -= message.size();
             self.advance(message.offset + 1, rules);
             return Some(Event::Record(message));
         }
@@ -338,6 +366,10 @@ impl Reader {
             stored.offset = to;
             stored.metadata.clear();
         }
+    }
+
+    fn restart(&mut self, from: i64) {
+        (self.fetch, self.buffer, self.buffer_bytes) = (Fetch::From(from), VecDeque::new(), 0);
     }
 
     /// Finds the offset at once, so that "the end" is the end at the time of the program's call.
@@ -377,12 +409,9 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads until there are records, an error, or a registered waker.
-    fn fill(&mut self, rules: &Rules, warnings: &mut Vec<String>) {
-        while self.buffer.is_empty()
-            && self.error.is_none()
-            && self.signal.is_ready.swap(false, Ordering::SeqCst)
-        {
+    /// Reads until there are enough records, an error, or a registered waker.
+    fn fill(&mut self, has_room: impl Fn(&Reader) -> bool, rules: &Rules, warnings: &mut Vec<String>) {
+        while has_room(self) && self.error.is_none() && self.signal.is_ready.swap(false, Ordering::SeqCst) {
             if let Err(error) = self.find_offset(rules).and_then(|()| self.poll()) {
                 self.handle(error, rules, warnings);
             }
@@ -405,6 +434,7 @@ impl Reader {
     }
 
     fn copy(&mut self, records: &Records) {
+        let before = self.buffer.len();
         for batch in records.batches().filter(|batch| !batch.is_control()) {
             let is_appended = batch.timestamp_type() == TimestampType::LogAppendTime;
             self.buffer.extend(batch.records().map(|record| Message {
@@ -423,21 +453,22 @@ impl Reader {
                 sent: None,
             }));
         }
+        self.buffer_bytes += self.buffer.range(before..).map(Message::size).sum::<usize>();
     }
 
     fn handle(&mut self, error: Error, rules: &Rules, warnings: &mut Vec<String>) {
         match error.code {
             Code::OFFSET_OUT_OF_RANGE => {
                 warnings.push(format!("auto.offset.reset applies: {}", error.text));
-                self.fetch = Fetch::From(offsets::INVALID);
+                self.restart(offsets::INVALID);
                 self.signal.is_ready.store(true, Ordering::SeqCst);
             }
             Code::_AUTO_OFFSET_RESET => (self.fetch, self.error) = (Fetch::Stopped, Some(error)),
             Code::UNKNOWN_TOPIC_OR_PART | Code::_UNKNOWN_PARTITION | Code::_TRANSPORT => {
                 if let Fetch::At(_) = self.fetch {
                     // A later topic with this name has other records.
-                    (self.fetch, self.stored, self.committed) = (Fetch::From(offsets::INVALID), None, None);
-                    self.end_reported = None;
+                    (self.stored, self.committed, self.end_reported) = (None, None, None);
+                    self.restart(offsets::INVALID);
                 }
                 let is_new = !std::mem::replace(&mut self.is_missing, true) && error.code != Code::_TRANSPORT;
                 (self.source, self.error) = (None, is_new.then_some(error));

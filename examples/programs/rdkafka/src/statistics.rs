@@ -96,7 +96,7 @@ fn with_consumer(report: Object, consumer: &Consumer) -> Object {
         let fields = Object::default()
             .text("fetch_state", if reader.is_paused { "stopped" } else { "active" })
             .with("fetchq_cnt", reader.buffer.len())
-            .with("fetchq_size", reader.buffer.iter().map(|message| message.size()).sum::<usize>())
+            .with("fetchq_size", reader.buffer_bytes)
             .with("query_offset", reader.assigned_at)
             .with("next_offset", reader.position.unwrap_or(INVALID))
             .with("app_offset", reader.position.unwrap_or(INVALID))

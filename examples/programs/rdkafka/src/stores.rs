@@ -5,6 +5,7 @@
 //! - A directory is opened and closed under the lock of the registry, so a new client never meets a half-closed store.
 
 use std::collections::{BTreeMap, HashMap};
+use std::ffi::CString;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 
 use crate::error::{Code, Result};
 use crate::fork::Counted;
+use crate::message::c_text;
 
 /// The environment variable that maps addresses to stores: `ADDRESS=PLACE;ADDRESS=PLACE`.
 pub(crate) const BROKERS_VARIABLE: &str = "LOGSTEAD_BROKERS";
@@ -32,7 +34,22 @@ impl Cluster {
     }
 }
 
+/// The broker that the metadata shows for a store. As an address, `HOST:PORT` leads to that store.
+pub(crate) struct Node {
+    pub(crate) host: CString,
+    /// The key of the store in [`Registry::named`], unless it has a directory.
+    pub(crate) name: String,
+    directory: Option<PathBuf>,
+}
+
+pub(crate) const PORT: u16 = 9092;
+
+/// The start of the address of a mock cluster.
+pub(crate) const MOCK: &str = "logstead-mock-";
+
 struct Registry {
+    /// By their addresses. They are never freed, because answers can outlive their clients.
+    nodes: BTreeMap<String, &'static Node>,
     /// The stores in memory and those of [`register`], by their whole address.
     named: BTreeMap<String, Arc<Cluster>>,
     /// The open directories by their canonical paths, with the number of their clients.
@@ -40,7 +57,7 @@ struct Registry {
 }
 
 static REGISTRY: Mutex<Registry> =
-    Mutex::new(Registry { named: BTreeMap::new(), directories: BTreeMap::new() });
+    Mutex::new(Registry { nodes: BTreeMap::new(), named: BTreeMap::new(), directories: BTreeMap::new() });
 
 /// Lets clients with `bootstrap.servers=ADDRESS` use a store that the program has opened itself, for example with keys
 /// or an archive. The address is any text, such as `main` or `localhost:9092`.
@@ -70,6 +87,7 @@ pub fn unregister(address: &str) -> bool {
 /// The use of a store by one client.
 pub(crate) struct Lease {
     pub(crate) cluster: Arc<Cluster>,
+    pub(crate) node: &'static Node,
     directory: Option<PathBuf>,
 }
 
@@ -81,8 +99,13 @@ impl Lease {
         // A path may contain commas, so the whole text comes first.
         let listed = servers.split(',').map(|one| one.rsplit("://").next().unwrap_or(one).trim());
         for address in [servers].into_iter().chain(listed) {
-            if let Some(cluster) = registry.named.get(address) {
-                return Ok(Some(Lease { cluster: Arc::clone(cluster), directory: None }));
+            let node = registry.nodes.get(address).copied();
+            if let Some(directory) = node.and_then(|node| node.directory.as_ref()) {
+                return registry.open_directory(directory).map(Some);
+            }
+            let name = node.map_or(address, |node| &node.name);
+            if let Some(cluster) = registry.named.get(name).cloned() {
+                return Ok(Some(registry.lease(cluster, name, None)));
             }
             let mut pairs = brokers.split(';').filter_map(|pair| pair.split_once('='));
             let mapped = pairs.find(|(name, _)| name.trim() == address).map(|(_, place)| place.trim());
@@ -115,6 +138,17 @@ impl Drop for Lease {
 }
 
 impl Registry {
+    fn lease(&mut self, cluster: Arc<Cluster>, name: &str, directory: Option<PathBuf>) -> Lease {
+        let known = self.nodes.values().copied().find(|old| old.name == name && old.directory == directory);
+        let node = known.unwrap_or_else(|| {
+            // No name in this domain is ever resolved, so a real client cannot reach anything with it.
+            let host = format!("store-{}.logstead.invalid", self.nodes.len() + 1);
+            let node = Node { host: c_text(&host), name: name.to_owned(), directory: directory.clone() };
+            self.nodes.entry(format!("{host}:{PORT}")).or_insert(Box::leak(Box::new(node)))
+        });
+        Lease { cluster, node, directory }
+    }
+
     fn open(&mut self, place: &str) -> Result<Lease> {
         if place.is_empty() {
             return Err(Code::_INVALID_ARG.because("the address has no directory; write logstead:DIR"));
@@ -127,8 +161,8 @@ impl Registry {
             Some(cluster) => Arc::clone(cluster),
             None => Cluster::new(Store::in_memory()?),
         };
-        self.named.insert(address, Arc::clone(&cluster));
-        Ok(Lease { cluster, directory: None })
+        self.named.insert(address.clone(), Arc::clone(&cluster));
+        Ok(self.lease(cluster, &address, None))
     }
 
     fn open_directory(&mut self, path: &Path) -> Result<Lease> {
@@ -136,7 +170,8 @@ impl Registry {
             && let Some((cluster, clients)) = self.directories.get_mut(&directory)
         {
             *clients += 1;
-            return Ok(Lease { cluster: Arc::clone(cluster), directory: Some(directory) });
+            let cluster = Arc::clone(cluster);
+            return Ok(self.lease(cluster, "", Some(directory)));
         }
         let unusable =
             |error| Code::_FS.because(format!("the path {} cannot be used: {error}", path.display()));
@@ -145,6 +180,6 @@ impl Registry {
         let cluster = Cluster::new(Store::open(&path)?);
         let directory = path.canonicalize().map_err(unusable)?;
         self.directories.insert(directory.clone(), (Arc::clone(&cluster), 1));
-        Ok(Lease { cluster, directory: Some(directory) })
+        Ok(self.lease(cluster, "", Some(directory)))
     }
 }

@@ -18,18 +18,28 @@ use crate::admin::{
 use crate::error::{Code, Result};
 use crate::message::c_text;
 use crate::offsets::{Entry, INVALID};
+use crate::stores::{Node, PORT};
+
+/// The first field of each object that has a broker, which is also the array of all its brokers. `rd_kafka_Node_t` is a
+/// [`Node`].
+pub(super) type OnNode = Option<&'static Node>;
+
+/// `rd_kafka_TopicPartitionInfo_t`.
+#[repr(C)]
+struct Partition(OnNode, i32);
 
 /// A topic, group, resource or offset, in a request or in an answer. Each uses some of the fields.
 #[derive(Default)]
+#[repr(C)]
 pub(super) struct Item {
+    node: OnNode,
     pub(super) subject: Subject,
     name: CString,
     error: Option<ErrorObject>,
     offsets: Option<Box<List>>,
     offset: Option<(Element, i64)>,
     settings: Pointers<Setting>,
-    /// The numbers of a topic's partitions.
-    partitions: Pointers<i32>,
+    partitions: Pointers<Partition>,
     id: Uuid,
     state: i32,
     assignor: CString,
@@ -92,9 +102,10 @@ impl Item {
         Item { name: c_text(&subject.name), subject, ..Item::default() }
     }
 
-    pub(super) fn new((name, outcome): &(String, Result<Detail>)) -> Item {
+    pub(super) fn new((name, outcome): &(String, Result<Detail>), node: OnNode) -> Item {
         let mut item =
             Item::of_subject(Subject { name: name.clone(), resource: RESOURCE_TOPIC, ..Subject::default() });
+        item.node = node;
         match outcome {
             Err(error) => item.error = Some(error.clone().into()),
             Ok(Detail::Nothing) => {}
@@ -102,7 +113,7 @@ impl Item {
             Ok(Detail::Offsets(entries)) => item.offsets = Some(List::new(entries)),
             Ok(Detail::Offset(entry, timestamp)) => item.offset = Some((Element::new(entry), *timestamp)),
             Ok(Detail::Topic { partitions, id }) => {
-                item.partitions = (0..partitions.cast_signed()).collect();
+                item.partitions = (0..partitions.cast_signed()).map(|id| Partition(node, id)).collect();
                 item.id = id.as_deref().map(Uuid::of_topic).unwrap_or_default();
             }
             Ok(Detail::Settings(settings)) => {
@@ -140,16 +151,6 @@ impl Member {
             assignment: List::new(&member.assignment.iter().map(entry).collect::<Vec<_>>()),
         }
     }
-}
-
-/// `rd_kafka_Node_t` is the id of the broker. This is also the array of all nodes.
-static NODES: [&i32; 1] = [&BROKER_ID];
-
-/// Defines functions that differ only in their names.
-macro_rules! alike {
-    ($($($name:ident)|+: fn $arguments:tt -> $result:ty $body:block)*) => {
-        $($(exports!(fn $name $arguments -> $result $body);)+)*
-    };
 }
 
 /// Defines the functions that return an event as the result of its kind.
@@ -231,19 +232,18 @@ alike! {
 
     rd_kafka_TopicPartitionInfo_leader
     | rd_kafka_ConsumerGroupDescription_coordinator
-    | rd_kafka_DescribeCluster_result_controller: fn(_of: Opaque) -> *const i32 {
-        NODES[0]
+    | rd_kafka_DescribeCluster_result_controller: fn(of: &OnNode) -> OnNode {
+        *of
     }
 
     rd_kafka_TopicPartitionInfo_isr
     | rd_kafka_TopicPartitionInfo_replicas
-    | rd_kafka_DescribeCluster_result_nodes: fn(_of: Opaque, count: Out<'_, usize>) -> *const &'static i32 {
-        put(count, NODES.len());
-        NODES.as_ptr()
+    | rd_kafka_DescribeCluster_result_nodes: fn(of: &OnNode, count: Out<'_, usize>) -> *const OnNode {
+        put(count, usize::from(of.is_some()));
+        of
     }
 
-    rd_kafka_Node_host
-    | rd_kafka_MemberDescription_host
+    rd_kafka_MemberDescription_host
     | rd_kafka_DescribeCluster_result_cluster_id: fn(_of: Opaque) -> *const c_char {
         HOST.as_ptr()
     }
@@ -265,8 +265,7 @@ alike! {
     | rd_kafka_ConsumerGroupListing_is_simple_consumer_group
     | rd_kafka_ConsumerGroupDescription_is_simple_consumer_group
     | rd_kafka_MemberDescription_target_assignment
-    | rd_kafka_Node_rack
-    | rd_kafka_Node_port: fn(_of: Opaque) -> usize {
+    | rd_kafka_Node_rack: fn(_of: Opaque) -> usize {
         0
     }
 }
@@ -333,7 +332,7 @@ exports!(
         name_in(&[c"UNKNOWN", c"ANY", c"TOPIC", c"GROUP", c"BROKER", c"TRANSACTIONAL_ID"], resource)
     }
 
-    fn rd_kafka_TopicDescription_partitions(item: &Item, count: Out<'_, usize>) -> *const *const i32 {
+    fn rd_kafka_TopicDescription_partitions(item: &Item, count: Out<'_, usize>) -> *const *const Partition {
         item.partitions.show(count)
     }
 
@@ -345,12 +344,20 @@ exports!(
         [c"__consumer_offsets", c"__transaction_state"].contains(&&*item.name).into()
     }
 
-    fn rd_kafka_TopicPartitionInfo_partition(partition: &i32) -> i32 {
-        *partition
+    fn rd_kafka_TopicPartitionInfo_partition(partition: &Partition) -> i32 {
+        partition.1
     }
 
-    fn rd_kafka_Node_id(node: &i32) -> i32 {
-        *node
+    fn rd_kafka_Node_id(_node: &Node) -> i32 {
+        BROKER_ID
+    }
+
+    fn rd_kafka_Node_host(node: &Node) -> *const c_char {
+        node.host.as_ptr()
+    }
+
+    fn rd_kafka_Node_port(_node: &Node) -> u16 {
+        PORT
     }
 
     fn rd_kafka_ConsumerGroupDescription_partition_assignor(item: &Item) -> *const c_char {

@@ -68,7 +68,7 @@ impl Handle {
         *self.client.base.logger.lock() = callback.map(|callback| -> Logger {
             Arc::new(move |level, facility, text| {
                 if let Some(handle) = me.upgrade() {
-                    callback(&handle, level, c_text(facility).as_ptr(), c_text(text).as_ptr());
+                    callback.call(|f| f(&handle, level, c_text(facility).as_ptr(), c_text(text).as_ptr()));
                 }
             })
         });
@@ -78,7 +78,8 @@ impl Handle {
         while let Ok(event) = self.background.pop() {
             match self.conf.on_background {
                 Some(callback) if !matches!(event, Event::TokenWanted) => {
-                    callback(self, ShownEvent::new(event), self.conf.opaque);
+                    let event = ShownEvent::new(event);
+                    callback.call(|f| f(self, event, self.conf.opaque));
                 }
                 _ => self.serve_all(event, &self.background),
             }
@@ -184,20 +185,16 @@ exports!(
 
     /// The client owns its topics, because the crate rdkafka uses one after it has destroyed it.
     fn rd_kafka_topic_new(handle: &Handle, name: Text, conf: Option<Box<Conf>>) -> *const Topic {
-        let (base, Some(name)) = (&handle.client.base, name.get()) else {
+        let (base, mut merged) = (&handle.client.base, handle.client.base.settings.clone());
+        conf.iter().for_each(|conf| merged.merge(conf.settings.clone()));
+        let Some(name) = name.get().filter(|_| merged.check(base.kind).is_ok()) else {
             set_last_error(Code::_INVALID_ARG);
             return ptr::null();
         };
-        for own in conf.iter().map(|conf| &conf.settings) {
-            let differs =
-                |setting: &&str| *setting != "partitioner" && own.get(setting) != base.settings.get(setting);
-            for setting in own.names().filter(differs) {
-                base.log(
-                    WARNING,
-                    "CONFWARN",
-                    &format!("{setting} has no effect for one topic; set it for the client"),
-                );
-            }
+        let differs = |name: &&str| *name != "partitioner" && merged.get(name) != base.settings.get(name);
+        for setting in merged.names().filter(differs) {
+            let text = format!("{setting} has no effect for one topic; set it for the client");
+            base.log(WARNING, "CONFWARN", &text);
         }
         Arc::as_ptr(&base.topic(&name, conf.map(|conf| conf.topic_options())))
     }

@@ -4,6 +4,7 @@ use std::ffi::{c_char, c_void};
 use std::ptr;
 use std::sync::Arc;
 
+use super::callback::Foreign;
 use super::client::Handle;
 use super::events::ShownEvent;
 use super::lists::List;
@@ -13,7 +14,7 @@ use crate::base::Wanted;
 use crate::error::{Code, Result};
 use crate::message::{Message, Topic, TopicOptions};
 use crate::partitioner::Partitioner;
-use crate::settings::Settings;
+use crate::settings::{Settings, of_topic};
 
 /// The types of events, which are also the bits of `enabled_events`.
 pub(super) const REPORTS: i32 = 1;
@@ -25,16 +26,17 @@ pub(super) const COMMIT: i32 = 32;
 pub(super) const STATISTICS: i32 = 64;
 pub(super) const TOKEN: i32 = 256;
 
-pub(super) type OnOffsets = extern "C" fn(&Handle, Code, &mut List, Opaque);
-pub(super) type OnLog = extern "C" fn(&Handle, i32, *const c_char, *const c_char);
-pub(super) type OnRecord = extern "C" fn(&mut Shown, Opaque);
-type OnReport = extern "C" fn(&Handle, &mut Shown, Opaque);
-type OnValueReport = extern "C" fn(&Handle, *const u8, usize, Code, Opaque, Opaque);
-type OnError = extern "C" fn(&Handle, Code, *const c_char, Opaque);
-type OnStatistics = extern "C" fn(&Handle, *mut c_char, usize, Opaque) -> i32;
-type OnEvent = extern "C" fn(&Handle, Box<ShownEvent>, Opaque);
-type OnTokenWanted = extern "C" fn(&Handle, *const c_char, Opaque);
-type ChoosePartition = extern "C" fn(*const Topic, *const u8, usize, i32, Opaque, Opaque) -> i32;
+pub(super) type OnOffsets = Foreign<extern "C-unwind" fn(&Handle, Code, &mut List, Opaque)>;
+pub(super) type OnLog = Foreign<extern "C-unwind" fn(&Handle, i32, *const c_char, *const c_char)>;
+pub(super) type OnRecord = Foreign<extern "C-unwind" fn(&mut Shown, Opaque)>;
+type OnReport = Foreign<extern "C-unwind" fn(&Handle, &mut Shown, Opaque)>;
+type OnValueReport = Foreign<extern "C-unwind" fn(&Handle, *const u8, usize, Code, Opaque, Opaque)>;
+type OnError = Foreign<extern "C-unwind" fn(&Handle, Code, *const c_char, Opaque)>;
+type OnStatistics = Foreign<extern "C-unwind" fn(&Handle, *mut c_char, usize, Opaque) -> i32>;
+type OnEvent = Foreign<extern "C-unwind" fn(&Handle, Box<ShownEvent>, Opaque)>;
+type OnTokenWanted = Foreign<extern "C-unwind" fn(&Handle, *const c_char, Opaque)>;
+type ChoosePartition =
+    Foreign<extern "C-unwind" fn(*const Topic, *const u8, usize, i32, Opaque, Opaque) -> i32>;
 
 /// `rd_kafka_conf_t` and `rd_kafka_topic_conf_t`.
 #[derive(Clone, Default)]
@@ -64,6 +66,7 @@ impl Conf {
     pub(super) fn wanted(&self) -> Wanted {
         Wanted {
             reports: self.has_enabled(REPORTS) || self.on_report.is_some() || self.on_value_report.is_some(),
+            rebalances: self.has_enabled(REBALANCE) || self.on_rebalance.is_some(),
             automatic_commits: self.has_enabled(COMMIT) || self.on_commit.is_some(),
             other_commits: self.on_commit.is_some(),
             statistics: self.has_enabled(STATISTICS) || self.on_statistics.is_some(),
@@ -75,40 +78,31 @@ impl Conf {
             Partitioner::Custom(Arc::new(move |message: &Message, count| {
                 let (key, len) = parts(message.key.as_deref());
                 let opaque = Opaque(message.sent.as_ref().map_or(0, |sent| sent.opaque));
-                choose(
-                    Arc::as_ptr(&message.topic),
-                    key,
-                    len,
-                    count,
-                    Opaque(message.topic.options.opaque),
-                    opaque,
-                )
+                let (topic, of_topic) = (Arc::as_ptr(&message.topic), Opaque(message.topic.options.opaque));
+                choose.call(|f| f(topic, key, len, count, of_topic, opaque))
             }))
         };
         let named = || Partitioner::named(self.settings.text("partitioner").unwrap_or_default());
         TopicOptions { partitioner: self.partitioner.map_or_else(named, custom), opaque: self.topic_opaque.0 }
     }
 
-    fn set(&mut self, name: Text, value: Text, buffer: Buffer, size: Size) -> i32 {
-        let set = self.settings.set(&name.string(), value.get().as_deref());
+    fn set(&mut self, name: &str, value: Text, buffer: Buffer, size: Size) -> i32 {
+        let set = self.settings.set(name, value.get().as_deref());
         result_number(set.inspect_err(|error| buffer.write(size, &error.text)))
     }
 
-    fn get(&self, name: Text, buffer: Buffer, size: &mut Size) -> i32 {
-        let value = self.settings.get(&name.string()).ok_or_else(|| Code::_NOENT.because(""));
+    fn get(&self, name: &str, buffer: Buffer, size: &mut Size) -> i32 {
+        let value = self.settings.get(name).ok_or_else(|| Code::_NOENT.because(""));
         result_number(value.map(|value| {
             buffer.write(*size, value);
             Size::ask_for(size, value);
         }))
     }
+}
 
-    /// Returns names and values in turn. The array and its texts are freed by `rd_kafka_conf_dump_free`.
-    fn dump(&self, count: Out<'_, usize>) -> *mut *mut c_char {
-        let texts = self.settings.all().flat_map(|(name, value)| [name, value]);
-        let texts: Box<[*mut c_char]> = texts.map(|text| allocated(text.as_bytes())).collect();
-        put(count, texts.len());
-        Box::into_raw(texts).cast()
-    }
+/// Returns the name under which a client has a setting of a topic, or else one that no setting has.
+fn for_topic(name: Text) -> String {
+    of_topic(&name.string()).map_or(format!("{} of a topic", name.string()), |name| format!("topic.{name}"))
 }
 
 /// Returns the `rd_kafka_conf_res_t` of a result.
@@ -120,31 +114,29 @@ fn result_number(result: Result<()>) -> i32 {
     }
 }
 
+alike! {
+    rd_kafka_conf_new | rd_kafka_topic_conf_new: fn() -> Option<Box<Conf>> {
+        Some(Box::default())
+    }
+
+    rd_kafka_conf_destroy | rd_kafka_topic_conf_destroy: fn(conf: Option<Box<Conf>>) -> () {
+        drop(conf);
+    }
+
+    rd_kafka_conf_dup | rd_kafka_topic_conf_dup: fn(conf: &Conf) -> Option<Box<Conf>> {
+        Some(Box::new(conf.clone()))
+    }
+
+    // Returns names and values in turn. The array and its texts are freed by `rd_kafka_conf_dump_free`.
+    rd_kafka_conf_dump | rd_kafka_topic_conf_dump: fn(conf: &Conf, count: Out<'_, usize>) -> *mut *mut c_char {
+        let texts = conf.settings.all().flat_map(|(name, value)| [name, value]);
+        let texts: Box<[*mut c_char]> = texts.map(|text| allocated(text.as_bytes())).collect();
+        put(count, texts.len());
+        Box::into_raw(texts).cast()
+    }
+}
+
 exports!(
-    fn rd_kafka_conf_new() -> Option<Box<Conf>> {
-        Some(Box::default())
-    }
-
-    fn rd_kafka_topic_conf_new() -> Option<Box<Conf>> {
-        Some(Box::default())
-    }
-
-    fn rd_kafka_conf_destroy(conf: Option<Box<Conf>>) {
-        drop(conf);
-    }
-
-    fn rd_kafka_topic_conf_destroy(conf: Option<Box<Conf>>) {
-        drop(conf);
-    }
-
-    fn rd_kafka_conf_dup(conf: &Conf) -> Option<Box<Conf>> {
-        Some(Box::new(conf.clone()))
-    }
-
-    fn rd_kafka_topic_conf_dup(conf: &Conf) -> Option<Box<Conf>> {
-        Some(Box::new(conf.clone()))
-    }
-
     fn rd_kafka_conf_dup_filter(conf: &Conf, count: usize, starts: Array<Text>) -> Option<Box<Conf>> {
         let mut copy = conf.clone();
         // SAFETY: `count` is the length of `starts`.
@@ -154,27 +146,19 @@ exports!(
     }
 
     fn rd_kafka_conf_set(conf: &mut Conf, name: Text, value: Text, buffer: Buffer, size: Size) -> i32 {
-        conf.set(name, value, buffer, size)
+        conf.set(&name.string(), value, buffer, size)
     }
 
     fn rd_kafka_topic_conf_set(conf: &mut Conf, name: Text, value: Text, buffer: Buffer, size: Size) -> i32 {
-        conf.set(name, value, buffer, size)
+        conf.set(&for_topic(name), value, buffer, size)
     }
 
     fn rd_kafka_conf_get(conf: &Conf, name: Text, buffer: Buffer, size: &mut Size) -> i32 {
-        conf.get(name, buffer, size)
+        conf.get(&name.string(), buffer, size)
     }
 
     fn rd_kafka_topic_conf_get(conf: &Conf, name: Text, buffer: Buffer, size: &mut Size) -> i32 {
-        conf.get(name, buffer, size)
-    }
-
-    fn rd_kafka_conf_dump(conf: &Conf, count: Out<'_, usize>) -> *mut *mut c_char {
-        conf.dump(count)
-    }
-
-    fn rd_kafka_topic_conf_dump(conf: &Conf, count: Out<'_, usize>) -> *mut *mut c_char {
-        conf.dump(count)
+        conf.get(&for_topic(name), buffer, size)
     }
 
     fn rd_kafka_conf_dump_free(texts: *mut *mut c_void, count: usize) {

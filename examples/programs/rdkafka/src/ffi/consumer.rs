@@ -41,7 +41,7 @@ impl Handle {
 
     fn change(&self, list: Option<&List>, change: fn(Vec<Entry>) -> Change) -> Outcome {
         let list = list.ok_or_else(|| Code::_INVALID_ARG.because("the call needs a list of partitions"));
-        self.client.consumer().and_then(|consumer| consumer.assign(change(list?.entries()))).into()
+        self.client.consumer().and_then(|consumer| consumer.assign(None, change(list?.entries()))).into()
     }
 
     fn pause(&self, list: &mut List, is_paused: bool) -> Code {
@@ -110,9 +110,8 @@ exports!(
     }
 
     fn rd_kafka_assign(handle: &Handle, list: Option<&List>) -> Code {
-        handle.with_consumer(|consumer| {
-            consumer.assign(Change::Replace(list.map(List::entries).unwrap_or_default()))
-        })
+        let change = Change::Replace(list.map(List::entries).unwrap_or_default());
+        handle.with_consumer(|consumer| consumer.assign(None, change))
     }
 
     fn rd_kafka_incremental_assign(handle: &Handle, list: Option<&List>) -> Outcome {
@@ -173,8 +172,7 @@ exports!(
     }
 
     fn rd_kafka_committed(handle: &Handle, list: &mut List, _timeout_ms: i32) -> Code {
-        handle
-            .with_consumer(|consumer| consumer.committed(list.keys()).map(|committed| list.take(&committed)))
+        handle.with_consumer(|consumer| consumer.committed(None, list.keys()).map(|found| list.take(&found)))
     }
 
     fn rd_kafka_offset_store(topic: &Topic, partition: i32, offset: i64) -> Code {
@@ -212,7 +210,7 @@ exports!(
         let (entries, me) = (list.map(List::entries), handle.me.clone());
         let callback = callback.map(|callback| -> CommitCallback {
             Box::new(move |code, entries| {
-                drop(me.upgrade().inspect(|h| callback(h, code, &mut List::new(entries), opaque)))
+                drop(me.upgrade().inspect(|h| callback.call(|f| f(h, code, &mut List::new(entries), opaque))))
             })
         });
         match (queue.queue(), callback) {

@@ -3,7 +3,7 @@
 use std::ffi::{CStr, CString, c_char};
 use std::ptr;
 
-use super::answers::Item;
+use super::answers::{Item, OnNode};
 use super::conf::{COMMIT, ERROR, LOG, REBALANCE, RECORD, REPORTS, STATISTICS, TOKEN};
 use super::errors::{ErrorObject, text_of};
 use super::lists::{Element, List};
@@ -17,7 +17,10 @@ use crate::producer::Share;
 use crate::queue::Event;
 
 /// `rd_kafka_event_t`.
+#[repr(C)]
 pub(super) struct ShownEvent {
+    /// It comes first: see [`OnNode`].
+    node: OnNode,
     pub(super) kind: i32,
     error: Option<ErrorObject>,
     body: Body,
@@ -38,6 +41,7 @@ enum Body {
 
 impl ShownEvent {
     pub(super) fn new(event: Event) -> Box<ShownEvent> {
+        let node = if let Event::Admin(answer) = &event { answer.node } else { None };
         let (kind, error, body) = match event {
             Event::Record(message) => (RECORD, None, Body::Record(Shown::new(message), false)),
             Event::Error(error) | Event::ConsumerError(error, None) => (ERROR, Some(error), Body::Nothing),
@@ -64,12 +68,11 @@ impl ShownEvent {
             }
             Event::TokenWanted => (TOKEN, None, Body::Nothing),
             Event::Admin(answer) => {
-                let items =
-                    answer.outcomes.as_ref().map_or(&[][..], Vec::as_slice).iter().map(Item::new).collect();
+                let items = answer.outcomes.iter().flatten().map(|one| Item::new(one, node)).collect();
                 (answer.kind, answer.outcomes.err(), Body::Answer(Opaque(answer.opaque), items))
             }
         };
-        Box::new(ShownEvent { kind, error: error.map(ErrorObject::from), body })
+        Box::new(ShownEvent { node, kind, error: error.map(ErrorObject::from), body })
     }
 
     /// Returns the results of an admin request, and their number in `count`.

@@ -3,6 +3,7 @@
 use std::ffi::{CStr, c_char, c_void};
 use std::ptr;
 
+use super::callback::Foreign;
 use super::raw::{Opaque, Text, allocated};
 use crate::error::Code;
 use crate::offsets::{self, Entry, Key};
@@ -158,7 +159,7 @@ impl List {
     }
 }
 
-type Compare = extern "C" fn(*const Element, *const Element, *mut c_void) -> i32;
+type Compare = Foreign<extern "C-unwind" fn(*const Element, *const Element, *mut c_void) -> i32>;
 
 exports!(
     fn rd_kafka_topic_partition_destroy(element: Option<Box<Element>>) {
@@ -225,7 +226,7 @@ exports!(
 
     fn rd_kafka_topic_partition_list_sort(list: &mut List, compare: Option<Compare>, opaque: *mut c_void) {
         list.change(|elements| match compare {
-            Some(compare) => elements.sort_by(|a, b| compare(a, b, opaque).cmp(&0)),
+            Some(compare) => elements.sort_by(|a, b| compare.call(|f| f(a, b, opaque)).cmp(&0)),
             None => elements.sort_by(|a, b| (a.topic(), a.partition).cmp(&(b.topic(), b.partition))),
         });
     }

@@ -14,6 +14,7 @@ use crate::admin::{self, BROKER_ID, HOST, state_number};
 use crate::error::{Code, Result};
 use crate::message::{Topic, c_text};
 use crate::offsets::INVALID;
+use crate::stores::PORT;
 
 /// Owns what the pointers of a structure point to.
 #[derive(Default)]
@@ -38,7 +39,10 @@ struct Broker {
     port: i32,
 }
 
-const BROKER: Broker = Broker { id: BROKER_ID, host: HOST.as_ptr(), port: 0 };
+fn broker(handle: &Handle) -> Broker {
+    let host = handle.client.base.node.map_or(HOST, |node| &node.host).as_ptr();
+    Broker { id: BROKER_ID, host, port: PORT.into() }
+}
 
 #[repr(C)]
 struct PartitionInfo {
@@ -114,7 +118,7 @@ fn number_in(names: &[&CStr], name: Text) -> i32 {
     names.iter().position(is_it).unwrap_or(0) as i32
 }
 
-fn show_topics(topics: Vec<(String, Result<u32>)>) -> Box<Metadata> {
+fn show_topics(handle: &Handle, topics: Vec<(String, Result<u32>)>) -> Box<Metadata> {
     let mut owner = Owner::default();
     let partition = |id: u32| PartitionInfo {
         id: id.cast_signed(),
@@ -131,8 +135,9 @@ fn show_topics(topics: Vec<(String, Result<u32>)>) -> Box<Metadata> {
         TopicInfo { name: owner.text(&name), partition_count, partitions, error }
     };
     let topics = topics.into_iter().map(topic).collect();
-    let ((topics, topic_count), (brokers, broker_count)) = (owner.array(topics), owner.array(vec![BROKER]));
-    let (origin_id, origin_name) = (BROKER_ID, HOST.as_ptr());
+    let (topics, topic_count) = owner.array(topics);
+    let (brokers, broker_count) = owner.array(vec![broker(handle)]);
+    let (origin_id, origin_name) = (BROKER_ID, broker(handle).host);
     Box::new(Metadata { broker_count, brokers, topic_count, topics, origin_id, origin_name, owner })
 }
 
@@ -171,13 +176,13 @@ fn show_member(owner: &mut Owner, member: &MemberDescription) -> MemberInfo {
     }
 }
 
-fn show_groups(groups: &[GroupDescription]) -> Box<Groups> {
+fn show_groups(handle: &Handle, groups: &[GroupDescription]) -> Box<Groups> {
     let mut owner = Owner::default();
     let group = |group: &GroupDescription| {
         let members = group.members.iter().map(|member| show_member(&mut owner, member)).collect();
         let (members, member_count) = owner.array(members);
         GroupInfo {
-            broker: BROKER,
+            broker: broker(handle),
             name: owner.text(&group.group),
             error: Code::NO_ERROR,
             state: name_in(&STATES, state_number(group.state)),
@@ -202,7 +207,8 @@ exports!(
         _timeout_ms: i32,
     ) -> Code {
         let only = only.filter(|_| wants_all == 0).map(|topic| topic.name.as_str());
-        handle.code(admin::metadata(&handle.client.base, only).map(|topics| put(out, show_topics(topics))))
+        let topics = admin::metadata(&handle.client.base, only);
+        handle.code(topics.map(|topics| put(out, show_topics(handle, topics))))
     }
 
     fn rd_kafka_metadata_destroy(metadata: Option<Box<Metadata>>) {
@@ -220,7 +226,7 @@ exports!(
             .base
             .store()
             .and_then(|store| admin::describe_groups(&store, only.get().as_deref()));
-        handle.code(groups.map(|groups| put(out, show_groups(&groups))))
+        handle.code(groups.map(|groups| put(out, show_groups(handle, &groups))))
     }
 
     fn rd_kafka_group_list_destroy(groups: Option<Box<Groups>>) {

@@ -9,7 +9,7 @@ use super::client::Handle;
 use super::raw::{Opaque, Text};
 use crate::error::{Code, Error, Result};
 use crate::message::c_text;
-use crate::stores::{register, unregister};
+use crate::stores::{MOCK, PORT, register, unregister};
 
 /// `rd_kafka_mock_cluster_t`.
 pub(super) struct Mock {
@@ -22,7 +22,7 @@ pub(super) struct Mock {
 impl Mock {
     pub(super) fn new(owner: usize) -> Result<Mock> {
         static CLUSTERS: AtomicU64 = AtomicU64::new(1);
-        let address = format!("logstead-mock-{}:9092", CLUSTERS.fetch_add(1, Ordering::Relaxed));
+        let address = format!("{MOCK}{}:{PORT}", CLUSTERS.fetch_add(1, Ordering::Relaxed));
         let store = Store::in_memory()?;
         register(&address, store.clone());
         Ok(Mock { address: c_text(&address), store, owner: Opaque(owner) })
@@ -67,10 +67,8 @@ exports!(
 
     /// The topic has one replica.
     fn rd_kafka_mock_topic_create(mock: &Mock, name: Text, partitions: i32, _replicas: i32) -> Code {
-        code(
-            mock.store
-                .create_topic(&name.string(), TopicConfig::default().partitions(partitions.cast_unsigned())),
-        )
+        let config = TopicConfig::default().partitions(partitions.cast_unsigned());
+        code(mock.store.create_topic(&name.string(), config))
     }
 
     fn rd_kafka_mock_topic_delete(mock: &Mock, name: Text) -> Code {

@@ -6,7 +6,7 @@
 //! `Box` where the call takes it over, and with `Option` where it may be null.
 //!
 //! Invariants:
-//! - Each function is defined with [`exports`], so no panic reaches C.
+//! - Each function is defined with [`exports`], so no panic reaches C. Each function of the program is a `Foreign`.
 //! - Each pointer that C gets is owned by an object that it destroys, or is static, or comes from `malloc`.
 
 /// Defines C functions. If one panics, it returns the [`Failure`] of its result.
@@ -22,8 +22,16 @@ macro_rules! exports {
     )*};
 }
 
+/// Defines functions that differ only in their names.
+macro_rules! alike {
+    ($($($name:ident)|+: fn $arguments:tt -> $result:ty $body:block)*) => {
+        $($(exports!(fn $name $arguments -> $result $body);)+)*
+    };
+}
+
 mod admin;
 mod answers;
+mod callback;
 mod client;
 mod conf;
 mod consumer;

@@ -1,7 +1,7 @@
 //! Sending, flushing, transactions, and the partitioners.
 
 use std::mem::ManuallyDrop;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use super::client::Handle;
 use super::conf::REPORTS;
@@ -71,30 +71,33 @@ impl Draft<'_> {
     /// Queues a copy of the message.
     fn send(self, client: &Client, topic: Arc<Topic>) -> Result<()> {
         let address = self.value.map(|value| value.as_ptr().expose_provenance());
-        let lent = address.filter(|_| self.flags & (FREE | COPY) == 0);
+        let lent = address.filter(|_| self.flags & COPY == 0);
+        // It is filled only if the message is accepted, and then lives until the report was handled.
+        let given = lent.filter(|_| self.flags & FREE != 0).map(|_| Arc::new(OnceLock::new()));
+        let kept = given.clone().map(|given| given as _);
+        let timestamp = Some(self.timestamp).filter(|ms| *ms != 0);
         let message = Message {
-            timestamp: if self.timestamp == 0 {
-                Timestamp::Missing
-            } else {
-                Timestamp::Created(self.timestamp)
-            },
+            timestamp: timestamp.map_or(Timestamp::Missing, Timestamp::Created),
             key: self.key.map(<[u8]>::to_vec),
             value: self.value.map(<[u8]>::to_vec),
             headers: self.headers,
-            sent: Some(Box::new(Sent { opaque: self.opaque.0, lent, ..Sent::default() })),
+            sent: Some(Box::new(Sent { opaque: self.opaque.0, lent, _kept: kept, ..Sent::default() })),
             ..Message::new(topic, self.partition)
         };
-        client
-            .producer()?
-            .produce(message, if self.flags & BLOCK == 0 { Deadline::Now } else { Deadline::Never })
+        let space = if self.flags & BLOCK == 0 { Deadline::Now } else { Deadline::Never };
+        client.producer()?.produce(message, space)?;
+        given.zip(lent).map(|(given, address)| given.set(Given(address)));
+        Ok(())
     }
 }
 
-/// Frees the value of a message that was accepted, if the program has asked for that.
-fn release(value: usize, flags: i32) {
-    if flags & (FREE | COPY) == FREE {
-        // SAFETY: with this flag the contract gives the value to us. It is null or comes from `malloc`.
-        unsafe { libc::free(std::ptr::with_exposed_provenance_mut(value)) };
+/// The address of a value that the program has given to us.
+struct Given(usize);
+
+impl Drop for Given {
+    fn drop(&mut self) {
+        // SAFETY: with the flag `FREE` the contract gives the value to us. It is null or comes from `malloc`.
+        unsafe { libc::free(std::ptr::with_exposed_provenance_mut(self.0)) };
     }
 }
 
@@ -104,7 +107,7 @@ fn release(value: usize, flags: i32) {
 /// Each field must have the value that belongs to its kind.
 unsafe fn send_fields(client: &Client, fields: &[Field]) -> Result<()> {
     let mut draft = Draft { partition: ANY_PARTITION, ..Draft::default() };
-    let (mut topic, mut value_address, mut headers) = (None, 0, std::ptr::null_mut());
+    let (mut topic, mut headers) = (None, std::ptr::null_mut());
     for Field { kind, value } in fields {
         // SAFETY: each arm reads the member of its kind. By the contract, its pointers are valid during the call.
         unsafe {
@@ -113,9 +116,7 @@ unsafe fn send_fields(client: &Client, fields: &[Field]) -> Result<()> {
                 1 => topic = value.text.get().map(|name| client.base.topic(&name, None)),
                 2 => topic = value.topic.as_ref().map(|topic| client.base.topic(&topic.name, None)),
                 3 => draft.partition = value.number,
-                4 => {
-                    (draft.value, value_address) = (value.bytes.0.get(value.bytes.1), value.bytes.0.address())
-                }
+                4 => draft.value = value.bytes.0.get(value.bytes.1),
                 5 => draft.key = value.bytes.0.get(value.bytes.1),
                 6 => draft.opaque = value.opaque,
                 7 => draft.flags = value.number,
@@ -144,9 +145,7 @@ unsafe fn send_fields(client: &Client, fields: &[Field]) -> Result<()> {
         }
         draft.headers.clone_from(list);
     }
-    let flags = draft.flags;
     draft.send(client, topic.ok_or_else(|| Code::_INVALID_ARG.because("the message has no topic"))?)?;
-    release(value_address, flags);
     // SAFETY: the list comes from a `Box`, and the contract gives it to us if the message is accepted.
     drop((!headers.is_null()).then(|| unsafe { Box::from_raw(headers) }));
     Ok(())
@@ -223,9 +222,6 @@ exports!(
         // SAFETY: each length belongs to the array before it.
         let (bytes, key) = unsafe { (value.get(value_len), key.get(key_len)) };
         let code = send_to(topic, Draft { partition, flags, key, value: bytes, opaque, ..Draft::default() });
-        if code == Code::NO_ERROR {
-            release(value.address(), flags);
-        }
         set_last_error(code)
     }
 
@@ -251,10 +247,7 @@ exports!(
             let partition = if flags & OWN_PARTITION == 0 { partition } else { message.partition };
             let draft = Draft { partition, flags, key, value, opaque: message.opaque, ..Draft::default() };
             message.error = send_to(topic, draft);
-            if message.error == Code::NO_ERROR {
-                release(message.value.expose_provenance(), flags);
-                accepted += 1;
-            }
+            accepted += i32::from(message.error == Code::NO_ERROR);
         }
         accepted
     }

@@ -5,6 +5,7 @@ use std::ffi::c_void;
 use std::sync::Arc;
 
 use super::Failure;
+use super::callback::Foreign;
 use super::client::Handle;
 use super::conf::{OnRecord, REBALANCE};
 use super::events::ShownEvent;
@@ -12,7 +13,6 @@ use super::lists::List;
 use super::messages::Shown;
 use super::raw::{Array, Opaque, Text, allocated};
 use crate::base::{ERROR, WARNING};
-use crate::client::Client;
 use crate::consumer::Committed;
 use crate::error::{Code, Error, Result};
 use crate::message::c_text;
@@ -84,26 +84,22 @@ impl Handle {
                 (Some(callback), _) => {
                     let code =
                         if rebalance.assigns { Code::_ASSIGN_PARTITIONS } else { Code::_REVOKE_PARTITIONS };
-                    callback(self, code, &mut List::new(&rebalance.partitions), conf.opaque);
+                    callback.call(|f| f(self, code, &mut List::new(&rebalance.partitions), conf.opaque));
                 }
-                (None, Some(consumer)) => {
-                    if let Err(error) = consumer.follow(&rebalance) {
-                        base.log(WARNING, "ASSIGN", &error.text);
-                    }
-                }
+                (None, Some(consumer)) => _ = consumer.follow(&rebalance, None),
                 (None, None) => {}
             },
             Event::Committed(Committed { outcome, entries, callback }) => match (callback, conf.on_commit) {
                 (Some(callback), _) => callback(Code::of(&outcome), &entries),
                 (None, Some(callback)) => {
-                    callback(self, Code::of(&outcome), &mut List::new(&entries), conf.opaque)
+                    callback.call(|f| f(self, Code::of(&outcome), &mut List::new(&entries), conf.opaque))
                 }
                 (None, None) => {}
             },
             Event::Statistics(json) => {
                 if let Some(callback) = conf.on_statistics {
                     let copy = allocated(json.as_bytes());
-                    if callback(self, copy, json.len(), conf.opaque) == 0 {
+                    if callback.call(|f| f(self, copy, json.len(), conf.opaque)) == 0 {
                         // SAFETY: the copy comes from `malloc`, and with 0 the program says that it has not kept it.
                         unsafe { libc::free(copy.cast()) };
                     }
@@ -113,11 +109,8 @@ impl Handle {
             Event::TokenWanted => {
                 if let Some(callback) = conf.on_token_wanted {
                     let config = base.settings.text("sasl.oauthbearer.config").map(c_text);
-                    callback(
-                        self,
-                        config.as_ref().map_or(std::ptr::null(), |text| text.as_ptr()),
-                        conf.opaque,
-                    );
+                    let config = config.as_ref().map_or(std::ptr::null(), |text| text.as_ptr());
+                    callback.call(|f| f(self, config, conf.opaque));
                 }
             }
             Event::Admin(_) => {
@@ -133,7 +126,7 @@ impl Handle {
             (Event::ConsumerError(error, _), None) => self.call_error(&as_called_back(error)),
             (event, callback) => {
                 if let (Some(mut message), Some(callback)) = (self.serve(event, queue), callback) {
-                    callback(&mut message, self.conf.opaque);
+                    callback.call(|f| f(&mut message, self.conf.opaque));
                 }
             }
         }
@@ -141,18 +134,18 @@ impl Handle {
 
     fn call_error(&self, error: &Error) {
         match self.conf.on_error {
-            Some(callback) => callback(self, error.code, c_text(&error.text).as_ptr(), self.conf.opaque),
+            Some(own) => own.call(|f| f(self, error.code, c_text(&error.text).as_ptr(), self.conf.opaque)),
             None => self.client.base.write_log(ERROR, "ERROR", &error.text),
         }
     }
 
     fn call_reports(&self, mut reports: Reports, queue: &Queue) {
         while let Some(message) = reports.messages.pop_front() {
-            let mut shown = Shown::new(message);
+            let (mut shown, opaque) = (Shown::new(message), self.conf.opaque);
             if let Some(callback) = self.conf.on_report {
-                callback(self, &mut shown, self.conf.opaque);
-            } else if let (Some(callback), fields) = (self.conf.on_value_report, &shown.fields) {
-                callback(self, fields.value, fields.value_len, fields.error, self.conf.opaque, fields.opaque);
+                callback.call(|f| f(self, &mut shown, opaque));
+            } else if let (Some(callback), sent) = (self.conf.on_value_report, &shown.fields) {
+                callback.call(|f| f(self, sent.value, sent.value_len, sent.error, opaque, sent.opaque));
             }
             if YIELDS.get() && !reports.messages.is_empty() {
                 return queue.push_front(Event::Reports(reports));
@@ -166,9 +159,9 @@ impl Handle {
         const LATER_MAX: usize = 100;
         let (mut served, most) = (0, queue.target().count(|_| true) + LATER_MAX);
         // Without a callback, a record would be dropped after its offset was stored.
-        let next = if self.conf.on_record.is_some() { Client::poll } else { Client::poll_events };
+        let takes_records = self.conf.on_record.is_some();
         YIELDS.set(false);
-        while let Some(event) = next(&self.client, queue, deadline) {
+        while let Some(event) = self.client.poll_for(takes_records, queue, deadline) {
             self.serve_all(event, queue);
             (served, deadline) = (served + 1, Deadline::Now);
             if YIELDS.get() || served == most {
@@ -281,9 +274,8 @@ exports!(
         }
     }
 
-    /// Counts the events. Records are read only when they are polled.
     fn rd_kafka_queue_length(queue: QueueRef) -> usize {
-        queue.queue().map_or(0, |queue| queue.target().count(|_| true))
+        queue.get().map_or(0, |(handle, queue)| handle.client.length(&queue.target()))
     }
 
     fn rd_kafka_queue_yield(queue: QueueRef) {
@@ -294,13 +286,13 @@ exports!(
 
     fn rd_kafka_queue_cb_event_enable(
         queue: QueueRef,
-        callback: Option<extern "C" fn(&Handle, Opaque)>,
+        callback: Option<Foreign<extern "C-unwind" fn(&Handle, Opaque)>>,
         opaque: Opaque,
     ) {
         let Some((handle, queue)) = queue.get() else { return };
         let me = handle.me.clone();
         queue.set_callback(callback.map(|callback| -> Callback {
-            Arc::new(move || drop(me.upgrade().inspect(|handle| callback(handle, opaque))))
+            Arc::new(move || drop(me.upgrade().inspect(|handle| callback.call(|f| f(handle, opaque)))))
         }));
     }
 
@@ -343,7 +335,7 @@ exports!(
         let Some((handle, queue)) = queue.get() else { return -1 };
         let (mut deadline, mut count) = (Deadline::after_ms(timeout_ms), 0);
         while let Some(mut message) = handle.next_message(queue, deadline) {
-            callback(&mut message, opaque);
+            callback.call(|f| f(&mut message, opaque));
             (deadline, count) = (Deadline::Now, count + 1);
             if YIELDS.get() {
                 break;

@@ -56,10 +56,6 @@ impl<T> Array<T> {
         // SAFETY: by the contract, the array has this length and is valid during the call.
         (!self.0.is_null()).then(|| unsafe { std::slice::from_raw_parts(self.0, len) })
     }
-
-    pub(super) fn address(&self) -> usize {
-        self.0.expose_provenance()
-    }
 }
 
 impl Array<u8> {

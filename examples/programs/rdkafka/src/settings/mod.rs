@@ -1,12 +1,13 @@
 //! The settings of a client. Each value is checked when it is set, and their combination when the client is created.
 
+mod rules;
 mod table;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::error::{Code, Error, Result};
-use table::{ALIASES, IGNORED, NETWORK, REFUSED, Row, USED, Values};
+use table::{ALIASES, IGNORED, NETWORK, OF_TOPICS, REFUSED, Row, USED, Values};
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings(BTreeMap<&'static str, String>);
@@ -20,46 +21,67 @@ fn find(name: &str) -> Option<&'static Row> {
         let name = ALIASES.iter().find(|(alias, _)| *alias == name).map_or(name, |(_, name)| name);
         rows().find(|row| row.0 == name)
     };
-    // The settings of topics may have this prefix.
-    exactly(name).or_else(|| exactly(name.strip_prefix("topic.")?))
+    exactly(name).or_else(|| exactly(of_topic(name)?))
+}
+
+/// Returns the name of a setting of topics without the prefix that it may have.
+pub(crate) fn of_topic(name: &str) -> Option<&'static str> {
+    OF_TOPICS.split(' ').find(|known| *known == name.strip_prefix("topic.").unwrap_or(name))
+}
+
+/// Reads an integer as librdkafka does: in the notation of C, up to the first other character, and cut to 32 bits.
+fn integer(text: &str) -> Option<i64> {
+    let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let plain = (if digits.starts_with('0') { 8 } else { 10 }, digits);
+    let (radix, digits) = digits.strip_prefix("0x").map_or(plain, |digits| (16, digits));
+    let number = i64::from_str_radix(digits.split(|c: char| !c.is_digit(radix)).next()?, radix).ok()?;
+    Some(i64::from(if text.starts_with('-') { -number } else { number } as i32))
 }
 
 /// Returns the value in its usual spelling, or what is expected instead.
 fn normalize(name: &str, values: Values, value: &str) -> Result<String, String> {
-    let word = value.trim().to_ascii_lowercase();
+    let word = value.trim_start().to_ascii_lowercase();
+    let find = |words: &str, word: &str| {
+        let found = words.split(' ').find(|known| known.eq_ignore_ascii_case(word));
+        found.map(str::to_owned).ok_or(format!("one of {}", words.replace(' ', ", ")))
+    };
+    let is_old = word.is_empty() || word.starts_with("0.6.") || word.starts_with("0.7.");
+    let is_word = !word.is_empty() && !word.contains([' ', ',']);
     match values {
-        Values::Text => Ok(value.to_owned()),
-        Values::Flag => match word.as_str() {
+        Values::Text if name == "broker.version.fallback" && is_old => Err("0.8.0 or later".to_owned()),
+        Values::Text if name == "sasl.mechanisms" && !is_word => Err("one word".to_owned()),
+        Values::Text => Ok(value.trim_start().to_owned()),
+        Values::Flag => match value.to_ascii_lowercase().as_str() {
             "true" | "t" | "1" => Ok("true".to_owned()),
             "false" | "f" | "0" => Ok("false".to_owned()),
             _ => Err("true or false".to_owned()),
         },
         Values::Number(..) if name == "acks" && word == "all" => Ok("-1".to_owned()),
         Values::Number(low, high) => {
-            // Programs in Python pass numbers such as 5000.0.
-            let whole = word.split_once('.').filter(|(_, rest)| rest.bytes().all(|b| b.is_ascii_digit()));
-            let number = whole.map_or(word.as_str(), |(whole, _)| whole).parse::<i64>().ok();
-            let number = number.filter(|number| (low..=high).contains(number));
+            let number = integer(&word).filter(|number| (low..=high).contains(number));
             number.map(|number| number.to_string()).ok_or(format!("an integer from {low} to {high}"))
         }
         Values::Fraction(low, high) => {
-            let number =
-                word.parse::<f64>().ok().filter(|number| (low as f64..=high as f64).contains(number));
+            let number = (1..=word.len().min(64)).rev().find_map(|len| word.get(..len)?.parse::<f64>().ok());
+            let number = number.filter(|number| (low as f64..=high as f64).contains(number));
             number.map(|number| number.to_string()).ok_or(format!("a number from {low} to {high}"))
         }
-        Values::OneOf(words) => {
-            let found = words.split(' ').find(|known| known.eq_ignore_ascii_case(&word));
-            found.map(str::to_owned).ok_or(format!("one of {}", words.replace(' ', ", ")))
+        Values::OneOf(words) if name != "partitioner" || word == value.trim_start() => find(words, &word),
+        Values::OneOf(words) => find(words, ""),
+        Values::SomeOf(words) => {
+            let parts = word.split(',').map(|part| part.trim_start().trim_start_matches(['+', '-']));
+            let mut parts = parts.filter(|part| !part.is_empty() || word.is_empty());
+            parts.try_for_each(|part| find(words, part).map(drop)).map(|()| word.clone())
         }
     }
 }
 
 impl Settings {
-    /// Sets a value, or the default with `None`. An unknown name has the code `_NOENT`.
+    /// Sets a value. `None` gives the default to a setting that may be empty. An unknown name has the code `_NOENT`.
     pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<()> {
         let unknown = || Code::_NOENT.because(format!("there is no setting {name:?}; check its spelling"));
         let &(name, default, values) = find(name).ok_or_else(unknown)?;
-        let Some(value) = value else {
+        let Some(value) = value.or(normalize(name, values, "").err().map(|_| "")) else {
             self.0.remove(name);
             return Ok(());
         };
@@ -160,7 +182,8 @@ mod tests {
         for &(name, default, _) in rows() {
             assert_eq!(rows().filter(|row| row.0 == name).count(), 1, "{name}");
             let mut settings = Settings::default();
-            settings.set(name, Some(default)).unwrap();
+            // As in librdkafka, this one is empty only if it is left out.
+            assert_eq!(settings.set(name, Some(default)).is_ok(), name != "debug", "{name}");
             assert_eq!(settings.get(name), Some(default));
         }
         assert!(ALIASES.iter().all(|(alias, name)| find(alias).is_some_and(|row| row.0 == *name)));
@@ -175,6 +198,10 @@ mod tests {
             ("session.timeout.ms", "0", Code::_INVALID_ARG),
             ("session.timeout.ms", "99999999999999999999", Code::_INVALID_ARG),
             ("isolation.level", "", Code::_INVALID_ARG),
+            ("isolation.level", "read_committed ", Code::_INVALID_ARG),
+            ("debug", "broker,nonsense", Code::_INVALID_ARG),
+            ("topic.linger.ms", "1", Code::_NOENT),
+            ("compression.type", "inherit", Code::_INVALID_ARG),
             ("plugin.library.paths", "monitoring", Code::_NOT_IMPLEMENTED),
             ("offset.store.method", "file", Code::_NOT_IMPLEMENTED),
         ] {

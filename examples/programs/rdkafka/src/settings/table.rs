@@ -1,6 +1,6 @@
 //! The names, defaults and ranges of librdkafka's settings, by what they do here.
 
-use Values::{Flag, Fraction, Number, OneOf, Text};
+use Values::{Flag, Fraction, Number, OneOf, SomeOf, Text};
 
 /// The values that a setting accepts.
 #[derive(Clone, Copy, Debug)]
@@ -12,6 +12,8 @@ pub(super) enum Values {
     Fraction(i64, i64),
     /// One of these words.
     OneOf(&'static str),
+    /// Any of these words, with commas between them.
+    SomeOf(&'static str),
 }
 
 /// A name, its default and its values.
@@ -19,11 +21,22 @@ pub(super) type Row = (&'static str, &'static str, Values);
 
 const MAX: i64 = i32::MAX as i64;
 
+const DEBUG: &str = "generic broker topic metadata feature queue msg protocol cgrp security fetch interceptor plugin \
+    consumer admin eos mock assignor conf telemetry all";
+
+/// The settings of topics. If a client has one with the same name, the topic's is in the tables as `topic.NAME`.
+pub(super) const OF_TOPICS: &str = "acks auto.commit.enable auto.commit.interval.ms auto.offset.reset \
+    compression.codec compression.level compression.type consume.callback.max.messages delivery.timeout.ms \
+    enable.auto.commit message.timeout.ms offset.store.method offset.store.path offset.store.sync.interval.ms \
+    partitioner produce.offset.report queuing.strategy request.required.acks request.timeout.ms";
+
 /// Settings that have their usual effect.
 pub(super) const USED: &[Row] = &[
+    ("acks", "-1", Number(-1, 1000)),
     ("allow.auto.create.topics", "false", Flag),
     ("auto.commit.interval.ms", "5000", Number(0, 86_400_000)),
     ("auto.offset.reset", "largest", OneOf("smallest earliest beginning largest latest end error")),
+    ("batch.num.messages", "10000", Number(1, 1_000_000)),
     ("batch.size", "1000000", Number(1, MAX)),
     ("bootstrap.servers", "", Text),
     ("builtin.features", "gzip,snappy,regex,lz4,zstd", Text),
@@ -37,6 +50,7 @@ pub(super) const USED: &[Row] = &[
     ("enable.partition.eof", "false", Flag),
     ("enabled_events", "0", Number(0, MAX)),
     ("fetch.error.backoff.ms", "500", Number(0, 300_000)),
+    ("fetch.wait.max.ms", "500", Number(0, 300_000)),
     ("group.id", "", Text),
     ("group.instance.id", "", Text),
     ("group.protocol", "classic", OneOf("classic consumer")),
@@ -57,22 +71,23 @@ pub(super) const USED: &[Row] = &[
     ),
     ("queue.buffering.max.kbytes", "1048576", Number(1, MAX)),
     ("queue.buffering.max.messages", "100000", Number(0, MAX)),
+    ("queued.max.messages.kbytes", "65536", Number(1, 2_097_151)),
+    ("queued.min.messages", "100000", Number(1, 10_000_000)),
     ("session.timeout.ms", "45000", Number(1, 3_600_000)),
     ("statistics.interval.ms", "0", Number(0, 86_400_000)),
     ("sticky.partitioning.linger.ms", "10", Number(0, 900_000)),
     ("test.mock.num.brokers", "0", Number(0, 10_000)),
+    ("topic.compression.type", "inherit", OneOf("none gzip snappy lz4 zstd inherit")),
     ("transaction.timeout.ms", "60000", Number(1000, MAX)),
     ("transactional.id", "", Text),
 ];
 
 /// Settings that tune the exchange with brokers, or the log. They have no effect.
 pub(super) const IGNORED: &[Row] = &[
-    ("acks", "-1", Number(-1, 1000)),
     ("api.version.fallback.ms", "0", Number(0, 604_800_000)),
     ("api.version.request", "true", Flag),
     ("api.version.request.timeout.ms", "10000", Number(1, 300_000)),
     ("auto.commit.enable", "true", Flag),
-    ("batch.num.messages", "10000", Number(1, 1_000_000)),
     ("broker.address.family", "any", OneOf("any v4 v6")),
     ("broker.address.ttl", "1000", Number(0, 86_400_000)),
     ("broker.version.fallback", "0.10.0", Text),
@@ -83,17 +98,19 @@ pub(super) const IGNORED: &[Row] = &[
         OneOf("use_all_dns_ips resolve_canonical_bootstrap_servers_only"),
     ),
     ("client.rack", "", Text),
+    ("client.software.name", "librdkafka", Text),
+    ("client.software.version", "", Text),
     ("connections.max.idle.ms", "0", Number(0, MAX)),
     ("consume.callback.max.messages", "0", Number(0, 1_000_000)),
     ("coordinator.query.interval.ms", "600000", Number(1, 3_600_000)),
-    ("debug", "", Text),
+    ("debug", "", SomeOf(DEBUG)),
     ("enable.gapless.guarantee", "false", Flag),
     ("enable.metrics.push", "true", Flag),
     ("enable.random.seed", "true", Flag),
+    ("enable.sparse.connections", "true", Flag),
     ("fetch.max.bytes", "52428800", Number(0, 2_147_483_135)),
     ("fetch.min.bytes", "1", Number(0, MAX)),
     ("fetch.queue.backoff.ms", "1000", Number(0, 300_000)),
-    ("fetch.wait.max.ms", "500", Number(0, 300_000)),
     ("heartbeat.interval.ms", "3000", Number(1, 3_600_000)),
     ("internal.termination.signal", "0", Number(0, 128)),
     ("log.connection.close", "true", Flag),
@@ -104,12 +121,11 @@ pub(super) const IGNORED: &[Row] = &[
     ("metadata.max.age.ms", "900000", Number(1, 86_400_000)),
     ("metadata.recovery.rebootstrap.trigger.ms", "300000", Number(0, MAX)),
     ("metadata.recovery.strategy", "rebootstrap", OneOf("none rebootstrap")),
+    ("metadata.request.timeout.ms", "60000", Number(10, 900_000)),
     ("offset.store.path", ".", Text),
     ("offset.store.sync.interval.ms", "-1", Number(-1, 86_400_000)),
     ("produce.offset.report", "false", Flag),
     ("queue.buffering.backpressure.threshold", "1", Number(1, 1_000_000)),
-    ("queued.max.messages.kbytes", "65536", Number(1, 2_097_151)),
-    ("queued.min.messages", "100000", Number(1, 10_000_000)),
     ("receive.message.max.bytes", "100000000", Number(1000, MAX)),
     ("reconnect.backoff.jitter.ms", "0", Number(0, 3_600_000)),
     ("reconnect.backoff.max.ms", "10000", Number(0, 3_600_000)),
@@ -118,6 +134,7 @@ pub(super) const IGNORED: &[Row] = &[
     ("retries", "2147483647", Number(0, MAX)),
     ("retry.backoff.max.ms", "1000", Number(1, 300_000)),
     ("retry.backoff.ms", "100", Number(1, 300_000)),
+    ("topic.auto.commit.interval.ms", "60000", Number(10, 86_400_000)),
     ("topic.metadata.propagation.max.ms", "30000", Number(0, 3_600_000)),
     ("topic.metadata.refresh.fast.cnt", "10", Number(0, 1000)),
     ("topic.metadata.refresh.fast.interval.ms", "100", Number(1, 60_000)),
@@ -203,6 +220,7 @@ pub(super) const REFUSED: &[Row] = &[
     ("share.acknowledgement.mode", "implicit", Text),
     ("test.mock.broker.rtt", "0", Number(0, 3_600_000)),
     ("topic.blacklist", "", Text),
+    ("topic.offset.store.method", "broker", OneOf("file broker")),
 ];
 
 /// Other names of settings, each with the name in the tables.
@@ -218,4 +236,6 @@ pub(super) const ALIASES: &[(&str, &str)] = &[
     ("sasl.mechanism", "sasl.mechanisms"),
     ("sasl.oauthbearer.client.credentials.client.id", "sasl.oauthbearer.client.id"),
     ("sasl.oauthbearer.client.credentials.client.secret", "sasl.oauthbearer.client.secret"),
+    ("topic.compression.codec", "topic.compression.type"),
+    ("topic.enable.auto.commit", "auto.commit.enable"),
 ];

@@ -28,7 +28,7 @@ fn unsubscribing_ends_the_records_at_once() {
     let client = bench.subscribed(&[]);
     client.follow();
     client.member().unsubscribe();
-    assert!(client.member().read(&client.member().queue).is_none());
+    assert!(client.member().read(|all| all.read(&client.member().queue)).is_none());
     assert_eq!(client.follow(), (false, 1));
     client.assign(1);
     assert_eq!(client.record().offset, 1, "partitions can be assigned afterwards");
@@ -59,7 +59,7 @@ fn a_program_can_commit_until_its_callback_of_a_revocation_has_returned() {
     assert_eq!(first.follow(), (true, 2));
     let second = bench.subscribed(&manual);
     let revocation = first.rebalance();
-    first.member().follow(&revocation).unwrap();
+    first.member().follow(&revocation, None).unwrap();
     first.member().commit(Some(vec![Entry::new(key(0), 0), Entry::new(key(1), 0)])).outcome.unwrap();
     assert!(second.next(Deadline::Now).is_none(), "an empty assignment is not shown while partitions move");
     drop(revocation);
@@ -72,8 +72,12 @@ fn a_member_that_does_not_answer_a_rebalance_loses_its_partitions_and_cannot_com
         let bench = Bench::new(2);
         bench.fill(1);
         let strategy = ("partition.assignment.strategy", strategy);
-        let slow =
-            bench.subscribed(&[strategy, ("session.timeout.ms", "1"), ("max.poll.interval.ms", "300")]);
+        // Only a mock cluster allows so short a session.
+        let mock = format!("{}{}", crate::stores::MOCK, bench.address);
+        crate::register(&mock, bench.store.clone());
+        let (session, interval) = (("session.timeout.ms", "1"), ("max.poll.interval.ms", "300"));
+        let slow = bench.subscribed(&[strategy, ("bootstrap.servers", &mock), session, interval]);
+        assert!(crate::unregister(&mock));
         // Until here the member counts as polling, however slow the machine is.
         let polling = slow.member().begin_poll(&slow.member().queue);
         slow.follow();
@@ -87,7 +91,7 @@ fn a_member_that_does_not_answer_a_rebalance_loses_its_partitions_and_cannot_com
         while !slow.member().assignment().is_empty() {
             match slow.next(soon()) {
                 Some(Event::Rebalance(lost)) if !lost.assigns && slow.member().state.lock().is_lost => {
-                    slow.member().follow(&lost).unwrap();
+                    slow.member().follow(&lost, None).unwrap();
                 }
                 Some(Event::ConsumerError(error, _)) => assert_eq!(error.code, Code::_MAX_POLL_EXCEEDED),
                 _ => panic!("the member has got something else than its loss"),
@@ -164,7 +168,7 @@ fn a_subscription_follows_topics_that_come_and_go() {
     bench.store.delete_topic("t2").unwrap();
     while client.member().assignment().len() > 1 {
         if let Some(Event::Rebalance(rebalance)) = client.next(soon()) {
-            client.member().follow(&rebalance).unwrap();
+            client.member().follow(&rebalance, None).unwrap();
         }
     }
     assert_eq!(client.member().assignment()[0].key, key(0));
@@ -238,7 +242,7 @@ fn cached_watermarks_are_those_of_the_last_fetch_and_include_open_transactions()
     bench.fill(1);
     assert_eq!(cached(), Some((0, 3)));
     pause(false);
-    client.member().assign(Change::Replace(Vec::new())).unwrap();
+    client.member().assign(None, Change::Replace(Vec::new())).unwrap();
     bench.fill(1);
     assert_eq!(cached(), Some((0, 4)));
 }
@@ -272,7 +276,7 @@ fn a_poll_for_events_alone_takes_no_record() {
     bench.fill(1);
     let client = bench.consumer(&[]);
     client.assign(BEGINNING);
-    assert!(client.poll_events(&client.member().queue, Deadline::Now).is_none());
+    assert!(client.poll_for(false, &client.member().queue, Deadline::Now).is_none());
     assert_eq!(client.record().offset, 0);
 }
 
@@ -288,4 +292,30 @@ fn the_end_of_a_partition_is_reported_again_after_a_pause() {
     pause(true);
     pause(false);
     assert_eq!(client.error().code, Code::_PARTITION_EOF);
+}
+
+#[test]
+fn the_length_of_a_queue_counts_records_up_to_the_limit_of_reading_ahead() {
+    let bench = Bench::new(1);
+    bench.fill(10);
+    for (most, length) in [("100", 10), ("3", 3)] {
+        let client = bench.consumer(&[("queued.min.messages", most), ("max.partition.fetch.bytes", "1")]);
+        client.assign(0);
+        assert_eq!(client.length(&client.member().queue), length);
+        assert!((0..10).all(|offset| client.record().offset == offset));
+        assert_eq!(client.length(&client.member().queue), 0);
+    }
+}
+
+#[test]
+fn a_seek_waits_for_the_fetch_that_librdkafka_would_have_begun() {
+    let bench = Bench::new(1);
+    bench.fill(1);
+    for (wait, is_held) in [("0", false), ("300000", true)] {
+        let client = bench.consumer(&[("fetch.wait.max.ms", wait)]);
+        client.assign(0);
+        client.record();
+        client.member().change(|state| state.readers.seek(&key(0), 0)).unwrap();
+        assert_eq!(client.next(Deadline::Now).is_none(), is_held);
+    }
 }

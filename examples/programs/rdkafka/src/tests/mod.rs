@@ -39,7 +39,8 @@ fn start(kind: Kind, address: &str, more: &[(&str, &str)]) -> Result<Running> {
         settings.set(name, Some(value))?;
     }
     let topics = TopicOptions { partitioner: Partitioner::named("consistent_random"), opaque: 0 };
-    Client::new(kind, settings, topics, Wanted { reports: true, ..Wanted::default() }).map(Running)
+    Client::new(kind, settings, topics, Wanted { reports: true, rebalances: true, ..Wanted::default() })
+        .map(Running)
 }
 
 impl Deref for Running {
@@ -93,7 +94,7 @@ impl Running {
     /// Answers the next rebalance. Returns whether it assigns, and its number of partitions.
     fn follow(&self) -> (bool, usize) {
         let rebalance = self.rebalance();
-        self.member().follow(&rebalance).unwrap();
+        self.member().follow(&rebalance, None).unwrap();
         (rebalance.assigns, rebalance.partitions.len())
     }
 
@@ -108,7 +109,7 @@ impl Running {
     }
 
     fn assign(&self, offset: i64) {
-        self.member().assign(Change::Replace(vec![Entry::new(key(0), offset)])).unwrap();
+        self.member().assign(None, Change::Replace(vec![Entry::new(key(0), offset)])).unwrap();
     }
 }
 

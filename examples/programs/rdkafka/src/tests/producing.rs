@@ -140,6 +140,9 @@ fn settings_that_fail_on_a_cluster_fail_here() {
         (Kind::Producer, [idempotent, ("max.in.flight", "6")]),
         (Kind::Producer, [idempotent, ("retries", "0")]),
         (Kind::Producer, [("enable.idempotence", "false"), ("enable.gapless.guarantee", "true")]),
+        (Kind::Producer, [("security.protocol", "sasl_ssl"), ("sasl.mechanisms", "NOPE")]),
+        (Kind::Producer, [("security.protocol", "sasl_ssl"), ("sasl.mechanisms", "PLAIN")]),
+        (Kind::Consumer, [("client.id", "without a group"), ("max.poll.interval.ms", "1000")]),
         (Kind::Consumer, [("group.id", "g"), ("fetch.max.bytes", "1000")]),
     ] {
         assert_eq!(Code::of(&start(kind, &bench.address, &settings)), Code::_INVALID_ARG, "{settings:?}");
@@ -148,4 +151,11 @@ fn settings_that_fail_on_a_cluster_fail_here() {
     assert_eq!(Code::of(&slow.sender().init_transactions()), Code::INVALID_TRANSACTION_TIMEOUT);
     let small = bench.producer(&[("queue.buffering.max.kbytes", "1")]);
     assert_eq!(Code::of(&small.send(&[0; 2_000])), Code::_QUEUE_FULL);
+    let replicated = bench.producer(&[("acks", "2")]);
+    replicated.send(b"value").unwrap();
+    assert_eq!(codes(&replicated.reports(1)), [Code::INVALID_REQUIRED_ACKS]);
+    assert_eq!(
+        bench.subscribed(&[("session.timeout.ms", "5999")]).error().code,
+        Code::INVALID_SESSION_TIMEOUT
+    );
 }

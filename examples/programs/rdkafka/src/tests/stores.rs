@@ -4,7 +4,7 @@ use logstead::Durability;
 
 use super::*;
 use crate::admin::{Edit, Operation, Options, RESOURCE_TOPIC, Request, Subject};
-use crate::stores::Lease;
+use crate::stores::{Lease, PORT};
 
 #[test]
 fn the_clients_of_a_directory_share_its_store_and_the_last_one_closes_it() {
@@ -13,9 +13,9 @@ fn the_clients_of_a_directory_share_its_store_and_the_last_one_closes_it() {
     let first = start(Kind::Producer, &address("a,b"), &[]).unwrap();
     std::os::unix::fs::symlink("a,b", dir.path().join("link")).unwrap();
     let second = start(Kind::Consumer, &address("link/."), &[("group.id", "g")]).unwrap();
-    assert!(
-        start(Kind::Producer, &address("link"), &[("enable.idempotence", "true"), ("acks", "1")]).is_err()
-    );
+    // This client fails when it has taken the store already.
+    let refused = [("group.id", "g"), ("group.protocol", "consumer"), ("group.remote.assignor", "lottery")];
+    assert!(start(Kind::Consumer, &address("link"), &refused).is_err());
     first.send(b"value").unwrap();
     first.reports(1);
     drop(first);
@@ -36,6 +36,20 @@ fn an_address_names_a_store_directly_or_by_the_variable() {
     );
     assert!(cluster("two:9092") == cluster("logstead:memory:other") && cluster("two:9092") != mapped);
     assert!(cluster("one").is_none() && Lease::take("logstead:", "").is_err());
+}
+
+#[test]
+fn the_address_in_the_metadata_leads_to_the_same_store_also_after_it_was_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    let bench = Bench::new(1);
+    for servers in [&format!("logstead:{}", dir.path().display()), "logstead:memory:shown", &bench.address] {
+        let first = start(Kind::Producer, servers, &[]).unwrap();
+        assert!(first.base.store().unwrap().topic("own").is_err(), "{servers} has the store of another");
+        first.base.find_or_create("own").unwrap();
+        let address = format!("{}:{PORT}", first.base.node.unwrap().host.to_str().unwrap());
+        drop(first);
+        start(Kind::Consumer, &address, &[]).unwrap().base.store().unwrap().topic("own").unwrap();
+    }
 }
 
 #[test]
@@ -62,6 +76,8 @@ fn replacing_the_settings_of_a_topic_keeps_those_that_kafka_does_not_have() {
     };
     assert_eq!(alter(RESOURCE_TOPIC, "retention.ms", "7"), Code::NO_ERROR);
     assert_eq!(alter(RESOURCE_TOPIC, "min.insync.replicas", "2"), Code::INVALID_CONFIG);
+    assert_eq!(alter(RESOURCE_TOPIC, "segment.bytes", "1048575"), Code::INVALID_CONFIG);
+    assert_eq!(alter(RESOURCE_TOPIC, "preallocate", "perhaps"), Code::INVALID_CONFIG);
     assert_eq!(alter(4, "retention.ms", "8"), Code::_NOT_IMPLEMENTED);
     assert_eq!(bench.store.topic("t").unwrap().config(), own.retention_ms(7));
 }

@@ -53,7 +53,7 @@ fn a_new_subscription_ends_the_records_of_the_old_one_at_once() {
     let client = bench.subscribed(&[COOPERATIVE]);
     client.follow();
     client.member().subscribe(vec!["other".to_owned()]).unwrap();
-    assert!(client.member().read(&client.member().queue).is_none());
+    assert!(client.member().read(|all| all.read(&client.member().queue)).is_none());
     assert_eq!([client.follow(), client.follow()], [(false, 1), (true, 1)]);
 }
 
@@ -68,11 +68,11 @@ fn a_cooperative_member_loses_the_partitions_of_a_deleted_topic_and_keeps_the_ot
     client.record();
     bench.store.delete_topic("t2").unwrap();
     // This reads no partition, so each error comes from the subscription.
-    let next = || client.poll_events(&client.member().queue, soon());
+    let next = || client.poll_for(false, &client.member().queue, soon());
     let Some(Event::Rebalance(lost)) = next() else { panic!("no rebalance") };
     assert!(!lost.assigns && lost.partitions.len() == 2);
     assert_eq!(Code::of(&client.member().commit(None).outcome), Code::_ASSIGNMENT_LOST);
-    client.member().follow(&lost).unwrap();
+    client.member().follow(&lost, None).unwrap();
     drop(lost);
     let Some(Event::ConsumerError(error, Some(place))) = next() else { panic!("no error") };
     assert_eq!((error.code, place.topic.name.as_str()), (Code::UNKNOWN_TOPIC_OR_PART, "t2"));

@@ -59,7 +59,7 @@ pub fn missing_topic(cluster: &Cluster) -> Result {
 
 pub fn slow_member(cluster: &Cluster) -> Result {
     cluster.topic("slow", &[2])?;
-    let slow = cluster.member("slow", &[("session.timeout.ms", "2000"), ("max.poll.interval.ms", "2000")])?;
+    let slow = cluster.member("slow", &[("session.timeout.ms", "6000"), ("max.poll.interval.ms", "6000")])?;
     slow.subscribe(&["slow"])?;
     println!("{:?}, {:?}", poll(&slow, 1), slow.context().take());
     let other = cluster.member("slow", &[("enable.auto.commit", "false")])?;
