@@ -214,7 +214,12 @@ impl Request {
 /// Returns all groups that exist, or the one with this name.
 pub(crate) fn describe_groups(store: &Store, only: Option<&str>) -> Result<Vec<GroupDescription>> {
     let names = store.group_names()?.into_iter().filter(|name| only.is_none_or(|only| only == name));
-    names.map(|name| Ok(store.group(&name).describe()?)).collect()
+    let mut groups = names.map(|name| store.group(&name).describe()).collect::<logstead::Result<Vec<_>>>()?;
+    // On a broker a group is stable once its partitions have arrived. The store also waits for their last owners.
+    let moving = groups.iter_mut().filter(|group| group.state == GroupState::Reconciling);
+    let moved = moving.filter(|group| group.members.iter().all(|member| member.assignment == member.target));
+    moved.for_each(|group| group.state = GroupState::Stable);
+    Ok(groups)
 }
 
 /// Returns the number of partitions of one topic, or else of all.
