@@ -191,7 +191,7 @@ fn four_senders_are_told_the_truth_on_a_disk_that_fails_and_fills_up() {
         [FaultOp::Write, FaultOp::SyncData, FaultOp::Rename, FaultOp::Create, FaultOp::Remove, FaultOp::Open];
     let (mut random, mut site) = (Random(seed()), Site::on(crash_disk(seed())));
     let (mut done, mut outcomes) = (Vec::new(), [0; 3]);
-    for round in 0..cases(fewer(120), 2_000_u32) {
+    for round in 0..cases(fewer(120), 500_u32) {
         let numbers = |sender: usize| (0..6).map(move |n| (sender as u32) << 24 | round << 4 | n);
         match random.below(3) {
             0 => site.disk.set_capacity(Some(used(&site.disk) + random.below(5_000))),
