@@ -6,6 +6,15 @@ use crate::error::{ErrorKind, Result};
 use crate::group::{Group, GroupMetadata, NewOffset, OffsetAndMetadata, TxnOffsets};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
+use crate::types::Offset;
+
+/// How far a consumer has read since it last saw the committed offset of a partition.
+pub(crate) struct Advance<'c> {
+    pub(crate) topic: &'c TopicInner,
+    pub(crate) partition: i32,
+    pub(crate) committed: Option<Offset>,
+    pub(crate) position: Offset,
+}
 
 impl Consumer {
     /// Commits the positions of all assigned partitions. This marks all records that `poll` has returned as
@@ -214,5 +223,34 @@ impl Consumer {
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
         let partitions: Vec<(&str, i32)> = partitions.into_iter().collect();
         member.groups.committed(&member.cell, &partitions)?.into_iter().collect()
+    }
+
+    /// Lets another process commit: `commit` gets the name of the group and the positions. Where the group has another
+    /// offset afterwards, because it was reset, the consumer continues there.
+    pub(crate) fn commit_through(
+        &mut self,
+        commit: impl FnOnce(&str, &[Advance<'_>]) -> Result<()>,
+    ) -> Result<()> {
+        self.topics.env.check_process()?;
+        let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
+        let advances = Vec::from_iter(self.assigned.iter().filter(|one| one.is_started).filter_map(|one| {
+            let Assigned { topic, partition, committed, .. } = one;
+            Some(Advance {
+                topic,
+                partition: *partition,
+                committed: *committed,
+                position: one.valid_position()?,
+            })
+        }));
+        commit(&member.cell.id, &advances)?;
+        let offsets =
+            self.committed(self.assigned.iter().map(|one| (one.topic.name.as_str(), one.partition)))?;
+        for (assigned, offset) in self.assigned.iter_mut().zip(offsets) {
+            if let Some(now) = offset.filter(|_| assigned.is_started) {
+                assigned.committed = Some(now.offset);
+                assigned.start_at(now.offset);
+            }
+        }
+        Ok(())
     }
 }

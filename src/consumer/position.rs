@@ -36,6 +36,8 @@ pub(super) struct Assigned {
     read_from: Option<Arc<Log>>,
     /// The start of the group, if it had no committed offset.
     pub(super) began_at: Option<Offset>,
+    /// The committed offset of the group at the start, or after the last commit through an inbox.
+    pub(super) committed: Option<Offset>,
     /// Where the current poll stops, so that it reads all partitions up to one moment.
     pub(super) up_to: Option<Offset>,
 }
@@ -56,6 +58,7 @@ impl Assigned {
             shown: None,
             read_from: None,
             began_at: None,
+            committed: None,
             up_to: None,
         }
     }

@@ -50,6 +50,7 @@ impl Consumer {
         let open = self.assigned.iter_mut().filter(|assigned| !assigned.is_started);
         for ((assigned, known), end) in open.zip(known).zip(ends) {
             let sought = assigned.known_position();
+            assigned.committed = if let Ok(Committed(offset)) = known { Some(offset) } else { None };
             let (known, log) = match (known, assigned.log()) {
                 (Ok(Committed(_)) | Err(_), _) if sought.is_some() => {
                     assigned.is_started = true;

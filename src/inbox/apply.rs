@@ -3,12 +3,14 @@
 //! Invariant: a repeat changes nothing that the program has done since the first attempt. If that cannot be ruled out,
 //! it is not carried out, and stays in doubt.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
-use super::format::{Answer, Op, Outcome, Request, Target, refused};
+use super::format::{Answer, Move, Op, Outcome, Request, Target, refused};
 use super::records;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::REQUEST_ITEMS_MAX;
+use crate::sync::Arc;
+use crate::topic::TopicInner;
 use crate::{Group, OffsetAndMetadata, ProducerConfig, Store, TopicConfig};
 
 pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
@@ -51,6 +53,7 @@ fn administer(store: &Store, request: &Request) -> Result<Answer> {
         Op::Commit { group, by_force, offsets } => {
             commit(&store.group(group), request, *by_force, offsets).map(|()| Answer::Done)?
         }
+        Op::Advance { group, moves } => advance(&store.group(group), moves).map(|()| Answer::Done)?,
         Op::DeleteGroup { group } => {
             let group = store.group(group);
             if is_repeat {
@@ -120,9 +123,7 @@ fn commit(
             group.id()
         )));
     }
-    let mut topics = Vec::from_iter(offsets.iter().map(|((topic, _), _)| topic));
-    topics.dedup_by(|one, other| one.name == other.name);
-    let topics = topics.iter().map(|topic| Ok(topic.find(&store)?.inner)).collect::<Result<Vec<_>>>()?;
+    let topics = topics_of(group, offsets)?;
     let offsets =
         offsets.iter().map(|((topic, partition), offset)| (&*topic.name, *partition, offset.clone()));
     if request.is_repeat {
@@ -138,6 +139,28 @@ fn commit(
         })?;
     }
     group.commit_whole(&topics, offsets, by_force)
+}
+
+/// Returns the topics of these offsets, or an error if one was deleted.
+fn topics_of<T>(group: &Group, offsets: &[((Target, i32), T)]) -> Result<Vec<Arc<TopicInner>>> {
+    let (store, mut topics) = (group.store(), Vec::from_iter(offsets.iter().map(|((topic, _), _)| topic)));
+    topics.dedup_by(|one, other| one.name == other.name);
+    topics.iter().map(|topic| Ok(topic.find(&store)?.inner)).collect()
+}
+
+/// Commits the positions of a consumer, except where the group has an offset that the consumer has not seen. So neither
+/// a reset nor a later commit is undone.
+fn advance(group: &Group, moves: &[Move]) -> Result<()> {
+    let topics = topics_of(group, moves)?;
+    let committed = group.committed()?;
+    let now: HashMap<_, _> =
+        committed.iter().map(|(at, now)| ((&*at.topic, at.partition), now.offset)).collect();
+    let offsets = moves.iter().filter_map(|((topic, partition), (seen, position))| {
+        let is_due =
+            now.get(&(&*topic.name, *partition)).is_none_or(|now| Some(*now) == *seen && now != position);
+        is_due.then(|| (&*topic.name, *partition, (*position).into()))
+    });
+    group.commit_whole(&topics, offsets, false)
 }
 
 /// Returns an error if an offset that `would_lose` may have been committed after the first attempt.

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::format::{self, ANSWER, Answer, Outcome, REQUEST, Request, refused};
+use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, refused};
 use super::{apply, records};
 use crate::admin::Maintenance;
 use crate::error::{Error, ErrorKind, Result};
@@ -158,8 +158,7 @@ impl Caller {
         }
         bytes.resize(bytes.len().max(FILE_BYTES_MIN), 0);
         let id = *posted.insert(u128::from_be_bytes(random()?));
-        let file = self.dir.storage.open(&self.dir.file(id, Stage::New), Open::New);
-        let written = file.and_then(|file| file.write_at(&bytes, 0));
+        let written = self.dir.write(id, &bytes, !matches!(request.op, Op::Send { .. }));
         match written.and_then(|()| self.dir.rename(id, Stage::New, Stage::Request)) {
             Ok(()) => Ok(self.wait(id, deadline)),
             Err(error) => {

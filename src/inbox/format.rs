@@ -20,6 +20,7 @@ use crate::record::{Input, crc32c};
 use crate::retention::{CompactionReport, RetentionRun};
 use crate::storage::File;
 use crate::sync::{Arc, Mutex};
+use crate::topic::TopicInner;
 use crate::{Compression, Durability, Offset, OffsetAndMetadata, Receipt, Store, Topic};
 
 const VERSION: i32 = 1;
@@ -72,7 +73,11 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) fn of(topic: &Topic) -> Target {
-        Target { name: topic.name().to_owned(), id: topic.id() }
+        Target::of_inner(&topic.inner)
+    }
+
+    pub(super) fn of_inner(topic: &TopicInner) -> Target {
+        Target { name: topic.name.as_str().to_owned(), id: topic.id().map(|id| id.to_string()) }
     }
 
     pub(super) fn find(&self, store: &Store) -> Result<Topic> {
@@ -103,7 +108,11 @@ pub(super) enum Op {
     Retention,
     OpenProducer { name: String, topic: Target },
     ForgetProducer { name: String },
+    Advance { group: String, moves: Vec<Move> },
 }
+
+/// A partition with the committed offset that a consumer has seen there, and the one that is to replace it.
+pub(super) type Move = ((Target, i32), (Option<Offset>, Offset));
 
 #[derive(Debug)]
 pub(super) struct Send {
@@ -341,6 +350,7 @@ variants!(Op {
     12 Retention {}
     13 OpenProducer { name, topic }
     14 ForgetProducer { name }
+    15 Advance { group, moves }
 });
 
 variants!(Outcome { 1 Done { answer } 2 Refused { error } 3 Unread { error } 4 InDoubt { error } });

@@ -27,7 +27,7 @@ use crate::pool::{DeadLetter, SendBackReport};
 use crate::retention::{CompactionReport, RetentionRun};
 use crate::sync::{Arc, Mutex};
 use crate::sys::now_ms;
-use crate::{Compression, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
+use crate::{Compression, Consumer, Offset, Receipt, Record, Store, StoreOptions, TopicConfig};
 use caller::Caller;
 pub use format::Answer;
 use format::{Op, Outcome, Request, Send, Target, refused};
@@ -189,8 +189,25 @@ impl Inbox {
         expect!(answer, Sent { receipts })
     }
 
+    /// Commits the positions of a consumer of a read-only store, like [`Consumer::commit`].
+    ///
+    /// If the group was reset in a partition since the consumer began there or last committed, the reset stays, and the
+    /// consumer continues at its offset.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, also if there is a new one
+    /// with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
+    pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
+        consumer.commit_through(|group, advances| {
+            let moves = advances
+                .iter()
+                .map(|one| Ok(((Target::of_inner(one.topic), one.partition), (one.committed, one.position))));
+            self.call(Op::Advance { group: group.to_owned(), moves: limited(moves)? }).map(drop)
+        })
+    }
+
     /// Commits offsets for a group without members, like [`Group::commit_offsets`](crate::Group::commit_offsets). If
-    /// one is invalid, none is committed.
+    /// one is invalid, none is committed. For the positions of a consumer, use [`Inbox::commit`].
     ///
     /// # Errors
     /// See [`Inbox`].

@@ -126,6 +126,7 @@ impl Server {
             state.is_open = true;
             return Ok(Vec::new());
         }
+        self.dir.keep_spare(&listing);
         let (mut requests, before) = (Vec::new(), std::mem::take(&mut state.waiting));
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);

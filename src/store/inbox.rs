@@ -24,6 +24,11 @@ const MARKER: &str = "open";
 /// An empty file with which a program asks a stand-in to leave.
 const WANTED: &str = "wanted";
 
+/// A file of zeros that becomes a request if the disk is full. It is then cut, so that a deletion has room for the
+/// files that it writes first.
+const SPARE: &str = "spare";
+const SPARE_BYTES: usize = 64 * 1024;
+
 /// The texts that follow the name of the process in the lock file.
 const SERVER_NOTE: &str = " with an inbox";
 const VISITOR_NOTE: &str = " for one call";
@@ -126,6 +131,7 @@ pub(crate) struct InboxDir {
 pub(crate) struct Listing {
     pub(crate) is_open: bool,
     pub(crate) is_wanted: bool,
+    spare_bytes: u64,
     /// The id and the stage of each request, oldest first.
     pub(crate) files: Vec<(u128, Stage)>,
 }
@@ -159,13 +165,43 @@ impl InboxDir {
         };
         let files = entries.iter().filter(|entry| entry.links <= 1).filter_map(|entry| parse(&entry.name));
         let has = |name| entries.iter().any(|entry| entry.name == name);
-        Ok(Listing { is_open: has(MARKER), is_wanted: has(WANTED), files: files.collect() })
+        let spare = entries.iter().find(|entry| entry.name == SPARE && entry.links <= 1);
+        let spare_bytes = spare.map_or(0, |spare| spare.len);
+        Ok(Listing { is_open: has(MARKER), is_wanted: has(WANTED), spare_bytes, files: files.collect() })
     }
 
     /// Makes the folder, without the requests of earlier writers, and tells callers that it is served.
     pub(crate) fn open(&self) -> Result<()> {
         self.clear()?;
-        self.create(MARKER)
+        self.create(MARKER)?;
+        self.keep_spare(&Listing::default());
+        Ok(())
+    }
+
+    /// Makes the spare file again, unless a request may need its space. After an error the next call tries again.
+    pub(crate) fn keep_spare(&self, listing: &Listing) {
+        // A listing can lack a request that was renamed meanwhile. The next one has it.
+        let is_idle = || listing.files.is_empty() && self.list().is_ok_and(|next| next.files.is_empty());
+        if listing.spare_bytes == SPARE_BYTES as u64 || !is_idle() {
+            return;
+        }
+        let path = self.path.join(SPARE);
+        let _ = self.storage.remove_file(&path);
+        let _ = self.storage.open(&path, Open::New).and_then(|file| file.write_at(&vec![0; SPARE_BYTES], 0));
+    }
+
+    /// Writes a new request. With `may_use_spare`, a small one needs no free space.
+    pub(crate) fn write(&self, id: u128, bytes: &[u8], may_use_spare: bool) -> Result<()> {
+        let path = self.file(id, Stage::New);
+        let has_spare = || self.list().is_ok_and(|listing| listing.spare_bytes >= bytes.len() as u64);
+        match self.storage.open(&path, Open::New).and_then(|file| file.write_at(bytes, 0)) {
+            Err(full) if full.is_full() && may_use_spare && has_spare() => {
+                self.storage.rename(&self.path.join(SPARE), &path).map_err(|_| full)?;
+                let file = self.storage.open(&path, Open::Write)?;
+                file.write_at(bytes, 0).and_then(|()| file.set_len(bytes.len() as u64))
+            }
+            written => written,
+        }
     }
 
     fn create(&self, name: &str) -> Result<()> {
@@ -183,6 +219,7 @@ impl InboxDir {
         let listing = self.list()?;
         // A link or a pipe with the name of the marker would keep it from being made.
         self.shut()?;
+        let _ = self.storage.remove_file(&self.path.join(SPARE));
         if listing.is_wanted {
             self.storage.remove_file(&self.path.join(WANTED))?;
         }

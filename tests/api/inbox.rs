@@ -9,8 +9,8 @@ use logstead::events::Events;
 use logstead::groups::ResetTo;
 use logstead::inbox::Inbox;
 use logstead::{
-    CleanupPolicy, Clock, ConsumerConfig, Error, ErrorKind, HandlerError, ManualClock, OnError, PoolConfig,
-    Record, Result, Store, StoreOptions, TimestampType, TopicConfig, header,
+    CleanupPolicy, Clock, Consumer, ConsumerConfig, Error, ErrorKind, HandlerError, ManualClock, OnError,
+    PoolConfig, Record, Result, Store, StoreOptions, TimestampType, TopicConfig, header,
 };
 use tempfile::TempDir;
 
@@ -346,6 +346,54 @@ fn a_consumer_in_another_process_has_a_lag_and_holds_records() {
     inbox.run_retention_now().unwrap();
     let start = store.topic("held").unwrap().partition(0).unwrap().try_log_start_offset().unwrap();
     assert_eq!((store.group("export").lag().unwrap().total, start), (2, 2));
+}
+
+/// Returns a consumer of `t` in the group `g`, as another process has it.
+fn outside(dir: &TempDir) -> Consumer {
+    let mut consumer = Store::open_read_only(dir).unwrap().group("g").from_beginning().consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer
+}
+
+#[test]
+fn the_commit_of_a_consumer_in_another_process_does_not_undo_a_reset() {
+    let (dir, store, inbox) = start(Store::options());
+    let committed = || store.group("g").committed().unwrap()[0].1.offset;
+    let read_and_commit = |consumer: &mut Consumer| {
+        let read = texts(&consumer.poll(Duration::ZERO).unwrap()).concat();
+        inbox.commit(consumer).unwrap();
+        (read, committed())
+    };
+    let mut consumer = outside(&dir);
+    send(&inbox, &["a", "b"]).unwrap();
+    assert_eq!(read_and_commit(&mut consumer), ("ab".to_owned(), 2));
+    send(&inbox, &["c"]).unwrap();
+    assert_eq!(read_and_commit(&mut consumer), ("c".to_owned(), 3));
+
+    send(&inbox, &["d"]).unwrap();
+    inbox.reset(&store.group("g").plan_reset("t", ResetTo::Offset(1)).unwrap()).unwrap();
+    assert_eq!(read_and_commit(&mut consumer), ("d".to_owned(), 1));
+    assert_eq!(read_and_commit(&mut consumer), ("bcd".to_owned(), 4));
+
+    // A later run, which begins with a seek.
+    let mut consumer = outside(&dir);
+    consumer.seek("t", 0, 3).unwrap();
+    send(&inbox, &["e"]).unwrap();
+    assert_eq!(read_and_commit(&mut consumer), ("de".to_owned(), 5));
+}
+
+#[test]
+fn the_position_of_a_consumer_in_another_process_is_not_committed_for_a_new_topic() {
+    let (dir, store, inbox) = start(Store::options());
+    send(&inbox, &["a"]).unwrap();
+    let mut consumer = outside(&dir);
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
+    store.delete_topic("t").unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    send(&inbox, &["x", "y"]).unwrap();
+
+    assert!(matches!(inbox.commit(&mut consumer).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
+    assert_eq!(texts(&outside(&dir).poll(Duration::ZERO).unwrap()), ["x", "y"]);
 }
 
 #[cfg(unix)]

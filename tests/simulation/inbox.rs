@@ -186,6 +186,21 @@ fn a_repeated_deletion_does_not_hit_a_new_topic() {
 }
 
 #[test]
+fn space_can_be_freed_on_a_full_disk() {
+    let site = Site::on(crash_disk(seed()));
+    site.fill(100);
+    // The second request needs a new spare file.
+    for before in [50, 100] {
+        site.store.maintain().unwrap();
+        site.disk.set_capacity(Some(used(&site.disk)));
+        let refused = site.ask(|inbox| send(inbox, 0..1)).unwrap_err();
+        assert!(matches!(refused.kind(), ErrorKind::Full { .. }), "{refused}");
+        assert_eq!(site.ask(|inbox| inbox.delete_records("t", 0, before)).unwrap(), before);
+        site.disk.set_capacity(None);
+    }
+}
+
+#[test]
 fn four_senders_are_told_the_truth_on_a_disk_that_fails_and_fills_up() {
     const OPS: [FaultOp; 6] =
         [FaultOp::Write, FaultOp::SyncData, FaultOp::Rename, FaultOp::Create, FaultOp::Remove, FaultOp::Open];
