@@ -35,9 +35,9 @@ impl Store {
     /// a read-only file system, and for a store that does not open. Data after the committed end, which a
     /// crash or an active writer leaves, does not count as damaged. In a
     /// [`Durability::PageCache`](crate::Durability::PageCache) topic, where that end is not recorded, this applies
-    /// to bytes that no complete batch follows. The data is read from the device. On Linux, what was not in the
-    /// page cache before does not stay there, if the process owns the files or may write to them. Memory use is
-    /// limited to one batch and one index.
+    /// to bytes that no complete batch follows, and after a restart of the machine to all that were not synced. The
+    /// data is read from the device. On Linux, what was not in the page cache before does not stay there, if the
+    /// process owns the files or may write to them. Memory use is limited to one batch and one index.
     ///
     /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does.
     ///

@@ -6,8 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use logstead::{
-    Acks, ErrorKind, Maintenance, Partition, ProducerConfig, Record, RecoveryEvent, SimDisk, Store, Topic,
-    TopicConfig,
+    Acks, Durability, ErrorKind, Maintenance, Partition, ProducerConfig, Record, RecoveryEvent, SimDisk,
+    Store, Topic, TopicConfig,
 };
 
 use crate::common::{crash_disk, seed};
@@ -158,4 +158,20 @@ fn an_append_that_waits_for_no_commit_leaves_the_sync_to_whoever_waits() {
     assert!(!partition.wait_committed(end, Some(Duration::ZERO)).unwrap());
     assert!(partition.wait_committed(end, None).unwrap());
     assert_eq!((partition.try_high_watermark().unwrap(), syncs()), (end, 1));
+}
+
+#[test]
+fn pages_that_a_power_cut_takes_from_a_page_cache_topic_are_no_damage() {
+    let disk = SimDisk::new(1);
+    let options = |disk: &SimDisk| Store::options().maintenance(Maintenance::Manual).disk(disk);
+    let store = options(&disk).open("/data").unwrap();
+    let config = TopicConfig::keep_all().durability(Durability::PageCache);
+    let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
+    for _ in 0..20 {
+        partition.append([Record::to("t").value(&[7; 5_000])], None, Acks::All).unwrap();
+    }
+    for cut in 0..40 {
+        let report = options(&disk.crash(cut)).verify("/data").unwrap();
+        assert!(report.is_sound(), "cut {cut}: {report}");
+    }
 }

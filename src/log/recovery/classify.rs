@@ -185,6 +185,18 @@ pub(in crate::log) fn classify(
     if expected < proven || beyond_window { Verdict::Rot } else { Verdict::Residue }
 }
 
+/// Returns how many bytes of whole batches can follow damage by a crash, or `None` for any number. `unsynced_window` is
+/// that of the topic, and `written_ms` the time of the file.
+pub(in crate::log) fn crash_window(
+    storage: &dyn Storage,
+    unsynced_window: Option<u64>,
+    written_ms: i64,
+) -> Option<u64> {
+    // The death of a process loses nothing that the operating system already has, so only the last write can be
+    // incomplete.
+    unsynced_window.or_else(|| (!storage.has_restarted_since(written_ms)).then_some(0))
+}
+
 /// The whole batches after invalid bytes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::log) struct ValidBatches {

@@ -19,7 +19,7 @@ use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file::{self, CLEAN_MARK, Committed, Stop, is_outlived, sync_unproven};
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::classify::{
-    RecoveryEvent, ValidBatches, Verdict, classify, is_whole, whole_behind,
+    RecoveryEvent, ValidBatches, Verdict, classify, crash_window, is_whole, whole_behind,
 };
 use crate::log::{LogCore, LogEnv};
 use crate::metrics::Pins;
@@ -588,18 +588,12 @@ impl<'c> Opening<'c> {
         }
     }
 
-    /// Returns how many bytes of whole batches can follow damage by a crash, or `None` for any number.
+    /// Returns the [`crash_window`] of a segment. A broker's log has no limit.
     fn window(&self, segment: &Segment) -> Result<Option<u64>> {
         if !self.hints.contiguous {
             return Ok(None);
         }
-        if let Some(window) = self.config.unsynced_window() {
-            return Ok(Some(window));
-        }
-        // The death of a process loses nothing that the operating system already has, so only the last write
-        // can be incomplete.
-        let may_lack_pages = self.env.storage.has_restarted_since(segment.modified_ms()?);
-        Ok((!may_lack_pages).then_some(0))
+        Ok(crash_window(self.env.storage.as_ref(), self.config.unsynced_window(), segment.modified_ms()?))
     }
 
     /// Leaves a damaged last segment as it is, and starts a new one after everything that was committed.

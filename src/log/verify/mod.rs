@@ -16,7 +16,7 @@ use super::compact::{self, Cleaned};
 use super::flush::committed_file::{Committed, Stop};
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
 use super::origin;
-use super::recovery::classify::{Verdict, classify, last_whole};
+use super::recovery::classify::{Verdict, classify, crash_window, last_whole};
 use super::recovery::start::{below, confirmed};
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
@@ -442,8 +442,8 @@ impl Verifying<'_> {
         let expected = self.expected.unwrap_or(self.floor);
         let whole = last_whole(self.scan(piece, file, bad.clone()), piece.base, expected)?;
         let behind = whole.map(|last| last.end - bad.start);
-        let window = self.claims.unsynced_window.unwrap_or(0);
-        Ok(classify(expected, self.proven, behind, Some(window)) == Verdict::Residue)
+        let window = crash_window(self.storage, self.claims.unsynced_window, file.modified_ms()?);
+        Ok(classify(expected, self.proven, behind, window) == Verdict::Residue)
     }
 
     fn scan<'f>(&self, piece: Piece, file: &'f dyn File, bytes: Range<u64>) -> Scan<'f> {
