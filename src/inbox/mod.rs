@@ -195,8 +195,8 @@ impl Inbox {
     /// consumer continues at its offset.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, also if there is a new one
-    /// with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
+    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, also if there is a new
+    /// one with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
     pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.commit_through(|group, advances| {
             let moves = advances

@@ -1,0 +1,1 @@
+//! Cargo needs a target before the tests are copied here.
