@@ -50,15 +50,16 @@ fn value(rounds: &[f64], row: &Row) -> String {
 /// Returns `None` if the side was not measured.
 fn cell(cell: Cell, row: &Row, ours: &[f64], figures: &Figures) -> Option<String> {
     // The ratios are taken within each round, in which the machine was in the same state for both sides.
-    let ratio = |theirs: &[f64]| {
-        let ratios: Vec<_> =
-            ours.iter().zip(theirs).map(|(ours, theirs)| row.ratio(*ours, *theirs)).collect();
-        format!("**{}**{}", short(median(&ratios)), spread(&ratios))
+    let ratios = |theirs: &[f64]| -> Vec<_> {
+        ours.iter().zip(theirs).map(|(ours, theirs)| row.ratio(*ours, *theirs)).collect()
     };
+    let ratio = |theirs| format!("**{}**{}", short(median(&ratios(theirs))), spread(&ratios(theirs)));
     Some(match cell {
         Cell::Best(place) => {
-            let (name, theirs) =
-                row.peers(figures).filter(|(_, rounds)| rounds.len() == ours.len()).nth(place)?;
+            let mut peers: Vec<_> =
+                row.peers(figures).filter(|(_, rounds)| rounds.len() == ours.len()).collect();
+            peers.sort_by(|(_, one), (_, other)| median(&ratios(one)).total_cmp(&median(&ratios(other))));
+            let (name, theirs) = *peers.get(place)?;
             format!("{name} {}", ratio(theirs))
         }
         Cell::Ratio(side) => ratio(figures.of(row.figure, side)?),
