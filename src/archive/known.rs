@@ -1,4 +1,4 @@
-//! An archiver's cache of rounds: all headers, and the lists of the rounds that the last round builds on. The archiver
+//! An archiver's cache of rounds: all headers, and up to 1 MiB of the lists that the last round builds on. The archiver
 //! saves the cache as an index object when it stops, so that the next archiver does not read each round again.
 //!
 //! ```text
@@ -23,6 +23,10 @@ pub(super) const INDEX_BYTES_MAX: u64 = SMALL_FILE_BYTES_MAX;
 
 /// An archiver that never prunes notes no further rounds than these.
 const HEADERS_MAX: usize = 400_000;
+
+/// Further lists are read from the archive when they are needed. A list grows with the number of busy partitions,
+/// and a round can build on 140 others.
+const LISTS_BYTES_MAX: usize = 1 << 20;
 
 /// A smaller archive is read without an index.
 const INDEXED_ROUNDS_MIN: usize = 16;
@@ -62,8 +66,11 @@ impl Known {
     /// Adds the last round, and forgets the lists of the rounds on which it does not build.
     pub(super) fn add_last(&mut self, header: Header, list: Arc<[u8]>, chain: &[u64]) {
         self.add_header(header);
-        self.lists.insert(header.number, list);
-        self.lists.retain(|number, _| chain.contains(number));
+        self.lists.retain(|number, _| *number != header.number && chain.contains(number));
+        let bytes = list.len() + self.lists.values().map(|list| list.len()).sum::<usize>();
+        if bytes <= LISTS_BYTES_MAX && chain.contains(&header.number) {
+            self.lists.insert(header.number, list);
+        }
     }
 
     pub(super) fn retain(&mut self, stays: impl Fn(u64) -> bool) {
@@ -113,4 +120,30 @@ pub(crate) fn check_index(data: &[u8]) {
     let Some(known) = Known::of_index(&[&MAGIC, data].concat()) else { return };
     let lists: usize = known.lists.values().map(|list| list.len()).sum();
     assert!(known.headers.len() * Header::BYTES + lists < data.len());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(number: u64) -> Header {
+        let (parent, time_ms, store, bytes) = (Some((number - 1, 0)), 0, 0, 0);
+        Header { level: 0, number, parent, time_ms, store, bytes, list_position: 0, list_len: 0, list_sum: 0 }
+    }
+
+    #[test]
+    fn the_lists_of_a_long_chain_take_limited_memory() {
+        let (mut known, mut chain) = (Known::default(), Vec::new());
+        let list: Arc<[u8]> = vec![0; LISTS_BYTES_MAX / 10].into();
+        for number in 1..=100 {
+            chain.push(number);
+            known.add_last(header(number), Arc::clone(&list), &chain);
+        }
+        assert!(chain.iter().all(|number| known.header(*number).is_some()));
+        assert_eq!(chain.iter().filter_map(|number| known.list(*number)).count(), 10);
+
+        // A round of a higher level ends the chain, which makes room.
+        known.add_last(header(101), list, &[1, 101]);
+        assert_eq!(Vec::from_iter((1..=101).filter(|number| known.list(*number).is_some())), [1, 101]);
+    }
 }
