@@ -1,4 +1,4 @@
-//! Fills the new states of an application that has run before.
+//! Fills the states that no changelog has: the new ones of an application that has run before, and computed ones.
 //!
 //! The old records are processed again, with copies of the other states in memory. The input may have lost records, so
 //! the copy of a stored table is then corrected to the stored rows, and passes these changes on. So a state after a
@@ -28,8 +28,13 @@ pub(super) fn fill(
     resume: &Resume,
     states: &mut States<'_>,
 ) -> StepResult<bool> {
-    Ok(fill_all(Start::Rebuilt, context, plan, resume, states)?
-        && fill_all(Start::Empty, context, plan, resume, states)?)
+    // A new state must be empty when its input is processed again, so it is computed only after that.
+    let is_kept = |id: StateId| resume.starts[id.0] == Start::Changelog;
+    states.compute_unstored(|state, _| is_kept(state))?;
+    let is_filled = fill_all(Start::Rebuilt, context, plan, resume, states)?
+        && fill_all(Start::Empty, context, plan, resume, states)?;
+    states.compute_unstored(|state, rows| is_filled && !(is_kept(state) && is_kept(rows)))?;
+    Ok(is_filled)
 }
 
 /// Fills the states that have this start.

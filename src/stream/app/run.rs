@@ -111,7 +111,6 @@ fn is_transient(error: &Error) -> bool {
 fn run_once(context: &AppContext, prepared: PreparedRun, committed: &mut Committed) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
     let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
-    states.compute_unstored()?;
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
         return Ok(());
     }

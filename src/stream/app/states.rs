@@ -91,11 +91,13 @@ impl<'a> States<'a> {
     }
 
     /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
-    pub(super) fn compute_unstored(&self) -> StepResult {
+    /// `is_wanted` gets such a state, and the one from which it is computed.
+    pub(super) fn compute_unstored(&self, is_wanted: impl Fn(StateId, StateId) -> bool) -> StepResult {
         for entry in self.entries.iter().flatten() {
             let spec = &self.plan.topology.states[entry.id.0];
-            if let Some(compute) =
-                spec.compute.as_ref().filter(|_| entry.changelog.topic().config().get_encrypted())
+            if let (Some(compute), Some(rows)) = (&spec.compute, spec.computed_from)
+                && is_wanted(entry.id, rows)
+                && entry.changelog.topic().config().get_encrypted()
             {
                 let state =
                     |id: StateId| &self.entries[id.0][entry.changelog.number().unsigned_abs() as usize].state;

@@ -78,6 +78,20 @@ fn rankings_and_totals_are_those_of_a_plain_loop_after_restarts_and_with_another
 }
 
 #[test]
+fn an_encrypted_ranking_has_each_key_once_after_its_length_has_changed() {
+    let options = Store::options().disk(&SimDisk::new(1)).keyring(Key::from_bytes([7; 32]));
+    let store = options.open(DIR).unwrap();
+    store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
+    send(&store, "in", &[("a", "1", 0), ("b", "2", 1)]);
+    for count in [1, 9, 9] {
+        let running = run(scores(count), &store, AppConfig::default());
+        let top = running.table::<Windowed<()>, Ranking<String, i64>>("top").unwrap().windows(..).unwrap();
+        assert_eq!(top[0].value.rows, [("b".to_owned(), 2), ("a".to_owned(), 1)][..count.min(2)]);
+        running.stop().unwrap();
+    }
+}
+
+#[test]
 fn a_suppressed_ranking_is_emitted_once_when_its_window_closes() {
     let app = Builder::new("app");
     let counts = app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10)).count();
