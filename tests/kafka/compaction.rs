@@ -28,6 +28,17 @@ fn subdirs(dir: &Path) -> Vec<PathBuf> {
     dirs
 }
 
+/// Returns true if a closed segment has records after the offset in this line of `cleaner-offset-checkpoint`. Otherwise
+/// Kafka's cleaner does nothing, while logstead removes the tombstones and markers that are due. Without the line, both
+/// clean the whole partition.
+fn leaves_dirty_segment(dir: &Path, line: &str) -> bool {
+    let [topic, partition, offset] = Vec::from_iter(line.split(' '))[..] else { panic!("{line}") };
+    let files = std::fs::read_dir(dir.join(format!("{topic}-{partition}"))).unwrap();
+    let names = files.map(|file| file.unwrap().file_name().into_string().unwrap());
+    let active = names.filter_map(|name| name.strip_suffix(".log")?.parse::<i64>().ok()).max();
+    active > offset.parse().ok()
+}
+
 /// Merges directories and their settings into one.
 fn merge(dirs: &[PathBuf], to: &Path) -> Value {
     std::fs::create_dir_all(to).unwrap();
@@ -46,7 +57,9 @@ fn merge(dirs: &[PathBuf], to: &Path) -> Value {
         }
         for name in CHECKPOINTS {
             let text = std::fs::read_to_string(dir.join(name)).unwrap_or_default();
-            let lines = text.lines().skip(2).map(|line| format!("d{i}.{line}\n"));
+            let is_used =
+                |line: &&str| name != "cleaner-offset-checkpoint" || leaves_dirty_segment(dir, line);
+            let lines = text.lines().skip(2).filter(is_used).map(|line| format!("d{i}.{line}\n"));
             checkpoints.entry(name).or_default().extend(lines);
         }
     }
