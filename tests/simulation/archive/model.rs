@@ -174,7 +174,14 @@ impl Model {
         assert!(was_whole || self.archivers[0].stats().failure.is_some(), "the loss is not reported");
         // An older round may be lost too, but then its restore says so. Its number may be that of a new one.
         let rounds = self.clients[0].archive().history().unwrap().rounds;
-        let holds = |promise: &Promise| rounds.contains(&promise.0) && self.check(*promise).is_ok();
+        // After an hour the last round of its minute stands for it, and that one may have lost an object.
+        let stand_in_is_lost = |(round, records): Promise| {
+            let restored = self.restores(Restore::at_ms(round.time_ms + 60_000), records);
+            restored.is_err_and(|error| matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }))
+        };
+        let holds = |promise: &Promise| {
+            rounds.contains(&promise.0) && self.check(*promise).is_ok() && !stand_in_is_lost(*promise)
+        };
         *self.program.promised.lock().unwrap() = promised.into_iter().filter(holds).collect();
     }
 }
