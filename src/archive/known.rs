@@ -24,8 +24,8 @@ pub(super) const INDEX_BYTES_MAX: u64 = SMALL_FILE_BYTES_MAX;
 /// An archiver that never prunes notes no further rounds than these.
 const HEADERS_MAX: usize = 400_000;
 
-/// Further lists are read from the archive when they are needed. A list grows with the number of busy partitions,
-/// and a round can build on 140 others.
+/// The total size of the cached lists. A list that does not fit is read from the archive when it is needed. Without a
+/// limit the cache could hold about 140 lists, each of which grows with the number of busy partitions.
 const LISTS_BYTES_MAX: usize = 1 << 20;
 
 /// A smaller archive is read without an index.
@@ -142,7 +142,7 @@ mod tests {
         assert!(chain.iter().all(|number| known.header(*number).is_some()));
         assert_eq!(chain.iter().filter_map(|number| known.list(*number)).count(), 10);
 
-        // A round of a higher level ends the chain, which makes room.
+        // Round 101 builds only on round 1. So the cache drops the other lists, and has space for the new one.
         known.add_last(header(101), list, &[1, 101]);
         assert_eq!(Vec::from_iter((1..=101).filter(|number| known.list(*number).is_some())), [1, 101]);
     }

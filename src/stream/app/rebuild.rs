@@ -1,4 +1,5 @@
-//! Fills the states that no changelog has: the new ones of an application that has run before, and computed ones.
+//! Fills the new states of an application that has run before. It also computes the encrypted states whose rows are
+//! not stored in a changelog.
 //!
 //! The old records are processed again, with copies of the other states in memory. The input may have lost records, so
 //! the copy of a stored table is then corrected to the stored rows, and passes these changes on. So a state after a

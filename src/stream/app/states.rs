@@ -91,7 +91,7 @@ impl<'a> States<'a> {
     }
 
     /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
-    /// `is_wanted` gets such a state, and the one from which it is computed.
+    /// A state is skipped unless `is_wanted(state, source)` is true. `source` is the state from which it is computed.
     pub(super) fn compute_unstored(&self, is_wanted: impl Fn(StateId, StateId) -> bool) -> StepResult {
         for entry in self.entries.iter().flatten() {
             let spec = &self.plan.topology.states[entry.id.0];

@@ -59,6 +59,11 @@ fn config() -> ArchiveConfig {
     on_request().rounds_per_level(2)
 }
 
+/// Selects the round that replaces this one if pruning merges the rounds of its minute.
+fn a_minute_after(round: Round) -> Restore {
+    Restore::at_ms(round.time_ms + 60_000)
+}
+
 impl Model {
     fn new(seed: u64) -> Model {
         let (site, first) = (Site::new(), Hostile::new(seed));
@@ -152,10 +157,7 @@ impl Model {
         let is_old = self.site.clock.now_ms() - round.time_ms >= HOUR_MS;
         // After an hour, a round of the same minute can stand for it. A late put may have taken its number then.
         let is_merged = is_old && !self.clients[0].archive().history()?.rounds.contains(&round);
-        self.restores(
-            if is_merged { Restore::at_ms(round.time_ms + 60_000) } else { Restore::round(round.number) },
-            records,
-        )
+        self.restores(if is_merged { a_minute_after(round) } else { Restore::round(round.number) }, records)
     }
 
     /// Deletes objects behind the backs of the archivers.
@@ -174,9 +176,9 @@ impl Model {
         assert!(was_whole || self.archivers[0].stats().failure.is_some(), "the loss is not reported");
         // An older round may be lost too, but then its restore says so. Its number may be that of a new one.
         let rounds = self.clients[0].archive().history().unwrap().rounds;
-        // After an hour the last round of its minute stands for it, and that one may have lost an object.
+        // Pruning can replace a promised round by a later one of the same minute, which may have lost an object.
         let stand_in_is_lost = |(round, records): Promise| {
-            let restored = self.restores(Restore::at_ms(round.time_ms + 60_000), records);
+            let restored = self.restores(a_minute_after(round), records);
             restored.is_err_and(|error| matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }))
         };
         let holds = |promise: &Promise| {

@@ -7,8 +7,8 @@
 //!
 //! The default is 30 minutes. The files are written below the directory for temporary files.
 //!
-//! Both figures for memory include what glibc keeps for reuse, which grows until each thread's cache and each arena has
-//! had its peak. `GLIBC_TUNABLES=glibc.malloc.tcache_count=0:glibc.malloc.arena_max=1` leaves most of that out.
+//! The figures for memory include freed memory that glibc keeps in its arenas and thread caches. To exclude most of it,
+//! set `GLIBC_TUNABLES=glibc.malloc.tcache_count=0:glibc.malloc.arena_max=1`.
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 #![allow(clippy::disallowed_methods, reason = "this program is not part of the library")]
 
