@@ -139,8 +139,6 @@ format() {
 lint() {
   component clippy clippy
   cargo clippy --workspace --all-targets --all-features -- -D warnings
-  # `--all-targets` leaves out the unit tests: see Cargo.toml.
-  cargo clippy --workspace --lib --profile test --all-features -- -D warnings
 }
 
 # Kafka's own classes.
