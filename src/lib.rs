@@ -54,6 +54,7 @@ pub mod encryption;
 mod error;
 #[cfg(feature = "events")]
 pub mod events;
+mod failures;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub mod fuzzing;
@@ -103,13 +104,15 @@ pub use topic::{Partition, Record, Topic};
 pub use types::{Acks, Compression, Durability, Offset, TopicPartition};
 
 // The items of these modules can also be imported from the root, where they were first.
+#[doc(hidden)]
+pub use stats::{
+    ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, SyncTimes, TopicStats, Traffic,
+};
 #[cfg(feature = "testing")]
 #[doc(hidden)]
 pub use testing::*;
 #[doc(hidden)]
-pub use {
-    admin::*, assignor::*, clock::*, groups::*, pool::*, reading::*, retention::*, stats::*, writing::*,
-};
+pub use {admin::*, assignor::*, clock::*, groups::*, pool::*, reading::*, retention::*, writing::*};
 
 // The earlier names of types.
 #[doc(hidden)]
@@ -182,6 +185,7 @@ pub mod retention {
 ///
 /// See [`guide::metrics`].
 pub mod stats {
+    pub use crate::failures::{Failure, Work};
     pub use crate::metrics::{SyncTimes, Traffic};
     pub use crate::store::{ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, TopicStats};
 }

@@ -1,5 +1,6 @@
 //! The error type of the crate: a pointer to an [`ErrorKind`] that is cheap to clone.
 
+mod cause;
 mod kind;
 
 use std::fmt;
@@ -8,6 +9,7 @@ use std::sync::Arc;
 
 use crate::sys::code;
 use crate::types::TopicPartition;
+use cause::Cause;
 
 pub use kind::{ErrorKind, HeldSpace};
 
@@ -18,6 +20,9 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 ///
 /// It is a single pointer and cheap to clone, so that a failed sync can be reported to every caller that
 /// waits for it.
+///
+/// [`source`](std::error::Error::source) returns the cause: an [`std::io::Error`], another error of this crate, or the
+/// texts of the error that a function of the program has returned, and of its sources.
 #[derive(Clone)]
 pub struct Error(Arc<Details>);
 
@@ -29,6 +34,13 @@ struct Details {
     advice: Option<&'static str>,
     /// The request of [`ErrorKind::RequestInDoubt`]. It has records, which `Debug` must not print.
     request: Option<Vec<u8>>,
+    cause: Option<Cause>,
+}
+
+impl Details {
+    fn of(kind: ErrorKind) -> Details {
+        Details { kind, partition: None, advice: None, request: None, cause: None }
+    }
 }
 
 impl Error {
@@ -69,11 +81,41 @@ impl Error {
 
     /// Returns an error whose text ends with other advice than that of its kind.
     pub(crate) fn with_advice(kind: ErrorKind, advice: &'static str) -> Self {
-        Error(Arc::new(Details { kind, partition: None, advice: Some(advice), request: None }))
+        Error(Arc::new(Details { advice: Some(advice), ..Details::of(kind) }))
+    }
+
+    /// Returns an error whose source is a copy of `cause`. For an error of the user, no lock may be held.
+    #[cold]
+    pub(crate) fn caused_by(kind: ErrorKind, cause: &(dyn std::error::Error + 'static)) -> Self {
+        Error(Arc::new(Details { cause: Some(Cause::copy_of(cause)), ..Details::of(kind) }))
+    }
+
+    /// Returns the text for a log. It leaves out the parts that can quote a record, such as the errors of handlers.
+    pub(crate) fn without_data(&self) -> String {
+        let text = self.to_string();
+        let hide = |text: String, part: &str| {
+            if part.is_empty() { text } else { text.replace(part, "[not logged]") }
+        };
+        match self.kind() {
+            ErrorKind::HandlerFailed { why, .. }
+            | ErrorKind::StreamFailed { why, .. }
+            | ErrorKind::KeyringFailed { why }
+            | ErrorKind::ProducerStopped { why, .. }
+            | ErrorKind::TransactionAborted { why, .. }
+            | ErrorKind::RequestRefused { why }
+            | ErrorKind::UnencodableEvent { why, .. }
+            | ErrorKind::UnknownEvent { why, .. }
+            | ErrorKind::ViewFailed { why, .. }
+            | ErrorKind::Undecodable { why, .. }
+            | ErrorKind::Unencodable { why, .. } => hide(text, why),
+            ErrorKind::UndecodableRow { key, why, .. } => hide(hide(text, why), &format!("{key:?}")),
+            ErrorKind::VersionConflict { stream, .. } => hide(text, &format!("{stream:?}")),
+            _ => text,
+        }
     }
 
     pub(crate) fn with_request(kind: ErrorKind, request: Vec<u8>) -> Self {
-        Error(Arc::new(Details { kind, partition: None, advice: None, request: Some(request) }))
+        Error(Arc::new(Details { request: Some(request), ..Details::of(kind) }))
     }
 
     pub(crate) fn request(&self) -> Option<&[u8]> {
@@ -85,7 +127,7 @@ impl Error {
         let ErrorKind::Corrupt { file, position, offsets, resume_at, why } = self.kind() else { return self };
         let (file, offsets, why) = (file.clone(), offsets.clone(), why.clone());
         let kind = ErrorKind::Corrupt { file, position: *position, offsets, resume_at: *resume_at, why };
-        Error(Arc::new(Details { kind, partition: Some(partition), advice: None, request: None }))
+        Error(Arc::new(Details { partition: Some(partition), ..Details::of(kind) }))
     }
 
     /// Returns true if the same call can succeed later without a repair. If an append or a send failed with
@@ -139,7 +181,7 @@ impl Error {
     #[cold]
     pub(crate) fn io(path: &Path, op: &'static str, error: &std::io::Error) -> Self {
         let path = path.to_owned();
-        match error.kind() {
+        let kind = match error.kind() {
             std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => ErrorKind::Full { path },
             std::io::ErrorKind::ReadOnlyFilesystem => ErrorKind::ReadOnly { path },
             kind => match error.raw_os_error() {
@@ -149,8 +191,8 @@ impl Error {
                 }
                 code => ErrorKind::Io { path, op, kind, code },
             },
-        }
-        .into()
+        };
+        Error::caused_by(kind, error)
     }
 
     #[cold]
@@ -201,7 +243,7 @@ pub(crate) fn each(results: impl Iterator<Item = Result<()>>) -> Result<()> {
 impl From<ErrorKind> for Error {
     #[cold]
     fn from(kind: ErrorKind) -> Self {
-        Error(Arc::new(Details { kind, partition: None, advice: None, request: None }))
+        Error(Arc::new(Details::of(kind)))
     }
 }
 
@@ -221,6 +263,10 @@ impl fmt::Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.0.cause.as_ref().map(Cause::as_error)
+    }
+}
 
 const _: () = assert!(size_of::<Error>() == size_of::<usize>());

@@ -11,6 +11,7 @@ use super::segments::Segments;
 use super::settings::Settings;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::metrics::TrafficCounter;
 use crate::segment::name::SegmentFile;
 use crate::segment::{Origin, SegmentConfig};
@@ -157,18 +158,25 @@ impl LogCore {
         self.health.failure.get()
     }
 
+    /// Reports the result of work on this partition that has no caller.
+    #[inline]
+    pub(crate) fn report<T>(&self, work: Work, result: &Result<T>) {
+        self.env.failures.report(work, format_args!("{}-{}", self.topic, self.partition), result);
+    }
+
     /// Stops the log for good, and keeps the first error. The caller wakes the waiting threads when it holds no lock.
     #[cold]
     pub(super) fn fail(&self, error: &Error) -> Error {
         let poisoned = self.health.failure.get_or_init(|| {
-            ErrorKind::Poisoned {
+            let kind = ErrorKind::Poisoned {
                 topic: self.topic.to_string(),
                 partition: self.partition,
                 from: self.first_lost(error),
                 why: error.to_string(),
-            }
-            .into()
+            };
+            Error::caused_by(kind, error)
         });
+        self.report::<()>(Work::Partition, &Err(poisoned.clone()));
         poisoned.clone()
     }
 

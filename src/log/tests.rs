@@ -50,6 +50,7 @@ impl Bench {
             storage: Arc::clone(&self.storage),
             clock: Arc::new(self.clock.clone()),
             root: self.root.clone(),
+            failures: crate::failures::Failures::new(&self.root, false),
             keyring: Default::default(),
             mode,
             threads: 1,

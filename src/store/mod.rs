@@ -44,6 +44,7 @@ use crate::cipher::SharedKeyring;
 use crate::config::{ConsumerConfig, ProducerConfig};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::{Failures, Work};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
 use crate::log::journal::JournalView;
@@ -288,6 +289,7 @@ impl Store {
         let env = Arc::new(LogEnv::new(EnvOptions {
             storage,
             clock: options.shared_clock(),
+            failures: Failures::new(&root, own_threads),
             root,
             keyring: options.keyring.clone(),
             mode,
@@ -357,6 +359,7 @@ impl Store {
         if !read_only {
             store.begin_inbox(options.inbox)?;
         }
+        store.failures().log_waiting();
         Ok(store)
     }
 
@@ -446,7 +449,9 @@ impl Store {
     /// Returns the first error. The remaining work is done nevertheless.
     pub fn maintain(&self) -> Result<MaintenanceReport> {
         self.shared().check_open()?;
-        self.shared().attached.maintain(|| self.shared().scheduler.maintain(self.shared()))
+        let report = self.shared().attached.maintain(|| self.shared().scheduler.maintain(self.shared()));
+        self.failures().log_waiting();
+        report
     }
 
     /// Commits everything and closes the store for all handles. Their calls then return
@@ -469,6 +474,10 @@ impl Store {
 
     fn shared(&self) -> &Arc<StoreInner> {
         &self.0.shared
+    }
+
+    pub(crate) fn failures(&self) -> &Failures {
+        &self.shared().env.failures
     }
 
     pub(crate) fn keyring(&self) -> &SharedKeyring {
@@ -503,12 +512,17 @@ impl StoreHandle {
     /// Closes the store once. Concurrent and later calls return the same result.
     fn close(&self) -> Result<()> {
         callback::check_outside("Store::close")?;
+        // The logger may write to this store.
+        self.shared.env.failures.flush();
         // Closing calls delivery hooks, which may use other stores. They cannot close this one.
         let mut open = self.open.lock_apart();
         if let Some(parts) = open.parts.take() {
             open.outcome = parts.close(&self.shared);
         }
-        open.outcome.clone()
+        let outcome = open.outcome.clone();
+        drop(open);
+        self.shared.env.failures.flush();
+        outcome
     }
 }
 
@@ -516,11 +530,14 @@ impl Drop for StoreHandle {
     fn drop(&mut self) {
         let Some(parts) = self.open.lock().parts.take() else { return };
         let shared = Arc::clone(&self.shared);
-        // Nobody receives an error here; callers who need it use `Store::close`. The last handle may be
+        // An error is only logged here; callers who need it use `Store::close`. The last handle may be
         // dropped by a delivery hook, or by a thread of the store itself. Closing would wait for that thread,
         // so it is postponed until the thread is idle. If the process ends before that, the next open
         // recovers the store as after a crash.
-        callback::when_idle(move || drop(parts.close(&shared)));
+        callback::when_idle(move || {
+            shared.env.failures.report(Work::Close, "the store", &parts.close(&shared));
+            shared.env.failures.flush();
+        });
     }
 }
 

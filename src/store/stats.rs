@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::StoreInner;
 use crate::error::Error;
+use crate::failures::{Failure, Work};
 use crate::metrics::{SyncTimes, Traffic};
 use crate::topic::PartitionStatus;
 use crate::types::Offset;
@@ -56,6 +57,9 @@ pub struct Stats {
     pub archives: Vec<ArchiveStats>,
     /// The worker pools that an error has ended. Each is listed until its group starts another pool.
     pub failed_pools: Vec<FailedPool>,
+    /// All work without a caller that has failed and has not succeeded since, including that of partitions, archives
+    /// and pools. It is empty in a healthy store. See [`guide::metrics`](crate::guide::metrics).
+    pub failures: Vec<Failure>,
     /// When the metrics were collected, on the store's monotonic clock.
     taken_at: Duration,
 }
@@ -337,6 +341,7 @@ impl StoreInner {
             oldest_transaction: transactions.iter().filter_map(|transaction| transaction.age).max(),
             archives: self.archivers.stats(taken_at),
             failed_pools: self.attached.failed_pools(),
+            failures: self.env.failures.current(),
             taken_at,
         }
     }
@@ -384,9 +389,11 @@ impl fmt::Display for Stats {
         }
         writeln!(f)?;
         table(f, &rows, &[0])?;
+        let mut printed = Vec::new();
         for (topic, partition) in all {
             if let Some(failure) = &partition.failure {
                 write!(f, "\n{}-{} FAILED: {failure}", topic.name, partition.partition)?;
+                printed.push((Work::Partition, format!("{}-{}", topic.name, partition.partition)));
             }
             if let missed @ 1.. = partition.figures.missed {
                 write!(
@@ -398,6 +405,11 @@ impl fmt::Display for Stats {
         }
         for FailedPool { group, failure } in &self.failed_pools {
             write!(f, "\na pool of group {group:?} has ENDED: {failure}")?;
+            printed.push((Work::Pool, group.clone()));
+        }
+        printed.extend(self.archives.iter().map(|archive| (Work::Archive, archive.location.clone())));
+        for failure in self.failures.iter().filter(|f| !printed.contains(&(f.work, f.place.clone()))) {
+            write!(f, "\n{failure}")?;
         }
         self.archives.iter().try_for_each(|archive| write!(f, "\n{archive}"))
     }

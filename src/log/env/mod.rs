@@ -17,6 +17,7 @@ use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Failures;
 use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{
@@ -42,6 +43,7 @@ pub(crate) struct LogEnv {
     pub(crate) storage: Arc<dyn Storage>,
     pub(crate) root: PathBuf,
     pub(crate) keyring: SharedKeyring,
+    pub(crate) failures: Failures,
     mode: Mode,
     /// Set when the store has opened.
     hooks: OnceLock<Weak<dyn StoreHooks>>,
@@ -92,6 +94,7 @@ pub(crate) struct EnvOptions {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) root: PathBuf,
     pub(crate) keyring: SharedKeyring,
+    pub(crate) failures: Failures,
     pub(crate) mode: Mode,
     /// How many threads may sync, create or recover partitions together.
     pub(crate) threads: usize,
@@ -141,6 +144,7 @@ impl LogEnv {
             storage,
             root,
             keyring,
+            failures: options.failures,
             mode,
             hooks: OnceLock::new(),
             opened_ms: checked_clock.now(clock.as_ref()).now_ms,
@@ -165,6 +169,7 @@ impl LogEnv {
             clock: Arc::clone(&self.clock),
             root: self.root.clone(),
             keyring: self.keyring.clone(),
+            failures: self.failures.clone(),
             mode: Mode::Reader { shows, watcher: None, view: None },
             threads: 1,
             max_open_files: self.flush.max_open_files,

@@ -1,0 +1,70 @@
+//! The causes that `Error::source` returns.
+//!
+//! An error of the user is copied as text. Errors are cloned and dropped under locks, where no code of the user may run.
+
+use std::error::Error as StdError;
+use std::panic::AssertUnwindSafe;
+use std::{fmt, io};
+
+use super::Error;
+
+/// A longer chain is cut, because one can be a cycle.
+const CHAIN_MAX: usize = 32;
+
+pub(super) enum Cause {
+    Ours(Error),
+    /// It has a code or a text, and no value of the user.
+    Io(AssertUnwindSafe<io::Error>),
+    Other(Box<Copied>),
+}
+
+pub(super) struct Copied {
+    text: String,
+    cause: Option<Cause>,
+}
+
+impl Cause {
+    pub(super) fn copy_of(error: &(dyn StdError + 'static)) -> Cause {
+        Cause::copy(error, CHAIN_MAX)
+    }
+
+    fn copy(error: &(dyn StdError + 'static), room: usize) -> Cause {
+        if let Some(ours) = error.downcast_ref::<Error>() {
+            return Cause::Ours(ours.clone());
+        }
+        if let Some(io) = error.downcast_ref::<io::Error>().filter(|io| io.source().is_none()) {
+            let with_text = || io::Error::new(io.kind(), io.to_string());
+            return Cause::Io(AssertUnwindSafe(
+                io.raw_os_error().map_or_else(with_text, io::Error::from_raw_os_error),
+            ));
+        }
+        let cause = error.source().filter(|_| room > 1).map(|source| Cause::copy(source, room - 1));
+        Cause::Other(Box::new(Copied { text: error.to_string(), cause }))
+    }
+
+    pub(super) fn as_error(&self) -> &(dyn StdError + 'static) {
+        match self {
+            Cause::Ours(error) => error,
+            Cause::Io(error) => &error.0,
+            Cause::Other(copied) => copied.as_ref(),
+        }
+    }
+}
+
+impl fmt::Debug for Copied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl fmt::Display for Copied {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl StdError for Copied {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        self.cause.as_ref().map(Cause::as_error)
+    }
+}

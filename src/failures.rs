@@ -1,0 +1,269 @@
+//! The failures of a store that have no caller. [`Failures::report`] keeps them for `Stats`, and logs when each begins
+//! and ends.
+//!
+//! Invariants:
+//! - Reporting calls no code of the user and waits for nothing, so it is allowed under every lock.
+//! - The logger runs under no lock, on a thread that nothing else needs. So it may write to the store and wait for
+//!   that. A store without threads calls it at the end of `Store::open`, `Store::maintain` and `Store::close`.
+//! - No message has a key or a value of a record.
+
+use std::collections::VecDeque;
+use std::fmt::{self, Display};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use ::log::Level;
+use parking_lot::{Condvar, Mutex, MutexGuard};
+
+use crate::error::{Error, ErrorKind, Result};
+use crate::sorted::SortedMap;
+use crate::sync::{Process, spawn};
+use crate::time::{Clock, SystemClock};
+
+/// How many messages wait for a logger that is slow or not installed yet. Further ones are only counted.
+const MESSAGES_MAX: usize = 1_000;
+
+/// How long closing a store waits for the logger. The thread that closes may hold a lock of the logger.
+const LOGGER_WAIT: Duration = Duration::from_secs(1);
+
+/// The kind of work that fails. Each variant says what [`Failure::place`] is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[non_exhaustive]
+pub enum Work {
+    /// Using a partition: it cannot be opened, or accepts no more records.
+    Partition,
+    /// Reading a partition that has damaged records.
+    Reading,
+    /// Appending the batches of producers to a partition.
+    Delivery,
+    /// Starting the sync of a partition.
+    Sync,
+    /// Deleting old records of a partition. Without a place: saving the new starts, or removing files.
+    Retention,
+    /// Compacting a partition.
+    Compaction,
+    /// Keeping the index by key of a partition up to date.
+    Indexing,
+    /// Making, writing, emptying or removing the journal. It has no place.
+    Journal,
+    /// Writing or removing files that have no records. The place names them.
+    Files,
+    /// Ending transactions, or what the place names.
+    Transactions,
+    /// The maintenance of consumer groups, or a commit of the group that the place names.
+    Groups,
+    /// Firing the timers in a topic.
+    Timers,
+    /// The worker pool of a group.
+    Pool,
+    /// A stream application.
+    Stream,
+    /// The snapshots or a view of an event store, by their name.
+    Events,
+    /// Erasing old keys of the encryption from a topic.
+    Keys,
+    /// Sending to an archive, or pruning it.
+    Archive,
+    /// Serving the inbox.
+    Inbox,
+    /// Closing a handle that was dropped. The place names it.
+    Close,
+}
+
+impl Work {
+    fn bit(self) -> u32 {
+        1 << self as u32
+    }
+}
+
+/// Prints the name of the variant in lower case, as in the label of the metric.
+impl Display for Work {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&format!("{self:?}").to_lowercase())
+    }
+}
+
+/// Work that has failed and has not succeeded since: see [`Stats::failures`](crate::stats::Stats::failures).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Failure {
+    /// What fails.
+    pub work: Work,
+    /// Where it fails, such as `orders-0` for a partition. It is empty if the work concerns the whole store.
+    pub place: String,
+    /// When it failed first, in milliseconds since 1970 on the system's clock.
+    pub since_ms: i64,
+    /// The error of the last attempt.
+    pub error: Error,
+}
+
+impl Failure {
+    fn subject(&self) -> String {
+        if self.place.is_empty() { self.work.to_string() } else { format!("{} ({})", self.work, self.place) }
+    }
+}
+
+impl Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} FAILED: {}", self.subject(), self.error)
+    }
+}
+
+/// The current failures of a store. A clone does not keep the store open.
+#[derive(Clone, Debug)]
+pub(crate) struct Failures(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    root: PathBuf,
+    has_threads: bool,
+    process: Process,
+    /// A bit for each kind of work that has a failure, so that a success usually takes no lock.
+    failing: AtomicU32,
+    state: Mutex<State>,
+    logged: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    current: SortedMap<(Work, String), Failure>,
+    messages: VecDeque<(Level, String)>,
+    left_out: usize,
+    /// A thread is passing the messages to the logger.
+    is_logging: bool,
+}
+
+impl Failures {
+    pub(crate) fn new(root: &Path, has_threads: bool) -> Failures {
+        let (root, process) = (root.to_owned(), Process::current());
+        let (failing, state, logged) = Default::default();
+        Failures(Arc::new(Shared { root, has_threads, process, failing, state, logged }))
+    }
+
+    /// Takes the result of each attempt at some work: an error begins or continues its failure, and a success ends it.
+    /// Work that has stopped because its store was closed or its topic deleted has not failed.
+    #[inline]
+    pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
+        if result.is_err() || self.0.failing.load(Ordering::Relaxed) & work.bit() != 0 {
+            self.update(work, &place, result.as_ref().err());
+        }
+    }
+
+    #[cold]
+    fn update(&self, work: Work, place: &dyn Display, error: Option<&Error>) {
+        let key = (work, place.to_string());
+        self.change(|state| match (error, state.current.get_mut(&key)) {
+            (Some(error), _)
+                if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) => {}
+            (Some(error), Some(known)) => known.error = error.clone(),
+            (Some(error), None) => {
+                let (place, since_ms) = (key.1.clone(), SystemClock.now_ms());
+                let failure = Failure { work, place, since_ms, error: error.clone() };
+                state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
+                state.current.insert(key, failure);
+            }
+            (None, _) => state.end(&key),
+        });
+    }
+
+    /// Ends the failures of a partition that was deleted or opened again.
+    pub(crate) fn end_in_partition(&self, place: impl Display) {
+        use Work::{Compaction, Delivery, Indexing, Partition, Reading, Retention, Sync};
+        for work in [Partition, Reading, Delivery, Sync, Retention, Compaction, Indexing] {
+            self.report(work, &place, &Ok(()));
+        }
+    }
+
+    /// Logs a loss that is over and is not tried again, such as records that were deleted unread.
+    #[cold]
+    pub(crate) fn warn(&self, message: fmt::Arguments<'_>) {
+        self.change(|state| state.add(Level::Warn, message.to_string()));
+    }
+
+    pub(crate) fn current(&self) -> Vec<Failure> {
+        self.lock().map(|state| state.current.values().cloned().collect()).unwrap_or_default()
+    }
+
+    /// Returns `None` in the child of a `fork()`, where the lock may be held for ever.
+    fn lock(&self) -> Option<MutexGuard<'_, State>> {
+        self.0.process.is_current().then(|| self.0.state.lock())
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let Some(mut state) = self.lock() else { return };
+        change(&mut state);
+        let failing = state.current.keys().fold(0, |bits, (work, _)| bits | work.bit());
+        self.0.failing.store(failing, Ordering::Relaxed);
+        self.start_thread(&mut state);
+    }
+
+    fn start_thread(&self, state: &mut State) {
+        if self.0.has_threads && state.can_log() {
+            let failures = self.clone();
+            // Without a thread the messages wait for the next attempt.
+            state.is_logging =
+                spawn("logstead-log", move || failures.log_all(failures.0.state.lock())).is_ok();
+        }
+    }
+
+    /// Logs the messages that have waited for a logger or for a thread. In a store without threads this calls the
+    /// logger, so no lock may be held.
+    pub(crate) fn log_waiting(&self) {
+        let Some(mut state) = self.lock() else { return };
+        self.start_thread(&mut state);
+        if !self.0.has_threads && state.can_log() {
+            self.log_all(state);
+        }
+    }
+
+    /// Waits until the logger has all messages, because the store or the program is about to end. No lock may be held.
+    pub(crate) fn flush(&self) {
+        let Some(mut state) = self.lock() else { return };
+        self.start_thread(&mut state);
+        if state.can_log() {
+            self.log_all(state);
+        } else {
+            self.0.logged.wait_while_for(&mut state, |state| state.is_logging, LOGGER_WAIT);
+        }
+    }
+
+    fn log_all(&self, mut state: MutexGuard<'_, State>) {
+        state.is_logging = true;
+        while let Some((level, message)) = state.next_message() {
+            let log = || ::log::log!(target: "logstead", level, "{}: {message}", self.0.root.display());
+            // The panic hook has printed a panic of the logger.
+            MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(log))));
+        }
+        state.is_logging = false;
+        self.0.logged.notify_all();
+    }
+}
+
+impl State {
+    fn end(&mut self, key: &(Work, String)) {
+        if let Some(failure) = self.current.remove(key) {
+            self.add(Level::Info, format!("{} no longer fails", failure.subject()));
+        }
+    }
+
+    fn add(&mut self, level: Level, message: String) {
+        match self.messages.len() < MESSAGES_MAX {
+            true => self.messages.push_back((level, message)),
+            false => self.left_out += 1,
+        }
+    }
+
+    fn can_log(&self) -> bool {
+        !self.is_logging && !self.messages.is_empty() && ::log::max_level() >= Level::Warn
+    }
+
+    fn next_message(&mut self) -> Option<(Level, String)> {
+        self.messages.pop_front().or_else(|| match std::mem::take(&mut self.left_out) {
+            0 => None,
+            count => Some((Level::Warn, format!("{count} messages were left out; see Store::stats"))),
+        })
+    }
+}
