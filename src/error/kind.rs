@@ -484,7 +484,7 @@ pub enum ErrorKind {
         work: &'static str,
     },
     /// The operating system returned an error.
-    #[error("could not {} {}: {kind}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default())]
+    #[error("could not {} {}: {kind}{}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default(), limit_advice(op, *kind))]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -1024,6 +1024,16 @@ fn in_words(op: &'static str) -> &'static str {
         "drop cache" => "drop the cached pages of",
         "start thread" => "start a thread for",
         op => op,
+    }
+}
+
+/// Names the limit of the process that can cause an error of the system.
+fn limit_advice(op: &str, kind: std::io::ErrorKind) -> &'static str {
+    match kind {
+        _ if op == "start thread" => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
+        std::io::ErrorKind::FileTooLarge => "; raise the file size limit (ulimit -f), or lower segment.bytes",
+        std::io::ErrorKind::OutOfMemory => "; raise the memory limit (ulimit -d, -v)",
+        _ => "",
     }
 }
 
