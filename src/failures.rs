@@ -33,6 +33,7 @@ const LOGGER_WAIT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Work {
+    // The work on partitions comes first, up to `Indexing`.
     /// Using a partition: it cannot be opened, or accepts no more records.
     Partition,
     /// Reading a partition that has damaged records.
@@ -41,7 +42,7 @@ pub enum Work {
     Delivery,
     /// Starting the sync of a partition.
     Sync,
-    /// Deleting old records of a partition. Without a place: saving the new starts, or removing files.
+    /// Deleting old records of a partition. Without a place: removing the files of deleted segments.
     Retention,
     /// Compacting a partition.
     Compaction,
@@ -79,7 +80,7 @@ impl Work {
     }
 }
 
-/// Prints the name of the variant in lower case, as in the label of the metric.
+/// Prints the name of the variant in lower case.
 impl Display for Work {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&format!("{self:?}").to_lowercase())
@@ -147,7 +148,7 @@ impl Failures {
     /// Work that has stopped because its store was closed or its topic deleted has not failed.
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, place: impl Display, result: &Result<T>) {
-        if result.is_err() || self.0.failing.load(Ordering::Relaxed) & work.bit() != 0 {
+        if result.is_err() || self.may_have(work) {
             self.update(work, &place, result.as_ref().err());
         }
     }
@@ -169,18 +170,50 @@ impl Failures {
         });
     }
 
-    /// Ends the failures of a partition that was deleted or opened again.
-    pub(crate) fn end_in_partition(&self, place: impl Display) {
-        use Work::{Compaction, Delivery, Indexing, Partition, Reading, Retention, Sync};
-        for work in [Partition, Reading, Delivery, Sync, Retention, Compaction, Indexing] {
-            self.report(work, &place, &Ok(()));
+    /// Ends the failures of a partition that was deleted or is opened again.
+    pub(crate) fn end_in_partition(&self, partition: impl Display) {
+        if self.0.failing.load(Ordering::Relaxed) == 0 {
+            return;
         }
+        let partition = partition.to_string();
+        let is_meant = |(work, place): &&(Work, String)| {
+            *work <= Work::Indexing && place.split(' ').next() == Some(&partition)
+        };
+        self.change(|state| {
+            Vec::from_iter(state.current.keys().filter(is_meant).cloned())
+                .iter()
+                .for_each(|key| state.end(key))
+        });
+    }
+
+    /// Ends the failure of reading a partition if the damage is before this offset, at which it starts now.
+    pub(crate) fn end_damage_before(&self, place: impl Display, start: i64) {
+        if !self.may_have(Work::Reading) {
+            return;
+        }
+        let key = (Work::Reading, place.to_string());
+        self.change(|state| {
+            if state.current.get(&key).and_then(|it| it.error.resume_at()).is_some_and(|(_, at)| at <= start)
+            {
+                state.end(&key);
+            }
+        });
     }
 
     /// Logs a loss that is over and is not tried again, such as records that were deleted unread.
     #[cold]
     pub(crate) fn warn(&self, message: fmt::Arguments<'_>) {
         self.change(|state| state.add(Level::Warn, message.to_string()));
+    }
+
+    pub(crate) fn has(&self, work: Work, place: impl Display) -> bool {
+        self.may_have(work)
+            && self.lock().is_some_and(|state| state.current.contains_key(&(work, place.to_string())))
+    }
+
+    #[inline]
+    fn may_have(&self, work: Work) -> bool {
+        self.0.failing.load(Ordering::Relaxed) & work.bit() != 0
     }
 
     pub(crate) fn current(&self) -> Vec<Failure> {

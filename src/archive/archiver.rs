@@ -22,6 +22,7 @@ use super::timeout::WithTimeout;
 use super::upload::Pace;
 use super::writer::{Basis, CHECK_INTERVAL, Common, Wanted, Writer};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::{Failures, Work};
 use crate::log::LogEnv;
 use crate::store::{ArchiveStats, ArchivedStore, Store, StoreArchiver};
 use crate::sync::{Arc, Condvar, Mutex, Oneshot, callback};
@@ -103,6 +104,7 @@ impl Store {
         let common = Arc::new(Common { config, known, keep, held });
         let shared = Arc::new(Shared {
             location: archive.location().to_owned(),
+            failures: store.env().failures.clone(),
             is_read_only: store.env().is_read_only(),
             round_requests,
             prune_requests,
@@ -150,6 +152,7 @@ type ThreadBody = dyn FnOnce(&Shared, &ArchivedStore) + Send;
 
 struct Shared {
     location: String,
+    failures: Failures,
     is_read_only: bool,
     common: Arc<Common>,
     round_requests: Arc<WithTimeout>,
@@ -290,6 +293,7 @@ impl Archiver {
         // The outcome below has its error.
         let _ = shared.join();
         store.remove(shared);
+        shared.failures.report(Work::Archive, &shared.location, &Ok(()));
         let ended = shared.control.lock().ended.clone();
         ended.unwrap_or_else(|| Err(ErrorKind::Closed.into())).map(|header| Round::of(&header))
     }
@@ -367,7 +371,18 @@ fn answer(waiting: &mut Vec<Arc<Outcome>>, outcome: &Result<Header>) {
     waiting.drain(..).for_each(|waiting| waiting.set(outcome.clone()));
 }
 
+impl Control {
+    fn failure(&self, now: Duration) -> Option<Error> {
+        let loss = self.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_SHOWN);
+        self.round_failure.as_ref().or(self.prune_failure.as_ref()).or(loss.map(|(error, _)| error)).cloned()
+    }
+}
+
 impl Shared {
+    fn report(&self, control: &Control, now: Duration) {
+        self.failures.report(Work::Archive, &self.location, &control.failure(now).map_or(Ok(()), Err));
+    }
+
     fn ask(&self, wanted: Wanted) -> Result<Arc<Outcome>> {
         let outcome = Arc::new(Outcome::default());
         let mut control = self.control.lock();
@@ -499,6 +514,7 @@ impl Shared {
         if control.ended.is_none() {
             control.round_failure = outcome.as_ref().err().cloned();
         }
+        self.report(&control, began);
         // While rounds fail for other reasons, the history may be all that is left of the store.
         let may_prune = self.common.config.interval.is_some() && outcome.as_ref().err().is_none_or(is_full);
         let is_due =
@@ -525,6 +541,7 @@ impl Shared {
             let mut control = self.control.lock();
             // The daily round may have failed, which the next ordinary one must not hide.
             control.prune_failure = failure.filter(|_| control.stopping.is_none());
+            self.report(&control, control.latest.map_or(Duration::ZERO, |(_, began)| began));
             control.is_pruning = false;
             self.changed.notify_all();
         }
@@ -596,13 +613,11 @@ impl StoreArchiver for Shared {
     fn stats(&self, now: Duration) -> ArchiveStats {
         let held_bytes = (!self.is_read_only).then(|| self.common.held.bytes());
         let control = self.control.lock();
-        let loss = control.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_SHOWN);
-        let failure = control.round_failure.as_ref().or(control.prune_failure.as_ref());
         ArchiveStats {
             location: self.location.clone(),
             round: control.latest.map(|(header, _)| header.number),
             age: control.latest.map(|(_, began)| now.saturating_sub(began)),
-            failure: failure.or(loss.map(|(error, _)| error)).cloned(),
+            failure: control.failure(now),
             rounds_removed: control.rounds_removed,
             oldest_ms: control.oldest_ms,
             held_bytes,

@@ -8,6 +8,7 @@ use std::fmt;
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{Cost, Wrapped};
 use crate::error::each;
+use crate::failures::Work;
 use crate::sync::{Arc, OnceLock};
 use crate::{Acks, Error, ErrorKind, Offset, Record, Result, Store, Topic, TopicConfig};
 
@@ -93,7 +94,9 @@ impl PassphraseKey {
             }
         };
         // This also completes what a crash has interrupted. If it fails, the next call tries again.
-        let _ = keep_only(&topic, &wrapped);
+        if !store.is_read_only() {
+            store.failures().report(Work::Keys, topic.name(), &keep_only(&topic, &wrapped));
+        }
         if self.key.get_or_init(|| key.clone()).id() != key.id() {
             let (value, why) =
                 (key.id().to_string(), "it has the key of another store; use one for each store");

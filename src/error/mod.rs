@@ -149,6 +149,27 @@ impl Error {
         )
     }
 
+    /// Returns true if the system has refused a call, and nothing says that stored bytes are wrong, gone or unknown.
+    /// Such an error neither poisons nor damages a partition, and work that it has stopped is tried again.
+    pub(crate) fn is_transient(&self) -> bool {
+        use std::io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
+        match self.kind() {
+            ErrorKind::Io { op: "sync" | "sync directory", .. } => false,
+            ErrorKind::Io { kind, .. } => {
+                !matches!(kind, InvalidData | IsADirectory | NotADirectory | NotFound | UnexpectedEof)
+            }
+            ErrorKind::ReadOnly { .. } => true,
+            _ => self.is_retriable(),
+        }
+    }
+
+    /// Returns the error for a call whose records are written already. `Full` would say that they are not.
+    pub(crate) fn after_write(self) -> Self {
+        let ErrorKind::Full { path } = self.kind() else { return self };
+        let kind = std::io::ErrorKind::StorageFull;
+        Error::caused_by(ErrorKind::Io { path: path.clone(), op: "write", kind, code: None }, &self)
+    }
+
     /// Returns true if the disk or the store is full, so that deleting records would help.
     pub(crate) fn is_full(&self) -> bool {
         matches!(self.kind(), ErrorKind::Full { .. } | ErrorKind::StoreFull { .. })

@@ -180,6 +180,12 @@ impl Log {
         if appended.as_ref().is_err_and(Error::is_full) {
             self.env.cleaner.request(CleanerWork::FreeSpace);
         }
+        if appended
+            .as_ref()
+            .is_err_and(|error| error.is_transient() && !matches!(error.kind(), ErrorKind::StoreFull { .. }))
+        {
+            self.sync_cuts()?;
+        }
         appended
     }
 
@@ -450,20 +456,18 @@ impl Log {
     fn roll(&self, config: &TopicConfig, old: &Arc<Segment>, base: Offset) -> Result<Arc<Segment>> {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         old.cut_zeros()?;
-        old.check_name().map_err(|error| self.fail(&error))?;
+        let fail = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
+        old.check_name().map_err(fail)?;
         // These files belong to the existing segments, so they are written before readers see the new one. A
         // crash may lose them.
         if base > old.base() {
             let _ = self.producers.take_snapshot(false);
-            let _ = old.flush_aborted(false);
+            old.flush_aborted(false)?;
             // This comes before the check, because another thread's sync can move the recovery point after it.
             self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The offset file may already say that this segment needs no repair after a crash.
             if self.recovery_point() >= base {
-                old.sync().map_err(|error| match error.kind() {
-                    ErrorKind::TooManyOpenFiles { .. } => error,
-                    _ => self.fail(&error),
-                })?;
+                old.flush_aborted(true).and_then(|()| old.sync()).map_err(fail)?;
                 old.settle_index();
             }
         }

@@ -74,6 +74,13 @@ impl Health {
     }
 }
 
+/// Prints the topic and the partition, as in the name of the directory.
+impl std::fmt::Display for LogCore {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}-{}", self.topic, self.partition)
+    }
+}
+
 impl LogCore {
     /// See [`LogEnv::freeze_clock`].
     pub(crate) fn freeze_clock(&self) -> ClockFreeze {
@@ -161,7 +168,7 @@ impl LogCore {
     /// Reports the result of work on this partition that has no caller.
     #[inline]
     pub(crate) fn report<T>(&self, work: Work, result: &Result<T>) {
-        self.env.failures.report(work, format_args!("{}-{}", self.topic, self.partition), result);
+        self.env.failures.report(work, self, result);
     }
 
     /// Stops the log for good, and keeps the first error. The caller wakes the waiting threads when it holds no lock.
@@ -178,6 +185,20 @@ impl LogCore {
         });
         self.report::<()>(Work::Partition, &Err(poisoned.clone()));
         poisoned.clone()
+    }
+
+    /// Has maintenance open a failed log again if no sync has failed, so that its files can be trusted.
+    pub(super) fn request_reopening(&self) {
+        if self.waits_for_reopening() {
+            self.env.reopening.add(self.key());
+            self.env.flush.timer.wake();
+        }
+    }
+
+    /// Returns true if a transient error has stopped the log.
+    pub(crate) fn waits_for_reopening(&self) -> bool {
+        let cause = self.failure().and_then(std::error::Error::source);
+        cause.and_then(|cause| cause.downcast_ref()).is_some_and(Error::is_transient)
     }
 
     /// Returns the first offset that may be lost after an error. If the file of a segment is gone, that includes
@@ -312,6 +333,9 @@ impl LogCore {
     /// Counts offsets that a reader has skipped, because they were deleted.
     pub(crate) fn record_missed(&self, offsets: u64) {
         self.counters.missed.fetch_add(offsets, Ordering::Relaxed);
+        self.env
+            .failures
+            .warn(format_args!("{self}: a consumer has missed {offsets} offsets that were deleted unread"));
     }
 
     #[cold]

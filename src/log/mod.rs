@@ -54,6 +54,7 @@ mod verify;
 use std::ops::Deref;
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::segment::name;
 use crate::sync::{Arc, Waiters};
 use crate::types::Offset;
@@ -175,6 +176,7 @@ impl Log {
     #[cold]
     fn notify_failure(&self) {
         self.env.journal.note_failure(self);
+        self.request_reopening();
         self.flush.wake_all();
         self.waiters.notify();
     }
@@ -182,6 +184,7 @@ impl Log {
     /// Commits as much as possible, and accepts no more appends.
     pub(crate) fn commit_last(self: &Arc<Self>) {
         self.health.close();
+        // A sync reports its own failure.
         let _ = self.sync_everything();
     }
 
@@ -197,7 +200,7 @@ impl Log {
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
         let _lead = synced?;
         active.check_name()?;
-        let _ = self.flush.committed_file.write_stop(self, &active);
+        self.report(Work::Close, &self.flush.committed_file.write_stop(self, &active));
         if self.settings.on_disk() {
             // After a clean stop this file is preferred to the offset file, which has no checksum.
             self.flush.committed_file.sync()?;
@@ -229,6 +232,7 @@ impl Log {
         self.segments.all().iter().for_each(|segment| segment.unmap());
         // This list would keep the files open.
         self.env.flush.unsynced.forget(self);
+        self.env.failures.end_in_partition(&self.core);
         self.notify_failure();
     }
 

@@ -18,6 +18,7 @@ use super::sizes::span_ms;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::Result;
+use crate::failures::Work;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::metrics::TrafficCounter;
 use crate::segment::Segment;
@@ -36,7 +37,19 @@ impl Log {
         waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
         let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
-        env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open))
+        let opened = env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
+        if env.is_read_only() {
+            return opened;
+        }
+        env.failures.report(Work::Partition, format_args!("{topic}-{partition}"), &opened);
+        for event in opened.iter().flat_map(|(_, events)| events).filter(|event| event.is_loss()) {
+            env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
+        }
+        if opened.as_ref().is_err_and(|error| error.is_transient()) {
+            env.reopening.add((topic.to_string(), partition));
+            env.flush.timer.wake();
+        }
+        opened
     }
 
     pub(super) fn open_once(

@@ -10,6 +10,7 @@ use super::stored::SharedFile;
 use super::{Log, Records, SharedRecord};
 use crate::config::IsolationLevel;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::{
     BatchHeader, Compression, Invalid, RecordIter, check_records, decompress, unpack, verify_crc,
@@ -568,8 +569,15 @@ impl Log {
     /// Adds this partition to an error about damaged records, so that the caller knows where to continue.
     #[cold]
     fn located(&self, error: Error) -> Error {
+        let error = error.in_partition(TopicPartition {
+            topic: Arc::clone(&self.source.topic),
+            partition: self.partition,
+        });
+        // A read-only store may only have met a change of its writer.
+        if error.is_corrupt() && !self.env.is_read_only() {
+            self.report::<()>(Work::Reading, &Err(error.clone()));
+        }
         error
-            .in_partition(TopicPartition { topic: Arc::clone(&self.source.topic), partition: self.partition })
     }
 
     fn missing(&self, chosen: &Chosen, position: u64, offsets: Range<Offset>) -> Error {

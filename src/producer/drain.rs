@@ -20,6 +20,7 @@ use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::{Completion, Log};
 use crate::record::Sealed;
 use crate::sync::{Arc, MutexGuard, callback};
@@ -182,6 +183,7 @@ impl PartitionQueue {
             match log.as_ref().map_err(Error::clone).and_then(append) {
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
+                    log.report(Work::Delivery, &Ok(()));
                     for (batch, owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
                         owner.cell.appended(log, batch.header());
@@ -217,6 +219,11 @@ impl PartitionQueue {
         if self.is_named() && work.stopped.is_none() {
             work.stopped = Some(self.stopped(&error));
         }
+        // The commit of a transaction returns the error.
+        if self.shared.slot.is_none() {
+            let place = format_args!("{}-{}", self.topic.name, self.partition());
+            self.shared.env.failures.report::<()>(Work::Delivery, place, &Err(error.clone()));
+        }
         work.failed.push(cell.fail(error));
     }
 
@@ -224,14 +231,14 @@ impl PartitionQueue {
     fn stopped(&self, why: &Error) -> Error {
         let config = &self.shared.config;
         let ids = self.shared.identity.as_ref().map(|identity| identity.ids()).unwrap_or_default();
-        ErrorKind::ProducerStopped {
+        let kind = ErrorKind::ProducerStopped {
             producer: config.name.as_deref().unwrap_or_default().to_owned(),
             topic: self.topic_name().to_string(),
             partition: self.partition(),
             last_offset: self.log().and_then(|log| log.producers.last_offset_of(&ids)).ok().flatten(),
             why: why.to_string(),
-        }
-        .into()
+        };
+        Error::caused_by(kind, why)
     }
 
     /// Releases the memory of a batch that was appended or has failed.

@@ -511,8 +511,11 @@ impl Segment {
     /// Like [`Segment::sync`], but later bytes do not count as synced, because they may still change.
     pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
-        // Without these entries, readers would see records of aborted transactions.
-        self.flush_aborted(true)?;
+        match self.flush_aborted(true) {
+            // Commits and deletions go on, also on a full disk. The next sync tries again.
+            Err(error) if error.is_transient() && !self.is_sealed() => {}
+            flushed => flushed?,
+        }
         let unsynced = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
         let cuts = self.ahead.cuts();
         if unsynced > 0 || self.ahead.has_unsynced_cut() {

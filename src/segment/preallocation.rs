@@ -111,8 +111,9 @@ impl Segment {
         match result {
             Ok(()) => Ok(position),
             Err(error) => {
-                // Without a descriptor nothing was written.
-                let begun = !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. });
+                // Without a descriptor nothing was written, and neither if the file has not grown.
+                let begun = !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. })
+                    && !file.len().is_ok_and(|len| len == position);
                 let cut_back = !begun || self.cut_file(file.as_ref(), position).is_ok();
                 Err(WriteFailed { error, cut_back })
             }
@@ -123,6 +124,16 @@ impl Segment {
         file.set_len(end)?;
         self.ahead.cuts.fetch_add(1, Ordering::AcqRel);
         self.ahead.file_end.store(0, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Makes the truncations of the file durable.
+    pub(crate) fn sync_cut(&self) -> Result<()> {
+        let cuts = self.ahead.cuts();
+        if self.ahead.has_unsynced_cut() {
+            self.file(Open::Write)?.sync_data()?;
+            self.ahead.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
+        }
         Ok(())
     }
 

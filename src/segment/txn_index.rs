@@ -4,7 +4,8 @@
 //!
 //! Invariants:
 //! - The offsets of the markers increase. If there is no file, there are no aborted transactions.
-//! - Entries that are only in memory are written and synced before any bytes of the segment count as synced.
+//! - Entries that are only in memory are written and synced before any bytes of a sealed segment count as synced,
+//!   and before a clean stop. After a crash, recovery and a broker rebuild those of the active segment.
 //! - The file is only cut together with a sync.
 //! - The file has no checksum. Readers use only entries that were compared with the log (`log::producers::aborted`).
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use super::{RecoveryReport, StoreInner};
 use crate::error::{ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::LogEnv;
 use crate::log::journal::{DIR_NAME, JournalWork, NOTE_NAME, damage, is_named, may_have_writer, replay_all};
 use crate::storage::Entry;
@@ -87,6 +88,10 @@ impl StoreInner {
             Some((JournalWork::Remove, _)) => self.remove_journal(),
             None => Ok(()),
         });
+        // After an error the journal is removed, and the store then works without it.
+        if done.is_err() || env.journal.takes_frames() || !env.journal.exists() {
+            env.failures.report(Work::Journal, "", &done);
+        }
         done.inspect_err(|_| env.journal.postpone(now))
     }
 

@@ -41,13 +41,14 @@ const LOG_END: &str = "logstead_log_end_offset";
 const PINNED_BYTES: &str = "logstead_pinned_bytes";
 const OPEN_FILES: &str = "logstead_open_files";
 const FAILED_PARTITIONS: &str = "logstead_failed_partitions";
+const FAILURES: &str = "logstead_failures";
 const CLOCK_AHEAD: &str = "logstead_clock_ahead_seconds";
 const ARCHIVE_AGE: &str = "logstead_archive_age_seconds";
 const ARCHIVE_FAILING: &str = "logstead_archive_failing";
 const POOL_FAILED: &str = "logstead_pool_failed";
 
 /// All metrics. `docs/metrics.md` describes them in more detail.
-const DESCRIPTIONS: [(&str, Kind, Unit, &str); 23] = [
+const DESCRIPTIONS: [(&str, Kind, Unit, &str); 24] = [
     (RECORDS_WRITTEN, Kind::Counter, Unit::Count, "records appended"),
     (BYTES_WRITTEN, Kind::Counter, Unit::Bytes, "bytes of appended batches, as stored"),
     (RECORDS_READ, Kind::Counter, Unit::Count, "records read"),
@@ -67,6 +68,7 @@ const DESCRIPTIONS: [(&str, Kind, Unit, &str); 23] = [
     (PINNED_BYTES, Kind::Gauge, Unit::Bytes, "bytes that cannot be freed because the program holds records"),
     (OPEN_FILES, Kind::Gauge, Unit::Count, "open file descriptors of logs"),
     (FAILED_PARTITIONS, Kind::Gauge, Unit::Count, "partitions that are poisoned or damaged"),
+    (FAILURES, Kind::Gauge, Unit::Count, "failures that have no caller, and have not ended"),
     (CLOCK_AHEAD, Kind::Gauge, Unit::Seconds, "how far the system clock jumped ahead"),
     (ARCHIVE_AGE, Kind::Gauge, Unit::Seconds, "time since the archive was last known to have everything"),
     (ARCHIVE_FAILING, Kind::Gauge, Unit::Count, "1 while the archiver fails, otherwise 0"),
@@ -146,6 +148,7 @@ impl MetricsExporter {
         set(PINNED_BYTES, &labels, now.pinned_bytes as f64);
         set(OPEN_FILES, &labels, now.open_files as f64);
         set(FAILED_PARTITIONS, &labels, failed as f64);
+        set(FAILURES, &labels, now.failures.len() as f64);
         let ahead_ms = store.env.checked_now().ahead_ms;
         set(CLOCK_AHEAD, &labels, ahead_ms as f64 / 1e3);
     }

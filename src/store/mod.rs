@@ -56,7 +56,7 @@ use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callb
 use crate::time::Clock;
 use crate::topic::Topics;
 use crate::topic::catalog::Catalog;
-use crate::txn::{Coordinator, Ended, STATE_TOPIC};
+use crate::txn::{Coordinator, Ended};
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use maintenance::{CLOSING_TIME, Scheduler};
@@ -311,7 +311,12 @@ impl Store {
             opened.report.forget_transactions(&ended);
         }
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
-        opened.report.add(groups.begin());
+        let moved_back = groups.begin();
+        warn_of(&env, &moved_back);
+        opened.report.add(moved_back);
+        for file in &opened.report.unreadable_files {
+            env.failures.warn(format_args!("{} is missing or unreadable, so it was ignored", file.display()));
+        }
         let offset_files = Arc::new(OffsetFiles::new(&env, &topics, opened.saved_offsets));
         let scheduler = Scheduler::new(&options, &env, &topics, &groups, &offset_files);
         let shared = Arc::new(StoreInner {
@@ -494,6 +499,14 @@ impl Store {
 }
 
 /// Returns the absolute path of a store's directory.
+fn warn_of(env: &LogEnv, reports: &[PartitionReport]) {
+    for PartitionReport { topic, partition, events } in reports {
+        events
+            .iter()
+            .for_each(|event| env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}")));
+    }
+}
+
 fn absolute(dir: &Path) -> Result<PathBuf> {
     if dir.as_os_str().is_empty() {
         let why = "the path is empty; \".\" is the current directory".to_owned();
@@ -593,13 +606,11 @@ impl StoreInner {
         quota.add(bytes());
         let mut report = RecoveryReport::default();
         // Groups may have read records that are lost now.
-        report.add(recovered?.into_iter().chain(self.groups.moved_back(topic, partition)));
+        report.add(recovered?);
+        let moved_back = self.groups.moved_back(topic, partition);
+        warn_of(&self.env, &moved_back);
+        report.add(moved_back);
         Ok(report.partitions.pop())
-    }
-
-    /// Opens the log of the decisions of transactions again, if a full disk has poisoned it.
-    fn recover_decisions(&self) {
-        self.coordinator.recover_if_space_lacked(|partition| self.recover(STATE_TOPIC, partition).map(drop));
     }
 
     fn live_producers(&self) -> Vec<Arc<ProducerShared>> {
@@ -630,16 +641,24 @@ impl StoreInner {
     /// `settled`: no transaction is left for the next open to end.
     fn close_partitions(&self, settled: bool) -> Result<()> {
         // With the catalog locked, no topic can be created any more, and one that is being created is
-        // finished first. An error is ignored: this version can also read the files as they are.
-        let _ = self.catalog.lock().settle(self.env.storage.as_ref());
-        let _ = self.env.producers.names.settle(self.env.storage.as_ref(), &self.env.root);
+        // finished first. An error is only logged: this version can also read the files as they are.
+        let LogEnv { storage, root, failures, producers, .. } = &*self.env;
+        failures.report(Work::Close, "the list of topics", &self.catalog.lock().settle(storage.as_ref()));
+        failures.report(
+            Work::Close,
+            "the names of producers",
+            &producers.names.settle(storage.as_ref(), root),
+        );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
         let marked = self.close_journal().and_then(|()| self.mark_as_clean(closed.is_ok() && settled));
         closed?;
         match marked {
             // All records are stored. Without these files the next open recovers the store as after a crash.
-            Err(full) if full.is_full() => Ok(()),
+            Err(full) if full.is_full() => {
+                failures.report::<()>(Work::Close, "the mark of a clean stop", &Err(full));
+                Ok(())
+            }
             marked => marked,
         }
     }

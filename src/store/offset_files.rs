@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use crate::error::{ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, write_offsets,
 };
@@ -55,6 +56,7 @@ impl OffsetFiles {
         self.env.flush.committed_bytes.store(0, Ordering::SeqCst);
         is_due.store(false, Ordering::SeqCst);
         let written = self.write_changed(saved);
+        self.env.failures.report(Work::Files, "the offset files", &written);
         *written_at = self.env.clock.monotonic();
         written.inspect_err(|_| is_due.store(true, Ordering::SeqCst))
     }

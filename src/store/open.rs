@@ -15,6 +15,7 @@ use super::partitions::{make_partitions, partition_dir, unmake_partitions};
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::journal::{DIR_NAME as JOURNAL_DIR, damage, has_entries};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
@@ -142,7 +143,7 @@ fn open_files(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedStore> 
     }
     if !env.is_read_only() {
         // The next open removes what could not be removed now.
-        let _ = remove_deleted(env, &entries);
+        env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
     }
     add_topics(env, &mut opened, found)?;
     // A read-only store checks a partition when it is first used: there may be many, and another process may
@@ -248,7 +249,9 @@ pub(super) fn read_catalog(env: &LogEnv, report: &mut RecoveryReport) -> Result<
             report.unreadable_files.extend(catalog.damage.iter().map(|(file, _)| env.root.join(file)));
             if !env.is_read_only() {
                 // On a full disk the store opens nevertheless. The next change or open tries again.
-                let _ = catalog.repair(storage);
+                if let Err(error) = catalog.repair(storage) {
+                    env.failures.warn(format_args!("the list of topics has only one sound copy: {error}"));
+                }
             }
             Ok(catalog)
         }
@@ -287,7 +290,9 @@ fn read_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
     }
     if !env.is_read_only() {
         // On a full disk the store opens nevertheless. The next open tries again.
-        let _ = env.producers.names.copy(storage, &env.root);
+        if let Err(error) = env.producers.names.copy(storage, &env.root) {
+            env.failures.warn(format_args!("the names of producers have no second copy: {error}"));
+        }
     }
     Ok(())
 }
@@ -520,6 +525,9 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
             Err(error) => match error.kind() {
                 ErrorKind::Damaged { why, .. } => {
                     topic.report(*partition, vec![RecoveryEvent::Damaged { why: why.clone() }])
+                }
+                ErrorKind::Io { .. } => {
+                    topic.report(*partition, vec![RecoveryEvent::Damaged { why: error.to_string() }])
                 }
                 _ => None,
             },

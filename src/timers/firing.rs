@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::queue::{Entry, IdHash};
 use super::shared::{CHECK_INTERVAL, SharedTimers};
 use super::timer::{Timer, destination, partition_of};
+use crate::failures::Work;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::time;
@@ -62,6 +63,8 @@ impl SharedTimers {
         if let Err(error) = &fired {
             (state.resume_at, state.last_error) = (now + RETRY_PAUSE, Some(error.clone()));
         }
+        let failure = state.last_error.clone().filter(|_| failing > 0 || fired.is_err());
+        self.store.failures().report(Work::Timers, self.topic.name(), &failure.map_or(Ok(()), Err));
         fired
     }
 

@@ -24,6 +24,7 @@ mod states;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result, each};
+use crate::failures::Work;
 use crate::log::{Identity, Log, LogEnv};
 use crate::sorted::SortedMap;
 use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
@@ -196,7 +197,11 @@ impl Coordinator {
         let mut at: Option<Duration> = None;
         let mut sooner = |other: Duration| at = Some(at.map_or(other, |at| at.min(other)));
         let slots = self.slots();
-        if self.has_left.load(Ordering::Relaxed) || slots.iter().any(|slot| slot.is_stuck()) {
+        // A failure ends only with a tick.
+        if self.env.failures.has(Work::Transactions, "")
+            || self.has_left.load(Ordering::Relaxed)
+            || slots.iter().any(|slot| slot.is_stuck())
+        {
             sooner(*self.tried_at.lock() + RETRY);
         }
         slots.iter().filter_map(|slot| slot.deadline()).for_each(&mut sooner);
@@ -210,13 +215,16 @@ impl Coordinator {
         let mut cache = StateCache::default();
         let ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
+                self.env.failures.warn(format_args!("{}", slot.timed_out()));
                 slot.abort(&slot.timed_out(), false)?;
             }
             slot.resolve(&mut cache)?;
             slot.advance()
         }));
         let has_left = self.has_left.load(Ordering::Relaxed);
-        ended.and(if has_left { self.recover_again(RecoveryScope::Everywhere) } else { Ok(()) })
+        let ended = ended.and(if has_left { self.recover_again(RecoveryScope::Everywhere) } else { Ok(()) });
+        self.env.failures.report(Work::Transactions, "", &ended);
+        ended
     }
 
     /// Called when the log of a partition was opened again, because it may have lost markers, or decisions.
@@ -227,15 +235,6 @@ impl Coordinator {
             slot.advance()
         }));
         ended.and(self.recover_again(RecoveryScope::In(log)))
-    }
-
-    /// Calls `recover` with the partition of the decisions, if a full disk has poisoned it.
-    pub(crate) fn recover_if_space_lacked(&self, recover: impl FnOnce(i32) -> Result<()>) {
-        let lacked_space = &self.states.lacked_space;
-        if lacked_space.load(Ordering::SeqCst) && lacked_space.swap(false, Ordering::SeqCst) {
-            // Only a topic that this crate has made is journaled, and it has one partition.
-            lacked_space.fetch_or(recover(0).is_err(), Ordering::SeqCst);
-        }
     }
 
     /// Aborts the open transaction of this id. Returns false if there is none here.
@@ -271,6 +270,7 @@ impl Coordinator {
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
         let mut cache = StateCache::default();
+        // The next recovery does what fails here.
         for slot in &slots {
             let _ = slot.abort(&closed, false);
             slot.wait_for_outcome();

@@ -100,7 +100,7 @@ impl Coordinator {
                 Ok(None) => {}
                 Err(error) => {
                     // Maintenance retries after a temporary error. A damaged partition waits for `Store::recover`.
-                    failure = failure.or(Some(error).filter(Error::is_retriable));
+                    failure = failure.or(Some(error).filter(Error::is_transient));
                     missing.insert(place);
                 }
             }

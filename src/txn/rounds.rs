@@ -24,7 +24,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, Markers, SyncRequest, show_commits};
 use crate::record::ControlType;
 use crate::sorted::{SortedMap, sort_by_key};
-use crate::sync::{Arc, Condvar, Mutex, Ordering};
+use crate::sync::{Arc, Condvar, Mutex};
 use crate::types::Offset;
 
 #[derive(Default)]
@@ -175,8 +175,6 @@ impl Coordinator {
         match decided {
             Ok(()) => mark(&self.env, &commits),
             Err(error) => {
-                // On some file systems, writing over existing bytes needs space.
-                self.states.lacked_space.fetch_or(error.is_full(), Ordering::SeqCst);
                 commits.iter().for_each(|commit| commit.set_in_doubt(&states, Offset::MAX, &error));
                 self.states.retry_later();
             }
@@ -281,9 +279,9 @@ impl Commit {
         self.end(Err(error));
     }
 
-    fn set_in_doubt(&self, states: &Log, end: Offset, why: &Error) {
-        let (transactional_id, why) = (self.slot.id.clone(), why.to_string());
-        let error: Error = ErrorKind::TransactionInDoubt { transactional_id, why }.into();
+    fn set_in_doubt(&self, states: &Log, end: Offset, cause: &Error) {
+        let (transactional_id, why) = (self.slot.id.clone(), cause.to_string());
+        let error = Error::caused_by(ErrorKind::TransactionInDoubt { transactional_id, why }, cause);
         self.slot.set_in_doubt(states, end, &error);
         self.end(Err(error));
     }

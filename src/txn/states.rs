@@ -10,7 +10,7 @@ use crate::log::{Cursor, Found, Log, LogEnv, ReadOptions};
 use crate::record::fields::{Malformed, partition_of};
 use crate::record::{BatchBuilder, Compression, Sealed, header};
 use crate::sorted::SortedMap;
-use crate::sync::{Arc, AtomicBool};
+use crate::sync::Arc;
 use crate::topic::Topics;
 use crate::types::Offset;
 
@@ -28,8 +28,6 @@ const TOMBSTONES_MAX: usize = 256;
 pub(crate) struct States {
     pub(super) env: Arc<LogEnv>,
     pub(super) topics: Arc<Topics>,
-    /// A full disk has poisoned the log. No sync has failed, so the store opens it again by itself.
-    pub(super) lacked_space: AtomicBool,
 }
 
 /// The last record of each transactional id.
@@ -63,7 +61,7 @@ pub(super) struct StatesWritten {
 
 impl States {
     pub(super) fn new(env: &Arc<LogEnv>, topics: &Arc<Topics>) -> Self {
-        States { env: Arc::clone(env), topics: Arc::clone(topics), lacked_space: AtomicBool::new(false) }
+        States { env: Arc::clone(env), topics: Arc::clone(topics) }
     }
 
     /// Wakes the maintenance when it is time to repeat something that has failed.

@@ -18,6 +18,15 @@ groups:
           summary: "{{ $value }} partitions of {{ $labels.store }} accept no records or cannot be read"
           description: "Store::stats says which, and why. Remove the cause, then call Store::recover."
 
+      - alert: LogsteadWorkFails
+        expr: logstead_failures > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.store }} has {{ $value }} failures in background work"
+          description: "The program's log and Stats::failures say what fails, where and why."
+
       - alert: LogsteadGroupBehind
         expr: sum by (instance, group, topic) (logstead_group_lag) > 100000
         for: 10m

@@ -38,12 +38,13 @@ impl Log {
     /// Plans what retention removes now: whole segments, and the first records of the next one.
     pub(crate) fn plan_retention(self: &Arc<Self>, input: &RetentionInput) -> Result<Option<LogStartMove>> {
         let whole = self.retention().plan(input)?;
-        match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
+        let plan = match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
             Some(to) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
-                self.retention().plan_to(to).map(Some)
+                Some(self.retention().plan_to(to)?)
             }
-            _ => Ok(whole),
-        }
+            _ => whole,
+        };
+        Ok(plan.map(|plan| plan.despite(input.rules.held.as_ref())))
     }
 
     /// Returns the first record that `retention.bytes` or a hold keeps in the oldest segment that stays. `None` if that

@@ -4,6 +4,7 @@ pub(crate) mod cleaner;
 pub(crate) mod hooks;
 pub(super) mod opened;
 mod quota;
+mod reopening;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -56,6 +57,7 @@ pub(crate) struct LogEnv {
     pub(crate) flush: FlushScheduler,
     pub(crate) journal: Journal,
     pub(crate) cleaner: CleanerQueue,
+    pub(crate) reopening: reopening::Reopening,
     pub(crate) quota: Quota,
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
@@ -153,6 +155,7 @@ impl LogEnv {
             pool: ThreadPool::new("logstead-io", options.threads),
             flush: FlushScheduler { max_open_files, ..Default::default() },
             cleaner: CleanerQueue::default(),
+            reopening: Default::default(),
             quota: Quota::default(),
             producers: ProducerRegistry { names, expiration_ms, ..Default::default() },
             opened: OpenedLogs::default(),
@@ -359,7 +362,7 @@ impl LogEnv {
             return;
         }
         for log in self.flush.unsynced.oldest_over(max) {
-            // If this fails, the users of that partition get the error.
+            // A sync reports its own failure.
             let _ = log.sync_all();
         }
     }
@@ -386,6 +389,10 @@ impl LogEnv {
     pub(crate) fn record_unreported(&self, error: Error) {
         // If the topic was deleted, its records are not missed.
         if !matches!(error.kind(), ErrorKind::TopicDeleted { .. }) {
+            self.failures.warn(format_args!(
+                "a dropped producer or writer has lost records: {}",
+                error.without_data()
+            ));
             self.producers.unreported.lock().get_or_insert(error);
         }
     }

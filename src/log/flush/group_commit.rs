@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::gather::gather;
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::log::Log;
 use crate::segment::Segment;
 use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
@@ -211,12 +212,15 @@ impl Log {
         let sync = || covered.sealed.iter().chain(also).try_for_each(|segment| segment.sync());
         if let Err(error) = self.sync_files(sync) {
             drop(one_at_a_time);
-            if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
+            if !error.is_transient() {
                 return Err(self.sync_failed(&error));
             }
             self.flush.unsynced.put_back(covered);
-            return Err(error);
+            let postponed = Err(error.after_write());
+            self.report(Work::Sync, &postponed);
+            return postponed;
         }
+        self.report(Work::Sync, &Ok(()));
         if let Some(began) = began {
             let took = began.elapsed();
             self.flush
@@ -280,11 +284,21 @@ impl Log {
             return Err(failure.clone());
         }
         sync().inspect_err(|error| {
-            // Without a descriptor, the sync has not begun.
-            if !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) {
+            // After a transient error the sync has not begun.
+            if !error.is_transient() {
                 self.fail(error);
             }
         })
+    }
+
+    /// Makes it durable that a failed write was cut off. Otherwise a power cut could bring refused batches back. This
+    /// waits for no leader, so a thread that drains a queue may call it.
+    #[cold]
+    pub(in crate::log) fn sync_cuts(&self) -> Result<()> {
+        let _one_at_a_time = self.flush.file_sync.take_turn();
+        let synced =
+            self.sync_files(|| self.segments.all().iter().try_for_each(|segment| segment.sync_cut()));
+        synced.map_err(|error| self.failure().cloned().unwrap_or(error))
     }
 
     /// Poisons the log, and cuts off what is not committed. On some versions of Linux, reading a block fails after

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::{FRAME_AGE, Journal, Journaled, Member, Place};
 use crate::error::{Result, each};
+use crate::failures::Work;
 use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
 use crate::log::flush::group_commit::LeaderGuard;
 use crate::log::flush::unsynced::Covered;
@@ -38,6 +39,7 @@ impl Part<'_> {
     fn publish(&self, took: Duration) {
         let (log, Journaled { segment, position, offset }) = (self.log, &self.end);
         log.flush.times.add(took);
+        log.report(Work::Sync, &Ok(()));
         segment.set_journaled(*position);
         let committed = log.settings.on_disk().then_some((segment.as_ref(), *position));
         log.publish_durable(&log.ends.journaled, *offset, committed);
@@ -214,7 +216,9 @@ impl Journal {
             (Arc::clone(&files[0].file), files[0].mark, files[0].end, is_full)
         };
         let bytes = frame.finish(mark);
-        let is_durable = file.write_at(bytes, at as u64).and_then(|()| file.sync_data()).is_ok();
+        let written = file.write_at(bytes, at as u64).and_then(|()| file.sync_data());
+        env.failures.report(Work::Journal, "", &written);
+        let is_durable = written.is_ok();
         let mut state = self.state.lock();
         state.used_at = now;
         let current = &mut state.files[0];

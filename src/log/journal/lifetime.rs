@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::format::FIRST_FRAME;
 use super::{IDLE_TIME, Journal, JournalFile, Phase, files};
 use crate::error::Result;
+use crate::failures::Work;
 use crate::log::LogEnv;
 use crate::sorted::SortedMap;
 
@@ -50,6 +51,7 @@ impl Journal {
             let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes, mark)?;
             announce().map(|()| (files, mark))
         });
+        created.iter().for_each(|created| env.failures.report(Work::Journal, "", created));
         let mut state = self.state.lock();
         match created {
             Some(Ok((files, mark))) => {

@@ -7,6 +7,7 @@ use super::files::{self, Content};
 use super::format::{Entry, FIRST_FRAME};
 use super::{IDLE_TIME, Journal, Journaled, Kept, Member, Phase, replay};
 use crate::error::{ErrorKind, Result, each};
+use crate::failures::Work;
 use crate::log::{Log, LogEnv};
 use crate::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
 use crate::types::Offset;
@@ -179,7 +180,9 @@ impl Turnover<'_> {
             older.map(|older| (Arc::clone(&older.file), older.end, older.logs.values().cloned().collect()))
         };
         let Some((file, end, members)) = older else { return self.stop() };
-        if !self.sync(members)?.is_empty() || files::clear(file.as_ref(), end).is_err() {
+        let cleared = self.sync(members)?.is_empty().then(|| files::clear(file.as_ref(), end));
+        cleared.iter().for_each(|cleared| self.env.failures.report(Work::Journal, "", cleared));
+        if !matches!(cleared, Some(Ok(()))) {
             let now = self.env.clock.monotonic();
             self.journal.give_up(&mut self.journal.state.lock(), now);
             return self.stop();
@@ -295,7 +298,7 @@ impl Turnover<'_> {
         let synced = in_parallel(threads, &members, |Member { log, end, .. }| {
             let Some(Err(error)) = end.as_ref().map(|end| sync_journaled(log, end)) else { return Ok(()) };
             match error.kind() {
-                ErrorKind::TooManyOpenFiles { .. } => return Err(error),
+                _ if error.is_transient() => return Err(error),
                 ErrorKind::TopicDeleted { .. } => return Ok(()),
                 ErrorKind::Poisoned { .. } | ErrorKind::Closed => {}
                 _ => self.journal.state.lock().poisoned.push((Arc::clone(log), error)),

@@ -99,6 +99,20 @@ pub enum RecoveryEvent {
     },
 }
 
+impl RecoveryEvent {
+    /// Returns false if the event only tidies up.
+    pub(crate) fn is_loss(&self) -> bool {
+        use RecoveryEvent::{LeftoverRemoved, SegmentSetAside, SwapFinished, SwapUndone};
+        !matches!(
+            self,
+            LeftoverRemoved { .. }
+                | SwapFinished { .. }
+                | SwapUndone { .. }
+                | SegmentSetAside { quarantine: None, .. }
+        )
+    }
+}
+
 impl fmt::Display for RecoveryEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -47,6 +47,14 @@ pub(crate) struct LogStartMove {
     records_end: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
     settled: Offset,
+    /// The position of the group that holds records and is furthest behind.
+    held_at: Option<Offset>,
+}
+
+impl LogStartMove {
+    pub(in crate::log) fn despite(self, held: Option<&Held>) -> Self {
+        LogStartMove { held_at: held.map(|held| held.position), ..self }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -150,7 +158,7 @@ impl<'l> Retention<'l> {
             self.log.sync_all()?;
         }
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
-        Ok(LogStartMove { to, records_end, settled: self.sync_closed()? })
+        Ok(LogStartMove { to, records_end, settled: self.sync_closed()?, held_at: None })
     }
 
     /// Checks the argument of delete-records. Returns the new start, or `None` if nothing changes.
@@ -198,7 +206,7 @@ impl<'l> Retention<'l> {
         drop(lead);
         match active.sync_name() {
             Ok(()) => Ok(active.base()),
-            Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => Err(error),
+            Err(error) if error.is_transient() => Err(error),
             Err(error) => Err(self.log.poison(&error)),
         }
     }
@@ -276,8 +284,15 @@ impl<'l> Retention<'l> {
     }
 
     /// Lets readers see the new start, which is durable.
-    pub(crate) fn publish_start(&self, to: Offset) {
+    pub(crate) fn publish_start(&self, LogStartMove { to, records_end, held_at, .. }: LogStartMove) {
         let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
+        let (failures, place) = (&self.log.env.failures, &self.log.core);
+        failures.end_damage_before(place, to);
+        if let Some(unread) = held_at.map(|at| at.max(before)..records_end).filter(|it| !it.is_empty()) {
+            failures.warn(format_args!(
+                "{place}: the offsets {unread:?} were deleted unread, at the limit of the hold"
+            ));
+        }
         self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
         // There is nothing to recover below the start.
         if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to {

@@ -301,7 +301,7 @@ fn cut_front(log: &Arc<Log>, to: Offset) {
     let plan = log.retention().plan_to(to).unwrap();
     let _names = log.lock_file_names(true).unwrap().unwrap();
     log.retention().begin_move(plan).unwrap();
-    log.retention().publish_start(to);
+    log.retention().publish_start(plan);
     let (gone, removed) = log.retention().remove_segments(plan);
     removed.unwrap();
     assert!(gone.segments > 0);

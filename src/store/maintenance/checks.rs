@@ -11,8 +11,9 @@ use super::compaction::CompactionScheduler;
 use super::deadlines::{Check, Deadlines};
 use super::retention::{Cleaner, Looked, SLICE};
 use crate::error::{Result, each};
+use crate::failures::Work;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
-use crate::log::{LogEnv, RetentionDecision};
+use crate::log::{Log, LogEnv, LogStartMove, RetentionDecision};
 use crate::store::{Maintenance, StoreOptions};
 use crate::sync::{Arc, Mutex, Rank, callback};
 use crate::time::CheckedTime;
@@ -102,11 +103,7 @@ impl Checker {
             let start = crc32c::crc32c(&time.now_ms.to_le_bytes());
             deadlines.take(now, SLICE, start.into())
         });
-        let checked = self.check(&checks, time, cleaner, compactor);
-        if let Some((check, error)) = checks.first().zip(checked.as_ref().err()) {
-            cleaner.record_failure(&check.topic, check.partition, error);
-        }
-        unlinked.and(checked)
+        unlinked.and(self.check(&checks, time, cleaner, compactor))
     }
 
     fn check(
@@ -118,7 +115,6 @@ impl Checker {
     ) -> Result<()> {
         let (mut plans, mut found, mut results) = (Vec::new(), Vec::new(), Vec::new());
         for check in checks {
-            cleaner.forget_failure(&check.topic, check.partition);
             let Ok(topic) = self.topics.known(&check.topic) else {
                 self.deadlines.lock().remove_topic(&check.topic);
                 // A topic with this name may just have been created.
@@ -139,15 +135,21 @@ impl Checker {
             let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
             let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
             let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
-            if let Err(error) = closed.and(planned) {
+            let prepared = closed.and(planned);
+            if let Err(error) = prepared.clone() {
                 self.check_after(check, Some(CHECK_PAUSE));
                 // Deleting does not depend on a new segment, for which a full disk has no space.
                 results.extend((log.is_in_use() && !error.is_full()).then_some(Err(error)));
             }
-            found.push((check, log, held));
+            found.push((check, log, held, prepared));
         }
         let (_, deleted) = cleaner.apply(&plans, false);
-        for (check, log, held) in found {
+        for (check, log, held, prepared) in found {
+            let is_left = |(of, plan): &(Arc<Log>, LogStartMove)| {
+                Arc::ptr_eq(of, &log) && (log.log_start() < plan.to || plans.len() == 1)
+            };
+            let applied = if plans.iter().any(is_left) { deleted.clone() } else { Ok(()) };
+            log.report(Work::Retention, &prepared.and(applied));
             self.check_after(check, compactor.consider(&log, time));
             let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
                 continue;

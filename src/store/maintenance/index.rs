@@ -7,6 +7,7 @@ use std::task::Wake;
 use std::time::Duration;
 
 use crate::error::{Result, each};
+use crate::failures::Work;
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::{Log, LogEnv};
 use crate::sync::{Arc, Mutex, Notify, Rank, Waiters, Weak, callback};
@@ -67,7 +68,9 @@ impl Indexer {
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
         let (mut has_grown, mut has_more) = (false, false);
         let done = each(logs.iter().map(|log| {
-            let result = log.key_index().maintain()?;
+            let result = log.key_index().maintain();
+            log.report(Work::Indexing, &result);
+            let result = result?;
             has_grown |= result.has_grown;
             has_more |= result.has_more;
             Ok(())

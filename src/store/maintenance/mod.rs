@@ -8,6 +8,7 @@ pub(super) mod compaction;
 mod deadlines;
 pub(super) mod explain;
 mod index;
+mod reopen;
 pub(super) mod retention;
 pub(super) mod threads;
 
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use super::offset_files::OffsetFiles;
 use super::{Maintenance, StoreInner, StoreOptions};
 use crate::error::{Result, each};
+use crate::failures::Work;
 use crate::group::{Groups, Positions};
 use crate::log::{Log, LogEnv};
 use crate::producer::ProducerShared;
@@ -48,6 +50,7 @@ enum Job {
     /// Syncs that the journal can do together.
     SyncTogether(Vec<Arc<Log>>),
     Journal,
+    Reopen,
     OffsetFiles,
     ExpireProducers,
     Groups,
@@ -68,11 +71,13 @@ impl Job {
             Job::Transactions => 4,
             Job::SyncTogether(_) => 5,
             Job::Journal => 6,
+            Job::Reopen => 7,
             #[cfg(feature = "metrics")]
             Job::Export => 3,
         }
     }
 
+    /// Each job reports its own failure.
     fn run(&self, store: &StoreInner) -> Result<()> {
         match self {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
@@ -84,16 +89,22 @@ impl Job {
             Job::Journal => store.maintain_journal()?,
             Job::OffsetFiles => store.offset_files.write()?,
             Job::ExpireProducers => store.scheduler.expire_producers(store),
-            Job::Groups => store.groups.tick()?,
-            Job::Transactions => {
-                store.recover_decisions();
-                store.coordinator.tick()?;
+            Job::Groups => {
+                let done = store.groups.tick();
+                store.env.failures.report(Work::Groups, "", &done);
+                done?;
             }
+            Job::Reopen => store.reopen_partitions()?,
+            Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
         }
         Ok(())
     }
+}
+
+fn expire_ids(store: &StoreInner) {
+    store.env.failures.report(Work::Transactions, "forgetting old ids", &store.coordinator.expire_ids());
 }
 
 /// The work that can take long. Each kind is done in slices, and with threads none waits for another.
@@ -192,6 +203,7 @@ impl Scheduler {
             false => left.map(|left| now.saturating_add(left)),
         };
         store.lingering.due().into_iter().for_each(|(producer, due)| add(Job::Drain(producer), Some(due)));
+        add(Job::Reopen, store.env.reopening.due());
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, at(store.groups.due(now)));
         add(Job::Transactions, at(store.coordinator.due(now)));
@@ -216,8 +228,7 @@ impl Scheduler {
         for topic in store.topics.sorted() {
             topic.opened_logs().iter().for_each(|(_, log)| log.producers.expire());
         }
-        // If this fails, the next check tries again.
-        let _ = store.coordinator.expire_ids();
+        expire_ids(store);
     }
 
     /// Does the retention and compaction that are due in a store that is being closed, until `end`. One slice of checks
@@ -228,7 +239,7 @@ impl Scheduler {
         self.checker.end_first_delay();
         let mut work = Some(SlowWork::Checks);
         while let Some(due) = work {
-            // The next run tries again. If a sync has failed, closing its partition returns the error.
+            // The work reports its own failure, and the next run tries again.
             let _ = due.run_slice(self, &is_over);
             work = [SlowWork::Checks, SlowWork::Compaction]
                 .into_iter()

@@ -17,6 +17,7 @@ use std::time::Duration;
 use super::compaction::CompactionScheduler;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, HeldSpace, Result, each};
+use crate::failures::Work;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::env::hooks::Need;
 use crate::log::retention::Held;
@@ -105,8 +106,6 @@ pub(in crate::store) struct Cleaner {
 struct CleanerState {
     /// The last attempt to free space, if it failed.
     failed_attempt: Option<Attempt>,
-    /// The first error, and the partition whose next check removes it.
-    failure: Option<(String, i32, Error)>,
 }
 
 /// What [`Cleaner::look`] has found.
@@ -152,17 +151,8 @@ impl Cleaner {
         }
     }
 
-    /// Keeps the first error until this partition is checked again.
-    pub(super) fn record_failure(&self, topic: &str, partition: i32, error: &Error) {
-        self.state.lock().failure.get_or_insert_with(|| (topic.to_owned(), partition, error.clone()));
-    }
-
-    pub(super) fn forget_failure(&self, topic: &str, partition: i32) {
-        self.state.lock().failure.take_if(|(of, number, _)| (of.as_str(), *number) == (topic, partition));
-    }
-
     pub(in crate::store) fn failure(&self) -> Option<Error> {
-        self.state.lock().failure.as_ref().map(|(.., error)| error.clone())
+        self.env.failures.current().into_iter().find(|it| it.work == Work::Retention).map(|it| it.error)
     }
 
     /// Checks all partitions now. If space is needed, also removes files that are still waiting for
@@ -249,6 +239,7 @@ impl Cleaner {
     pub(super) fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
         let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
         let mut bytes = self.env.storage.empty_trash();
+        let has_work = !due.is_empty();
         let removed = each(due.into_iter().map(|files| match files.log.upgrade() {
             Some(log) => {
                 bytes += files.bytes;
@@ -256,6 +247,9 @@ impl Cleaner {
             }
             None => Ok(()),
         }));
+        if has_work {
+            self.env.failures.report(Work::Retention, "", &removed);
+        }
         (bytes, removed)
     }
 
@@ -291,10 +285,10 @@ impl Cleaner {
             // This calls the user's code. It must not wait for the store, and a panic must not end this
             // thread.
             callback::run(|| found = self.positions.position(group, topic.name.as_str(), partition));
-            found.unwrap_or_else(|error| {
-                self.record_failure(topic.name.as_str(), partition, &error);
-                None
-            })
+            let place = format_args!("{}-{partition} for group {group:?}", topic.name);
+            self.env.failures.report(Work::Retention, place, &found);
+            // Without a position, all records are kept.
+            found.ok().flatten()
         })
     }
 
@@ -423,7 +417,7 @@ impl Cleaner {
 
     /// Saves the new starts in the store's file, and then makes them visible to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
-        let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(plan.to));
+        let publish = || moves.iter().for_each(|(log, plan, _)| log.retention().publish_start(*plan));
         self.offset_files.raise_log_starts(moves.iter().map(|(log, plan, _)| (log.key(), plan.to)), publish)
     }
 
@@ -477,8 +471,7 @@ impl Store {
         self.shared().check_writable()?;
         let run = self.shared().scheduler.cleaner.clean_all(false);
         // The deletion comes first, because it may free the space for this.
-        // If this fails, the next check tries again.
-        let _ = self.shared().coordinator.expire_ids();
+        super::expire_ids(self.shared());
         run
     }
 

@@ -4,7 +4,7 @@
 //! one for each partition or producer. Each kind of [`SlowWork`] has a further task, so that it delays neither syncs
 //! nor the other kinds. A read-only store has only one task, which closes the files that its writer has deleted.
 
-use std::collections::{HashSet, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
@@ -20,6 +20,9 @@ use crate::time::{ClockWatch, sleep_for};
 
 /// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);
+
+/// How long a job that has failed waits, although it is still due.
+const RETRY: Duration = Duration::from_millis(100);
 
 /// How long a task sleeps when nothing is due. It can be woken earlier.
 const IDLE: Duration = Duration::from_secs(3_600);
@@ -49,6 +52,8 @@ struct Jobs {
     waiting: VecDeque<Job>,
     /// The keys of the jobs that wait or run. No other job with such a key is added.
     keys: HashSet<usize>,
+    /// The keys of the jobs that have failed, and when they did.
+    failed: HashMap<usize, Instant>,
     /// The number of tasks that do jobs.
     runners: usize,
 }
@@ -108,7 +113,14 @@ impl Tasks {
         let timer = &self.store.env.flush.timer;
         timer.prepare_sleep();
         let now = self.store.env.clock.monotonic();
+        self.store.env.failures.log_waiting();
         let (due, next) = self.store.scheduler.due(&self.store);
+        let (paused, due): (Vec<Job>, Vec<Job>) = {
+            let failed = &mut self.jobs.lock().failed;
+            failed.retain(|_, at| at.elapsed() < RETRY);
+            due.into_iter().partition(|job| failed.contains_key(&job.key()))
+        };
+        let next = next.into_iter().chain(paused.first().map(|_| RETRY)).min();
         let pause = if due.is_empty() { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) } else { TICK };
         due.into_iter().for_each(|job| self.add(job));
         Some(timer.sleep_time(now, pause))
@@ -147,7 +159,7 @@ impl Tasks {
             return Some(work.timer(env).sleep_time(now, sleep_for(due - now).min(IDLE)));
         }
         let is_cancelled = || self.stop.get().is_some_and(|end| Instant::now() >= *end);
-        // Errors are reported by `explain_retention`, and the work is tried again.
+        // The work reports its own failure, and is tried again.
         let _ = work.run_slice(scheduler, &is_cancelled);
         Some(Duration::ZERO)
     }
@@ -165,9 +177,13 @@ impl Tasks {
 impl Task for Tasks {
     fn run(self: Arc<Self>) {
         while let Some(job) = self.next_job() {
-            // The partition keeps the error, and its next user gets it. After a panic the job is still due.
-            let _ = catch_unwind(AssertUnwindSafe(|| job.run(&self.store)));
-            self.jobs.lock().keys.remove(&job.key());
+            // After a panic, which the panic hook has printed, the job is still due.
+            let done = catch_unwind(AssertUnwindSafe(|| job.run(&self.store)));
+            let mut jobs = self.jobs.lock();
+            jobs.keys.remove(&job.key());
+            if !matches!(done, Ok(Ok(()))) {
+                jobs.failed.insert(job.key(), Instant::now());
+            }
         }
     }
 }

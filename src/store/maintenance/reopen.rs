@@ -1,0 +1,31 @@
+//! Opens partitions again that a transient error has stopped.
+
+use crate::error::{Result, each};
+use crate::failures::Work;
+use crate::store::StoreInner;
+use crate::txn::STATE_TOPIC;
+
+impl StoreInner {
+    pub(super) fn reopen_partitions(&self) -> Result<()> {
+        let due = self.env.reopening.take(self.env.clock.monotonic());
+        each(due.iter().map(|(topic, partition)| self.reopen(topic, *partition)))
+    }
+
+    /// Lets the next transaction begin without waiting for maintenance.
+    pub(in crate::store) fn recover_decisions(&self) {
+        if self.env.failures.has(Work::Partition, format_args!("{STATE_TOPIC}-0")) {
+            // The transaction gets the error of the partition.
+            let _ = self.reopen(STATE_TOPIC, 0);
+        }
+    }
+
+    /// A log that cannot be opened reports that, and asks for another attempt.
+    fn reopen(&self, topic: &str, partition: i32) -> Result<()> {
+        let Ok(known) = self.topics.known(topic) else { return Ok(()) };
+        match known.log(partition)? {
+            log if log.waits_for_reopening() => self.recover(topic, partition).map(drop),
+            log if log.is_in_use() => self.coordinator.reopened(&log),
+            _ => Ok(()),
+        }
+    }
+}
