@@ -7,7 +7,7 @@
 //! - If all records of a batch remain and it needs no delete horizon, it is copied byte for byte.
 //! - A tombstone is removed if a later record replaces it, or if its batch has a delete horizon that has
 //!   passed. So one pass sets the horizon, and a later one, at least `delete.retention.ms` after it, removes
-//!   the tombstone.
+//!   the tombstone. It stays longer while another partition can have a value of its key.
 
 use std::collections::HashMap;
 
@@ -23,6 +23,9 @@ use crate::record::{
     empty_batch,
 };
 use crate::types::Offset;
+
+/// How long a tombstone that was kept for another partition waits at least before it causes another pass.
+const RECHECK_MS: i64 = 24 * 60 * 60 * 1_000;
 
 /// A change to the records of closed segments.
 #[cfg(any(feature = "events", feature = "encryption"))]
@@ -101,8 +104,9 @@ pub(super) struct Unpacked<'b> {
 }
 
 /// Filters one batch after the other, and reuses its memory.
-#[derive(Debug)]
 pub(super) struct Filter<'r> {
+    /// Whether another partition can have a value of a key.
+    pub(super) is_elsewhere: &'r dyn Fn(&[u8]) -> bool,
     rules: FilterRules<'r>,
     builder: BatchBuilder,
     scratch: Vec<u8>,
@@ -116,7 +120,15 @@ pub(super) struct Filter<'r> {
 impl<'r> Filter<'r> {
     pub(super) fn new(rules: FilterRules<'r>) -> Self {
         let (builder, counted) = (BatchBuilder::from_buffer(Vec::new()), RecordCounts::default());
-        Filter { rules, builder, scratch: Vec::new(), stays: Vec::new(), counted, first_horizon: i64::MAX }
+        Filter {
+            is_elsewhere: &|_| false,
+            rules,
+            builder,
+            scratch: Vec::new(),
+            stays: Vec::new(),
+            counted,
+            first_horizon: i64::MAX,
+        }
     }
 
     /// Takes the memory of a batch that was written, to reuse it.
@@ -178,7 +190,8 @@ impl<'r> Filter<'r> {
         if let Some(horizon) =
             horizon.filter(|_| tombstone && header.last_offset() <= self.rules.map.latest())
         {
-            self.first_horizon = self.first_horizon.min(horizon);
+            let again = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
+            self.first_horizon = self.first_horizon.min(if horizon_passed { again } else { horizon });
         }
         if kept == header.count.unsigned_abs() && !needs_horizon {
             return Ok(Outcome::Copied);
@@ -235,6 +248,7 @@ impl<'r> Filter<'r> {
                 true => batch.keeps_old_tombstones,
                 false => header.delete_horizon().is_none_or(|horizon| self.rules.now_ms < horizon),
             }
+            || (self.is_elsewhere)(key)
     }
 
     /// Returns the batch with its remaining records. A batch of format 0 or 1 is converted to format 2.
