@@ -272,7 +272,10 @@ pub(crate) fn is_device_name(name: &str) -> bool {
 /// that was written earlier may be lost.
 #[cold]
 fn sync_error(path: &Path, op: &'static str, error: &std::io::Error) -> Error {
-    ErrorKind::Io { path: path.to_owned(), op, kind: error.kind(), code: error.raw_os_error() }.into()
+    Error::caused_by(
+        ErrorKind::Io { path: path.to_owned(), op, kind: error.kind(), code: error.raw_os_error() },
+        error,
+    )
 }
 
 /// Creates the error of [`File::check_name`].
