@@ -89,6 +89,8 @@ pub(super) struct CompactionPass<'p> {
     throttle: Throttle,
     /// The base of the first segment that the pass still has to replace.
     needs_from: Offset,
+    /// See [`Filter::is_elsewhere`].
+    pub(super) is_elsewhere: &'p dyn Fn(&[u8]) -> bool,
 }
 
 /// Why a pass has ended early: it was told to, its segments are no longer available, or it failed.
@@ -114,7 +116,7 @@ impl<'p> CompactionPass<'p> {
         now_ms: i64,
     ) -> Self {
         let (throttle, needs_from) = (Throttle::new(options.bytes_per_second), Offset::MAX);
-        CompactionPass { log, options, config, closed, now_ms, throttle, needs_from }
+        CompactionPass { log, options, config, closed, now_ms, throttle, needs_from, is_elsewhere: &|_| false }
     }
 
     /// Returns which of these closed segments are merged. `end` is the offset after the last one.
@@ -258,6 +260,7 @@ impl<'p> CompactionPass<'p> {
             drops_commits: self.config.delete_retention_ms == TopicConfig::DELETE_RETENTION_MS,
             high_watermark: self.log.high_watermark(),
         });
+        filter.is_elsewhere = self.is_elsewhere;
         filter.first_horizon = what.paused.map_or(i64::MAX, |paused| paused.first_horizon);
         let (old_horizon, before) = (self.old_horizon(what)?, self.log.compaction.progress());
         let mut walked = if first == 0 {
