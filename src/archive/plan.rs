@@ -9,7 +9,7 @@ use super::sent::{SegmentId, Sent};
 use super::state::{ArchivedSegment, Partition, PartitionId, State, Version};
 use super::upload::Job;
 use crate::error::Result;
-use crate::limits::ARCHIVE_OBJECT_BYTES;
+use crate::storage::Buffer;
 use crate::store::METADATA;
 use crate::sync::Arc;
 
@@ -117,7 +117,7 @@ impl Planner<'_> {
 
 /// Returns true if the bytes of a segment after its pieces are enough for another one.
 fn fills_piece(captured: &CapturedSegment, known: &ArchivedSegment) -> bool {
-    captured.len.saturating_sub(known.piece_bytes()) > ARCHIVE_OBJECT_BYTES as u64
+    captured.len.saturating_sub(known.piece_bytes()) > Buffer::usual_bytes() as u64
 }
 
 fn is_archived(captured: &CapturedPartition, archived: &Partition) -> bool {

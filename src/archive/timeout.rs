@@ -1,19 +1,16 @@
 //! Limits the time that an archiver waits for the answer to a request.
 //!
-//! Each request runs on a thread of its own. If its time is up, that thread is left alone. It has a copy of the bytes
+//! Each request runs on a thread of a pool. If its time is up, that thread is left alone. It has a copy of the bytes
 //! and nothing of the store, so it can end at any time.
 
 use std::io;
 use std::ops::Range;
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-
-use crossbeam_channel::{RecvTimeoutError, bounded};
 
 use super::objects::Objects;
 use crate::limits::ARCHIVE_OBJECT_BYTES;
 use crate::storage::Buffer;
-use crate::sync::{Arc, Mutex, OnceLock, spawn};
+use crate::sync::{Arc, Call, Mutex, OnceLock, ThreadPool};
 
 /// How often a waiting thread looks whether the archiver is being stopped.
 const TICK: Duration = Duration::from_millis(20);
@@ -40,13 +37,15 @@ pub(super) struct WithTimeout {
     timeout: Duration,
     /// When the archiver began to stop, and how long requests may take from then on.
     stop: OnceLock<(Instant, Duration)>,
-    /// The threads that were left alone, each with its memory.
-    unanswered: Mutex<Vec<(JoinHandle<()>, usize)>>,
+    /// The requests that were left alone, each with its memory.
+    unanswered: Mutex<Vec<(Call, usize)>>,
+    threads: ThreadPool,
 }
 
 impl WithTimeout {
     pub(super) fn new(objects: Arc<dyn Objects>, timeout: Duration) -> WithTimeout {
-        WithTimeout { objects, timeout, stop: OnceLock::new(), unanswered: Mutex::default() }
+        let threads = ThreadPool::new("logstead-object", 0);
+        WithTimeout { objects, timeout, stop: OnceLock::new(), unanswered: Mutex::default(), threads }
     }
 
     /// Lets all requests fail after this time. Only the first call counts.
@@ -67,7 +66,7 @@ impl WithTimeout {
 
     fn check_unanswered(&self) -> io::Result<()> {
         let mut unanswered = self.unanswered.lock();
-        unanswered.retain(|(thread, _)| !thread.is_finished());
+        unanswered.retain(|(call, _)| !call.ends_within(Duration::ZERO));
         match unanswered.iter().map(|(_, bytes)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX {
             true => Ok(()),
             false => Err(GivenUp("earlier requests still have no answer".to_owned()).into()),
@@ -95,14 +94,10 @@ impl WithTimeout {
     fn run(&self, bytes: usize, request: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         let began = Instant::now();
         self.check_unanswered().and_then(|()| self.check(began))?;
-        let (running, ended) = bounded::<()>(0);
-        let thread = spawn("logstead-object", move || {
-            let _running = running;
-            request();
-        })?;
-        while ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout) {
+        let call = self.threads.call(request)?;
+        while !call.ends_within(TICK) {
             if let Err(error) = self.check(began) {
-                self.unanswered.lock().push((thread, bytes.max(THREAD_BYTES)));
+                self.unanswered.lock().push((call, bytes.max(THREAD_BYTES)));
                 return Err(error);
             }
         }

@@ -10,7 +10,7 @@
 //! - New bytes are whole batches in their places (`segment::batches`). Damage there fails the round.
 //! - Bytes that are sent again have the checksum that they had. If the store has damaged them, they are read from the
 //!   archive, so that pruning never removes the last good copy.
-//! - Three buffers of [`ARCHIVE_OBJECT_BYTES`] are in memory, or one batch if that is larger.
+//! - Three buffers of [`Buffer::usual_bytes`] are in memory, or one batch if that is larger.
 
 use std::hash::{Hash as _, Hasher as _};
 
@@ -22,7 +22,7 @@ use super::reader::Archive;
 use super::sent::{SegmentId, Sent, SentPieces};
 use super::state::{ArchivedSegment, Extent, LastBatch, ObjectKind, ObjectName, len_of};
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::{ARCHIVE_LIST_BYTES_MAX, ARCHIVE_OBJECT_BYTES};
+use crate::limits::ARCHIVE_LIST_BYTES_MAX;
 use crate::segment::{Found, name};
 use crate::storage::Buffer;
 use crate::storage::Open;
@@ -141,7 +141,7 @@ impl<'u> Upload<'u> {
             return Ok(Some(Arc::new(copy)));
         }
         let is_hurried = (self.pace)() == Pace::Hurry;
-        if job.ends_in_piece && !is_hurried || self.batches.len() > ARCHIVE_OBJECT_BYTES {
+        if job.ends_in_piece && !is_hurried || self.batches.len() > Buffer::usual_bytes() {
             return Ok(self.put_piece(job, &mut copy, true)?.then(|| Arc::new(copy)));
         }
         let extent = self.add_to_round()?;
@@ -166,7 +166,8 @@ impl<'u> Upload<'u> {
         loop {
             match batches.next()? {
                 Found::Batch { position, header } => {
-                    if !self.batches.is_empty() && self.batches.len() + header.size() > ARCHIVE_OBJECT_BYTES {
+                    if !self.batches.is_empty() && self.batches.len() + header.size() > Buffer::usual_bytes()
+                    {
                         return Ok(Some(position));
                     }
                     let batch = batches.batch(position, &header)?;
@@ -238,7 +239,7 @@ impl<'u> Upload<'u> {
 
     fn add_to_round(&mut self) -> Result<Extent> {
         let added = self.batches.len();
-        let fits = |object: &[u8]| object.len() + added <= ARCHIVE_OBJECT_BYTES;
+        let fits = |object: &[u8]| object.len() + added <= Buffer::usual_bytes();
         let (name, object) = if fits(&self.round) {
             (ObjectName::round(self.number), &mut self.round)
         } else {

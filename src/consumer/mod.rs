@@ -579,6 +579,7 @@ impl Consumer {
                 found = Found::Something;
             }
             if is_at_end || assigned.paused {
+                assigned.discard_deleted();
                 (self.turn, self.is_in_turn) = (self.turn + 1, false);
                 continue;
             }

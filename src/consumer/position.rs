@@ -28,6 +28,8 @@ pub(super) struct Assigned {
     reported: Option<Offset>,
     /// Records that were fetched and not returned yet. They begin at `position`.
     fetched: Records,
+    /// How often segments of the log had been replaced before that fetch.
+    exchanges: u64,
     /// Where in the segment's file the last fetch ended.
     place: Option<ReadCursor>,
     /// Passes the position on to the group, for partitions in which the group has not committed an offset.
@@ -54,6 +56,7 @@ impl Assigned {
             returned_to: None,
             reported: None,
             fetched: Records::default(),
+            exchanges: 0,
             place: None,
             shown: None,
             read_from: None,
@@ -220,6 +223,17 @@ impl Assigned {
         (self.fetched, self.place) = (Records::default(), None);
     }
 
+    /// Discards what was fetched if its segment may be deleted. A paused partition would keep that space in use.
+    #[inline]
+    pub(super) fn discard_deleted(&mut self) {
+        let is_unchanged = |log: Arc<Log>| {
+            Some(log.log_start()) <= self.position && log.compaction.exchanges() == self.exchanges
+        };
+        if !self.fetched.is_empty() && !self.log().is_ok_and(is_unchanged) {
+            self.discard_fetched();
+        }
+    }
+
     /// Returns `true` if readable records follow the position.
     pub(super) fn is_behind(&self, config: &ConsumerConfig) -> bool {
         let end = self.log().and_then(|log| log.read_end(config.get_isolation_level()));
@@ -263,6 +277,7 @@ impl Assigned {
             // now.
             return Ok(());
         }
+        self.exchanges = log.compaction.exchanges();
         let options = ReadOptions {
             max_bytes: bytes_max.min(config.max_partition_fetch_bytes),
             records_at_once: config.max_poll_records,

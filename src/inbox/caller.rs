@@ -27,6 +27,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// A request is at least this long, so that its file has room for an error.
 const FILE_BYTES_MIN: usize = 1_024;
 
+/// How many waiting calls get a watch. The system has few for all programs, so further calls look at intervals.
+const WATCHES_MAX: usize = 8;
+
 const NO_INBOX: &str =
     "open the store there with StoreOptions::inbox(true), so that it takes requests, or close it";
 
@@ -40,8 +43,8 @@ pub(super) struct Caller {
     pub(super) lock_timeout: Duration,
     /// Whether a call waits beyond its timeout for a request that is being carried out.
     pub(super) is_patient: bool,
-    /// Each call that waits needs a watch for itself.
-    watches: Mutex<Vec<Box<dyn Watch>>>,
+    /// The watches that no call uses. `None` is one that was not needed yet.
+    watches: Mutex<Vec<Option<Box<dyn Watch>>>>,
 }
 
 /// The end of a call. The writer goes by the system's clock, which may be set back.
@@ -88,7 +91,7 @@ impl Caller {
             options,
             lock_timeout,
             is_patient: false,
-            watches: Mutex::default(),
+            watches: Mutex::new((0..WATCHES_MAX).map(|_| None).collect()),
         })
     }
 
@@ -205,10 +208,10 @@ impl Caller {
 
     fn wait(&self, id: u128, deadline: &Deadline) -> Attempt {
         let idle = self.watches.lock().pop();
-        let watch = idle.unwrap_or_else(|| self.dir.storage.watch());
+        let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let (began, mut checked) = (Instant::now(), Instant::now());
         let attempt = loop {
-            let is_watched = watch.watch_renames(&self.dir.path).is_some();
+            let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
             let is_due = checked.elapsed() >= PAUSE_MAX;
             let is_gone = is_due && matches!(self.served(), Ok(None));
             checked = if is_due { Instant::now() } else { checked };
@@ -219,9 +222,12 @@ impl Caller {
                 Ok(None) | Err(_) => {}
             }
             let pause = (began.elapsed() / 4).clamp(Duration::from_micros(100), PAUSE_MAX);
-            watch.wait(Some(if is_watched { PAUSE_MAX } else { pause }));
+            match watching {
+                Some(watch) => drop(watch.wait(Some(PAUSE_MAX))),
+                None => std::thread::sleep(pause),
+            }
         };
-        self.watches.lock().push(watch);
+        self.watches.lock().extend(watch.map(Some));
         attempt
     }
 

@@ -162,10 +162,13 @@ impl Server {
                         Ok(Err(outcome)) | Err(outcome) => self.answer(id, &outcome),
                     },
                     Op::Compact { .. } | Op::Retention | Op::SendBack { .. } if self.has_free_thread() => {
-                        let server = Arc::clone(self);
-                        // Without a thread the file is removed, and the caller repeats the request.
-                        let job = spawn("logstead-request", move || server.carry_out(id, &request));
-                        self.threads.lock().extend(job);
+                        let request = Arc::new(request);
+                        let (server, own) = (Arc::clone(self), Arc::clone(&request));
+                        match spawn("logstead-request", move || server.carry_out(id, &own)) {
+                            Ok(job) => self.threads.lock().push(job),
+                            // The other requests wait, as they do when all threads are busy.
+                            Err(_) => self.carry_out(id, &request),
+                        }
                     }
                     _ => self.carry_out(id, &request),
                 },

@@ -6,6 +6,7 @@
 
 use std::alloc::{Layout, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
+use std::sync::LazyLock;
 
 use memmap2::MmapMut;
 
@@ -19,6 +20,19 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
+    /// Returns the room that a growing buffer begins with, and up to which an archive fills its objects. It is smaller
+    /// under a memory limit, and does not change while the process runs.
+    pub(crate) fn usual_bytes() -> usize {
+        static BYTES: LazyLock<usize> =
+            LazyLock::new(|| ARCHIVE_OBJECT_BYTES.min(crate::sys::memory_share(64)));
+        *BYTES
+    }
+
+    /// Returns `None` if the system refuses the memory.
+    pub(crate) fn try_zeroed(len: usize) -> Option<Buffer> {
+        Some(Buffer { map: Some(MmapMut::map_anon(len).ok()?), len })
+    }
+
     pub(crate) fn zeroed(len: usize) -> Buffer {
         Buffer { map: Some(map(len)), len }
     }
@@ -33,7 +47,7 @@ impl Buffer {
     pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
         let (at, len) = (self.len, self.len + added);
         if len > self.map.as_ref().map_or(0, |map| map.len()) {
-            let mut larger = map(len.max(2 * at).max(ARCHIVE_OBJECT_BYTES));
+            let mut larger = map(len.max(2 * at).max(Buffer::usual_bytes()));
             larger.split_at_mut(at).0.copy_from_slice(self);
             self.map = Some(larger);
         }

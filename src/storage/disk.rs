@@ -19,8 +19,7 @@ use crate::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::sys::transfer::{self, SendTarget};
 use crate::sys::{self, OpenMode, uninterrupted};
 
-/// The largest number of live maps per disk. Linux allows 65,530 mappings per process, and the rest of the
-/// program needs some of them.
+/// The largest number of live maps per disk.
 const MAPS_MAX: usize = 4_096;
 
 /// The largest number of buffers that are passed to the operating system in one call.
@@ -416,7 +415,7 @@ impl File for DiskFile {
             let why = io::Error::new(io::ErrorKind::InvalidInput, "below the published end of a map");
             return Err(self.error("set length", &why));
         }
-        self.with_write("set length", |file| file.set_len(len))
+        self.with_write("set length", |file| sys::fs::set_len(file, len))
     }
 
     fn sync_data(&self) -> Result<()> {
@@ -487,7 +486,7 @@ impl File for DiskFile {
         if sys::HAS_WINDOWS_RULES && len != found {
             return Ok(None);
         }
-        let Some(map) = self.with("map", |file| Map::new(file, permit))? else { return Ok(None) };
+        let Some(map) = self.with("map", |file| Ok(Map::new(file, permit)))? else { return Ok(None) };
         let map = Arc::new(map);
         *self.map.get_or_init(Mutex::default).lock() = Arc::downgrade(&map);
         Ok(Some(map))

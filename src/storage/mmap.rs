@@ -2,7 +2,6 @@
 #![allow(unsafe_code)]
 #![allow(clippy::disallowed_types, reason = "only storage uses the file system")]
 
-use std::io;
 use std::ops::Range;
 
 use memmap2::{MmapOptions, MmapRaw};
@@ -38,6 +37,9 @@ struct Mapped {
     bytes: u64,
 }
 
+/// Linux allows 65,530 maps per process, and the rest of the program needs some, however many stores it has.
+const MAPPED_FILES_MAX: usize = 32_768;
+
 static MAPPED: Mutex<Mapped> = Mutex::ranked(Rank::Mapped, Mapped { files: SortedMap::new(), bytes: 0 });
 
 /// Returns whether this process has a map of the file, no matter which store created it.
@@ -58,6 +60,9 @@ impl MapPermit {
     /// Takes a permit for a map of `bytes` of `file`, unless `cap` of them are taken or the size is too much.
     pub(super) fn take(live: &Arc<AtomicUsize>, cap: usize, file: FileId, bytes: u64) -> Option<Self> {
         let mut mapped = MAPPED.lock();
+        if mapped.files.len() >= MAPPED_FILES_MAX {
+            return None;
+        }
         let total = mapped.bytes.checked_add(bytes).filter(|total| sys::may_map(*total))?;
         live.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < cap).then_some(n + 1)).ok()?;
         mapped.bytes = total;
@@ -81,15 +86,12 @@ impl Drop for MapPermit {
 }
 
 impl Map {
-    /// Maps as many bytes of `file` as the permit allows, none of them published. Returns `None` if no address space is
-    /// left.
-    pub(super) fn new(file: &std::fs::File, permit: MapPermit) -> io::Result<Option<Map>> {
-        let Ok(len) = usize::try_from(permit.bytes) else { return Ok(None) };
-        match MmapOptions::new().len(len).map_raw_read_only(file) {
-            Ok(raw) => Ok(Some(Map::of(raw, Some(permit)))),
-            Err(error) if error.kind() == io::ErrorKind::OutOfMemory => Ok(None),
-            Err(error) => Err(error),
-        }
+    /// Maps as many bytes of `file` as the permit allows, none of them published. Returns `None` if a limit, a
+    /// sandbox or the file system refuses that. The file is read then, which reports any real error.
+    pub(super) fn new(file: &std::fs::File, permit: MapPermit) -> Option<Map> {
+        let len = usize::try_from(permit.bytes).ok()?;
+        let raw = MmapOptions::new().len(len).map_raw_read_only(file).ok()?;
+        Some(Map::of(raw, Some(permit)))
     }
 
     /// Creates a map that has a copy of a simulated file.
@@ -170,7 +172,7 @@ mod tests {
         if sys::HAS_WINDOWS_RULES {
             file.set_len(len).unwrap();
         }
-        Map::new(&file, MapPermit::take(&Arc::default(), 1, FILE, len).unwrap()).unwrap().unwrap()
+        Map::new(&file, MapPermit::take(&Arc::default(), 1, FILE, len).unwrap()).unwrap()
     }
 
     #[test]

@@ -79,7 +79,7 @@ impl Default for StoreOptions {
             max_store_bytes: None,
             group_positions: None,
             offsets_retention: OffsetsRetention::default(),
-            index_memory_bytes: 32 << 20,
+            index_memory_bytes: crate::sys::memory_share(8).min(32 << 20),
             index_run_entries: RUN_ENTRIES,
             keyring: Default::default(),
             clock: Arc::new(SystemClock),
@@ -243,10 +243,11 @@ impl StoreOptions {
     }
 
     /// `log.cleaner.dedupe.buffer.size`: how much memory a compaction can use for the keys of one partition.
-    /// Each key needs 24 bytes. Default 128 MiB, which is enough for five million keys.
+    /// Default 128 MiB, which is enough for five million keys. If the process has a memory limit (`ulimit -d` or `-v`),
+    /// a compaction uses at most an eighth of it.
     ///
-    /// The memory is allocated only during a compaction, and only as much as its records can need. If a
-    /// partition has more new keys, it is compacted in several passes.
+    /// The memory is allocated during a compaction, as it finds keys: 27 to 64 bytes for each. If a partition has more
+    /// new keys than fit, it is compacted in several passes.
     #[must_use]
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
@@ -326,7 +327,8 @@ impl StoreOptions {
     }
 
     /// How much memory the indexes of all topics use for records that are in no index file yet. At least 2 MiB (less
-    /// counts as that), which is enough for one partition. Default 32 MiB.
+    /// counts as that), which is enough for one partition. Default 32 MiB, or an eighth of the memory limit of the
+    /// process if that is less.
     ///
     /// A record needs about 32 bytes for its key and for each indexed header, until 65,536 of them are written to a
     /// file. If more partitions are written to than there is memory for, their index files are written earlier.

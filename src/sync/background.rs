@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::spawn::has_room_for_thread;
 use super::thread_pool::{IDLE, Task};
 use super::{Process, callback};
 use crate::error::{Error, Result};
@@ -27,7 +28,7 @@ const WORKER: &str = "logstead-worker";
 const WAIT_PER_WORKER: Duration = Duration::from_micros(250);
 /// When a task has waited this long, the workers are blocked and not just busy. Then their number does not matter.
 const WAIT_OF_BLOCKED: Duration = Duration::from_millis(100);
-/// How long the timer waits after the system has refused a thread.
+/// How long the timer waits after a thread was refused.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_millis(100);
 
 /// The threads that are in use, with their process. The child of a `fork()` does not have them.
@@ -60,6 +61,8 @@ struct QueueState {
     sleeping: Vec<Arc<Condvar>>,
     /// How many workers were started or woken, and have not looked at the queue yet.
     coming: usize,
+    /// When a worker last took a task.
+    last_taken: Option<Instant>,
     /// When the timer last started a worker.
     last_start: Option<Instant>,
     /// No worker is started before this time.
@@ -191,8 +194,10 @@ impl TaskQueue {
                 state.ready.push_back((now, task));
             }
             if state.distribute().is_some_and(|start| start <= now) {
-                // Without a further worker, the others do the tasks.
-                let is_started = self.start_worker(&mut state).is_ok();
+                // Without a further worker, the others do the tasks. If they are blocked, that could take for ever.
+                let are_blocked = state.last_taken.is_some_and(|taken| taken + WAIT_OF_BLOCKED <= now);
+                let is_started =
+                    (are_blocked || has_room_for_thread()) && self.start_worker(&mut state).is_ok();
                 state.last_start = Some(now);
                 state.next_start = Some(now + if is_started { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
             }
@@ -212,6 +217,7 @@ impl TaskQueue {
         loop {
             state.coming -= 1;
             while let Some((_, task)) = state.ready.pop_front() {
+                state.last_taken = Some(Instant::now());
                 // After a panic the thread goes on, because other tasks are waiting.
                 MutexGuard::unlocked(&mut state, || drop(catch_unwind(AssertUnwindSafe(|| task.run()))));
             }

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use super::spawn::try_spawn_in;
 use super::{Condvar, Mutex, order};
 use crate::error::{Error, Result};
 use crate::time::{ClockFreeze, FrozenTime};
@@ -25,9 +26,9 @@ fn for_each_index(threads: usize, count: usize, f: &(dyn Fn(&usize) -> Result<()
     std::thread::scope(|scope| {
         for _ in 0..extra_threads {
             // If a thread cannot be started, the others do its work.
-            let _ = std::thread::Builder::new()
-                .name("logstead-task".to_owned())
-                .spawn_scoped(scope, || round.run());
+            if !try_spawn_in(scope, "logstead-task", || round.run()) {
+                break;
+            }
         }
         round.finish()
     })

@@ -1,13 +1,19 @@
 //! A pool of threads that are started when there is work, and end when there was none for a while. They are kept
-//! that long because starting a thread takes about as long as a sync.
+//! that long because starting a thread takes about as long as a sync, and allocators keep memory for each new one.
+//!
+//! Invariant: work is queued only while the pool has a thread, and no thread ends while work is queued.
 
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, unbounded};
 
 use super::parallel::{ParallelFor, extra_threads};
-use super::{Arc, AtomicUsize, Ordering};
+use super::spawn::has_room_for_thread;
+use super::{Arc, Process};
 use crate::error::Result;
 
 pub(super) const IDLE: Duration = Duration::from_secs(10);
@@ -17,7 +23,11 @@ pub(crate) struct ThreadPool {
     name: &'static str,
     sender: Sender<Arc<dyn Task>>,
     receiver: Receiver<Arc<dyn Task>>,
-    threads: Arc<AtomicUsize>,
+    /// The number of threads. They outlive their store, so this is no lock of `parking_lot`: see [`Process`].
+    threads: Arc<Mutex<usize>>,
+    /// How many functions of [`ThreadPool::call`] have not returned.
+    calls: Arc<AtomicUsize>,
+    process: Process,
     threads_max: usize,
     /// A thread ends after it had nothing to do for this long.
     idle: Duration,
@@ -38,7 +48,8 @@ impl ThreadPool {
     /// Creates a pool whose threads end by themselves when it is dropped.
     pub(crate) fn new(name: &'static str, threads_max: usize) -> ThreadPool {
         let (sender, receiver) = unbounded();
-        ThreadPool { name, sender, receiver, threads: Arc::default(), threads_max, idle: IDLE }
+        let (threads, calls, process) = (Arc::default(), Arc::default(), Process::current());
+        ThreadPool { name, sender, receiver, threads, calls, process, threads_max, idle: IDLE }
     }
 
     /// Calls `f` for every item, on this thread and on those of the pool, and returns when all calls have returned. If
@@ -64,44 +75,99 @@ impl ThreadPool {
     /// Has another thread do `work` soon, while the caller goes on. Returns `false` if there is none. Then the caller
     /// has to do the work itself.
     pub(crate) fn start(&self, work: Arc<dyn Task>) -> bool {
-        // If there is no thread and the system cannot start one, the work is taken back.
-        extra_threads(self.threads_max, 2) > 0
-            && (self.send(work, 1)
-                || self.threads.load(Ordering::SeqCst) > 0
-                || self.receiver.try_recv().is_err())
+        extra_threads(self.threads_max, 2) > 0 && self.send(work, 1)
     }
 
-    /// Returns `false` if a further thread was wanted and could not be started. The others do more then.
-    fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
-        // This cannot fail, because `self` has a receiver. The work is sent before the threads are counted: a thread
-        // that ends lowers the count first, and then checks the channel a last time.
-        let _ = self.sender.send(work);
-        let is_wanted = |threads| (threads < wanted).then_some(threads + 1);
-        if self.threads.fetch_update(Ordering::SeqCst, Ordering::SeqCst, is_wanted).is_err() {
-            return true;
+    /// Calls `function` at once on a thread that is idle, or else on a new one. So a function that never returns delays
+    /// no other. Returns an error if the system refuses the thread. Use a pool either for this or for the methods above.
+    pub(crate) fn call(&self, function: Box<dyn FnOnce() + Send>) -> io::Result<Call> {
+        if !self.process.is_current() {
+            // The child of a `fork()` does not have the threads.
+            return ThreadPool::new(self.name, 0).call(function);
         }
-        let (receiver, counted) = (self.receiver.clone(), ThreadCount(Arc::clone(&self.threads)));
-        let idle = self.idle;
-        let body = move || {
-            // After a panic the thread goes on, because more work may be queued.
-            let run = |work: Arc<dyn Task>| drop(catch_unwind(AssertUnwindSafe(|| work.run())));
-            // Also ends when the pool is dropped, because the sender is dropped then.
-            while let Ok(work) = receiver.recv_timeout(idle) {
-                run(work);
+        let mut threads = lock(&self.threads);
+        if *threads <= self.calls.load(Ordering::SeqCst) {
+            self.add_thread(&mut threads)?;
+        }
+        self.calls.fetch_add(1, Ordering::SeqCst);
+        let ((running, ended), calls) = (bounded(0), Arc::clone(&self.calls));
+        self.queue(Arc::new(CallTask { function: Mutex::new(Some(function)), calls, _running: running }));
+        Ok(Call(ended))
+    }
+
+    /// Returns `false` if there is no thread to do the work.
+    fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
+        let mut threads = lock(&self.threads);
+        if *threads < wanted && has_room_for_thread() {
+            // Without a further thread, the others and the caller do more.
+            let _ = self.add_thread(&mut threads);
+        }
+        if *threads > 0 {
+            self.queue(work);
+        }
+        *threads > 0
+    }
+
+    fn queue(&self, work: Arc<dyn Task>) {
+        // This cannot fail, because `self` has a receiver.
+        let _ = self.sender.send(work);
+    }
+
+    fn add_thread(&self, count: &mut usize) -> io::Result<()> {
+        let (receiver, threads, idle) = (self.receiver.clone(), Arc::clone(&self.threads), self.idle);
+        super::spawn(self.name, move || {
+            loop {
+                // Also ends when the pool is dropped, because the sender is dropped then.
+                while let Ok(work) = receiver.recv_timeout(idle) {
+                    // After a panic the thread goes on, because more work may be queued.
+                    drop(catch_unwind(AssertUnwindSafe(|| work.run())));
+                }
+                let mut threads = lock(&threads);
+                if receiver.is_empty() {
+                    *threads -= 1;
+                    return;
+                }
             }
-            drop(counted);
-            receiver.try_iter().for_each(run);
-        };
-        super::spawn(self.name, body).is_ok()
+        })?;
+        *count += 1;
+        Ok(())
     }
 }
 
-/// Counts a thread until it ends, or could not be started.
-struct ThreadCount(Arc<AtomicUsize>);
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
-impl Drop for ThreadCount {
+/// See [`ThreadPool::call`].
+#[derive(Debug)]
+pub(crate) struct Call(Receiver<()>);
+
+impl Call {
+    /// Waits until the function has returned or panicked, and was dropped. Returns false if the time is up first.
+    pub(crate) fn ends_within(&self, time: Duration) -> bool {
+        self.0.recv_timeout(time) != Err(RecvTimeoutError::Timeout)
+    }
+}
+
+struct CallTask {
+    function: Mutex<Option<Box<dyn FnOnce() + Send>>>,
+    calls: Arc<AtomicUsize>,
+    /// Dropped after the count is lowered, so that the caller's next call finds this thread idle.
+    _running: Sender<()>,
+}
+
+impl Task for CallTask {
+    fn run(self: Arc<Self>) {
+        let function = lock(&self.function).take();
+        if let Some(function) = function {
+            function();
+        }
+    }
+}
+
+impl Drop for CallTask {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::SeqCst);
+        self.calls.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -161,6 +227,23 @@ mod tests {
     }
 
     #[test]
+    fn calls_share_a_thread_and_never_wait_for_one_that_hangs() {
+        const HANG: Duration = Duration::from_secs(60);
+        for idle in [Duration::ZERO, HANG] {
+            let pool = ThreadPool { idle, ..ThreadPool::new("test", 0) };
+            let (release, released) = unbounded();
+            let hanging = pool.call(Box::new(move || released.recv().unwrap())).unwrap();
+            for number in 0..500 {
+                let call = pool.call(Box::new(move || assert_ne!(number, 7, "this call panics")));
+                assert!(call.unwrap().ends_within(HANG) && *lock(&pool.threads) <= 2);
+            }
+            assert!(!hanging.ends_within(Duration::ZERO));
+            release.send(()).unwrap();
+            assert!(hanging.ends_within(HANG) && hanging.ends_within(Duration::ZERO));
+        }
+    }
+
+    #[test]
     fn work_is_taken_if_there_are_threads() {
         for (threads, are_there) in [(0, false), (1, false), (2, true), (16, true)] {
             let (tell, told) = unbounded();
@@ -180,7 +263,7 @@ mod tests {
                     Ok(())
                 })
                 .unwrap();
-            assert_eq!(extra_threads.threads.load(Ordering::Relaxed), 3);
+            assert_eq!(*lock(&extra_threads.threads), 3);
         }
     }
 

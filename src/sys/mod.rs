@@ -3,6 +3,9 @@
 //! `unix` and `windows` offer the same items: clocks and error codes, [`fs`] for files, [`lock`] for their locks, and
 //! [`access`] for owners and modes. They contain single calls. What is built of them is in `storage`, for all systems.
 //!
+//! The process belongs to the program. `host` reads its limits, and the functions here say which part of them the
+//! library takes.
+//!
 //! With `--cfg logstead_portable`, Linux makes only the calls that macOS and iOS have too, so that tests can run them.
 
 #![allow(
@@ -24,9 +27,8 @@ use unix as system;
 #[cfg(windows)]
 use windows as system;
 
-pub(crate) use system::{
-    Notifier, WipedPage, access, code, fs, lock, monotonic, now_ms, open_files_max, since_boot,
-};
+pub(crate) use system::host::{open_files_max, with_signals_blocked};
+pub(crate) use system::{Notifier, WipedPage, access, code, fs, lock, monotonic, now_ms, since_boot};
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -47,9 +49,38 @@ const MAPPED_BYTES_MAX: Option<u64> = if cfg!(any(not(target_pointer_width = "64
     None
 };
 
-/// Returns true if the maps of a process may have this size together.
+/// The default size of a thread's stack.
+const STACK_BYTES: u64 = 2 << 20;
+
+/// The address space that the allocator of glibc reserves for a thread.
+const ARENA_BYTES: u64 = 64 << 20;
+
+/// The limits of the process, in bytes. `None` is no limit.
+struct MemoryLimits {
+    /// For the heap and the stacks of threads, whether they are used or not.
+    data: Option<u64>,
+    address_space: Option<u64>,
+}
+
+/// Returns true if the maps of a process may have this size together. A locked map would keep a whole file in memory.
 pub(crate) fn may_map(bytes: u64) -> bool {
     MAPPED_BYTES_MAX.is_none_or(|max| bytes <= max)
+        && system::host::memory_limits().address_space.is_none_or(|limit| bytes <= limit / 8)
+        && !system::host::locks_new_maps()
+}
+
+/// Returns the memory limit of the process divided by `parts`, or `usize::MAX` if there is none.
+pub(crate) fn memory_share(parts: u64) -> usize {
+    let MemoryLimits { data, address_space } = system::host::memory_limits();
+    let limit = data.into_iter().chain(address_space).min();
+    limit.and_then(|limit| usize::try_from(limit / parts).ok()).unwrap_or(usize::MAX)
+}
+
+/// Returns how many threads fit into an eighth of the memory limits.
+pub(crate) fn threads_max() -> u64 {
+    let MemoryLimits { data, address_space } = system::host::memory_limits();
+    let within = |limit: Option<u64>, each: u64| limit.map_or(u64::MAX, |limit| limit / 8 / each);
+    within(data, STACK_BYTES).min(within(address_space, STACK_BYTES + ARENA_BYTES))
 }
 
 /// What the system knows about a file or directory.

@@ -69,6 +69,9 @@ mod linux {
     /// Returns the pages of a range that are not in the cache, in ascending order. Linux reports none to a process
     /// that neither owns the file nor may write to it.
     pub(crate) fn uncached(file: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+        if has_call_filter() || !crate::sys::may_map(LOOK_BYTES) {
+            return Ok(Vec::new());
+        }
         // SAFETY: the call has no preconditions.
         let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
         let (mut found, mut flags) = (Vec::<Range<u64>>::new(), Vec::new());
@@ -88,6 +91,14 @@ mod linux {
             }
         }
         Ok(found)
+    }
+
+    /// Returns true if this thread may have a seccomp filter. The usual one of systemd ends the process at `mincore`,
+    /// and a process cannot ask which calls its filter allows.
+    fn has_call_filter() -> bool {
+        const UNUSED: libc::c_ulong = 0;
+        // SAFETY: this request only returns a number.
+        unsafe { libc::prctl(libc::PR_GET_SECCOMP, UNUSED, UNUSED, UNUSED, UNUSED) != 0 }
     }
 
     /// Removes the pages of a range from the cache, except those that are mapped or not written yet.

@@ -28,7 +28,7 @@ impl FiringThread {
         let context = Arc::new(Context { shared: Arc::clone(shared), signal, watch });
         context.watch.start(&*shared.clock, &context, Stoppable::wake_all);
         let mut thread = ThreadGroup::new(&context, "dropping Timers");
-        thread.spawn("logstead-timers", Context::run)?;
+        crate::sys::with_signals_blocked(|| thread.spawn("logstead-timers", Context::run))?;
         Ok(FiringThread { _thread: thread })
     }
 }

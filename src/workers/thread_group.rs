@@ -97,9 +97,10 @@ impl<C: Stoppable> ThreadGroup<C> {
         }
     }
 
+    /// Starts a thread with the signal mask of the caller.
     pub(crate) fn spawn(&mut self, name: &str, work: impl FnOnce(&C) + Send + 'static) -> Result<()> {
         let context = Arc::clone(&self.context);
-        let spawned = crate::sync::spawn(name, move || {
+        let spawned = crate::sync::spawn_for_handler(name, move || {
             context.signal().enter();
             let _stop = StopOnDrop(&*context);
             work(&context);

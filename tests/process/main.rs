@@ -15,6 +15,7 @@ mod archive;
 mod backup_beside;
 mod follow_kill;
 mod fork;
+mod host;
 mod in_use;
 mod inbox;
 mod jobs;

@@ -1,4 +1,4 @@
-//! Maps each key to the offset of its last record, in a fixed amount of memory, like Kafka's
+//! Maps each key to the offset of its last record, in a limited amount of memory, like Kafka's
 //! `SkimpyOffsetMap`.
 //!
 //! Keys are distinguished by a 128-bit hash (SipHash-2-4) with a new secret for each map, so nobody can
@@ -8,7 +8,9 @@
 //! Invariants:
 //! - Keys that [`OffsetMap::put`] has accepted are found again. A full map accepts nothing more, not even a
 //!   known key.
-//! - The system provides zeroed memory when it is first used, so a map that stays nearly empty costs little.
+//! - The memory follows the number of keys. A large map consists of several tables, which grow one at a time, so
+//!   growing needs little more than the map has afterwards.
+//! - If the system refuses more memory, the map is full.
 
 use siphasher::sip128::SipHasher24;
 
@@ -24,29 +26,37 @@ const FILL_TENTHS: usize = 9;
 /// Two words of hash, and the offset plus one. 0 marks a free slot.
 type Slot = [[u8; 8]; 3];
 
+/// A map is divided only into tables of at least this many slots, so that they fill evenly.
+const TABLE_SLOTS_MIN: usize = 1 << 16;
+const TABLES_MAX: usize = 32;
+
+/// A table begins with one page of memory.
+const FIRST_SLOTS: usize = 4_096 / ENTRY_BYTES;
+
 #[derive(Debug)]
 pub(crate) struct OffsetMap {
-    slots: Buffer,
-    len: usize,
-    len_max: usize,
+    tables: Vec<Table>,
+    /// The limit of each table.
+    slots_max: usize,
+    is_full: bool,
     hasher: SipHasher24,
     /// The last offset that was read while the map was filled.
     latest: Offset,
 }
 
 impl OffsetMap {
-    /// Creates a map of at most `bytes`, or smaller if that is enough for `keys`.
-    pub(crate) fn new(bytes: usize, keys: u64) -> OffsetMap {
-        let slots_max = (bytes / ENTRY_BYTES).max(2);
-        // If possible, half of the slots stay free, so that searches are short.
-        let wanted = usize::try_from(keys.saturating_mul(2)).unwrap_or(usize::MAX).max(64);
+    /// Creates a map that grows up to `bytes`, for the keys of this many records.
+    pub(crate) fn new(bytes: usize, records: u64) -> OffsetMap {
+        let slots = (bytes / ENTRY_BYTES).max(2);
+        let records = usize::try_from(records).unwrap_or(usize::MAX);
+        let tables = (slots.min(records) / TABLE_SLOTS_MIN).clamp(1, TABLES_MAX);
         let mut secret = [0; 16];
         // If this fails the hash is as good, but its secret is known.
         let _ = getrandom::fill(&mut secret);
         OffsetMap {
-            slots: Buffer::zeroed(slots_max.min(wanted) * ENTRY_BYTES),
-            len: 0,
-            len_max: (slots_max * FILL_TENTHS / 10).max(1),
+            tables: (0..tables).map(|_| Table::default()).collect(),
+            slots_max: slots / tables,
+            is_full: false,
             hasher: SipHasher24::new_with_key(&secret),
             latest: -1,
         }
@@ -54,27 +64,27 @@ impl OffsetMap {
 
     /// Notes that `offset` is the last one of a key so far. Returns `false` if the map is full.
     pub(crate) fn put(&mut self, key: &[u8], offset: Offset) -> bool {
-        if self.len >= self.len_max {
-            return false;
-        }
         let hash = self.hash(key);
-        let at = self.place(hash);
-        let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
-        let Some(slot) = slots.get_mut(at) else { return false };
-        self.len += usize::from(slot[2] == [0; 8]);
-        *slot = [hash[0], hash[1], offset as u64 + 1].map(u64::to_ne_bytes);
-        self.latest = offset;
-        true
+        let at = below(self.tables.len(), hash[1]);
+        let Some(table) = self.tables.get_mut(at) else { return false };
+        self.is_full = self.is_full || !table.make_room(self.slots_max);
+        if !self.is_full {
+            table.put([hash[0], hash[1], offset as u64 + 1]);
+            self.latest = offset;
+        }
+        !self.is_full
     }
 
     /// Returns the offset of the last record of a key.
     pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
-        let [.., offset] = self.slot(self.place(self.hash(key)))?;
+        let hash = self.hash(key);
+        let table = self.tables.get(below(self.tables.len(), hash[1]))?;
+        let [.., offset] = table.slot(table.place(hash))?;
         offset.checked_sub(1).map(|offset| offset as Offset)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.len
+        self.tables.iter().map(|table| table.len).sum()
     }
 
     /// Returns the last offset that was read. Later records are not filtered.
@@ -86,21 +96,62 @@ impl OffsetMap {
         self.latest = offset;
     }
 
+    fn hash(&self, key: &[u8]) -> [u64; 2] {
+        let hash = self.hasher.hash(key);
+        [hash.h1, hash.h2]
+    }
+}
+
+/// Returns a number below `end`. It is as evenly distributed as a remainder, and needs no division.
+fn below(end: usize, hash: u64) -> usize {
+    ((u128::from(hash) * end as u128) >> 64) as usize
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    slots: Buffer,
+    len: usize,
+}
+
+impl Table {
+    /// Returns false if no further key fits.
+    fn make_room(&mut self, slots_max: usize) -> bool {
+        let slots = self.slots.len() / ENTRY_BYTES;
+        if slots == slots_max {
+            return self.len < slots * FILL_TENTHS / 10;
+        }
+        // While that is possible, a quarter of the slots stays free, so that searches are short.
+        if self.len < slots / 4 * 3 {
+            return true;
+        }
+        let bytes = (2 * slots).max(FIRST_SLOTS).min(slots_max) * ENTRY_BYTES;
+        let Some(larger) = Buffer::try_zeroed(bytes) else { return false };
+        let old = std::mem::replace(self, Table { slots: larger, len: 0 });
+        (0..slots)
+            .filter_map(|at| old.slot(at))
+            .filter(|entry| entry[2] != 0)
+            .for_each(|entry| self.put(entry));
+        true
+    }
+
+    fn put(&mut self, entry: [u64; 3]) {
+        let at = self.place([entry[0], entry[1]]);
+        let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
+        if let Some(slot) = slots.get_mut(at) {
+            self.len += usize::from(slot[2] == [0; 8]);
+            *slot = entry.map(u64::to_ne_bytes);
+        }
+    }
+
     fn slot(&self, at: usize) -> Option<[u64; 3]> {
         let slots: &[Slot] = self.slots.as_chunks().0.as_chunks().0;
         slots.get(at).map(|slot| slot.map(u64::from_ne_bytes))
     }
 
-    fn hash(&self, key: &[u8]) -> [u64; 2] {
-        let hash = self.hasher.hash(key);
-        [hash.h1, hash.h2]
-    }
-
-    /// Returns the slot of a hash, or the free slot for it. There is one, because the map never fills up.
+    /// Returns the slot of a hash, or the free slot for it. There is one, because the table never fills up.
     fn place(&self, hash: [u64; 2]) -> usize {
         let slots = self.slots.len() / ENTRY_BYTES;
-        // The upper half of the product is as evenly distributed as a remainder, and needs no division.
-        let mut at = ((u128::from(hash[0]) * slots as u128) >> 64) as usize;
+        let mut at = below(slots, hash[0]);
         while let Some(slot) = self.slot(at) {
             if slot[2] == 0 || (slot[0] == hash[0] && slot[1] == hash[1]) {
                 break;
@@ -152,6 +203,15 @@ mod tests {
             assert_eq!(map.get(&key.to_be_bytes()), plain.get(&key).copied(), "{key}");
         }
         assert_eq!(map.len(), plain.len());
+    }
+
+    #[test]
+    fn the_memory_follows_the_keys_and_growing_loses_none() {
+        let mut map = OffsetMap::new(128 << 20, 4_000_000);
+        assert!((0..40_000_i64).all(|offset| map.put(&(offset % 20_000).to_be_bytes(), offset)));
+        assert!((0..20_000_i64).all(|key| map.get(&key.to_be_bytes()) == Some(key + 20_000)));
+        assert_eq!((map.len(), map.tables.len()), (20_000, TABLES_MAX));
+        assert!(map.tables.iter().map(|table| table.slots.len()).sum::<usize>() <= 20_000 * 64);
     }
 
     #[test]

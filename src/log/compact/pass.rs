@@ -169,8 +169,8 @@ impl<'p> CompactionPass<'p> {
         aborted: &[AbortedTxn],
     ) -> Result<(OffsetMap, bool), Stopped> {
         let dirty = what.first_dirty..what.paused.map_or(what.first_uncleanable, |paused| paused.end);
-        let keys = u64::try_from(dirty.end - dirty.start).unwrap_or(0);
-        let mut map = OffsetMap::new(self.options.map_bytes, keys);
+        let records = u64::try_from(dirty.end - dirty.start).unwrap_or(0);
+        let mut map = OffsetMap::new(self.options.map_bytes.min(crate::sys::memory_share(8)), records);
         map.set_latest(dirty.start - 1);
         self.needs_from =
             self.closed.pieces.get(self.first_to_rewrite(what)).map_or(Offset::MAX, |piece| piece.base);
@@ -182,7 +182,12 @@ impl<'p> CompactionPass<'p> {
             let begun = what.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
             self.pause(what, Paused { end, ..begun });
         }
-        gathered.map(|is_full| (map, is_full))
+        let is_full = gathered?;
+        if is_full && map.len() == 0 {
+            // Further passes would not get any further.
+            return Err(Error::io(&self.log.dir, "compact", &std::io::ErrorKind::OutOfMemory.into()).into());
+        }
+        Ok((map, is_full))
     }
 
     /// Puts the keys of these offsets into the map. Returns true if it is full.

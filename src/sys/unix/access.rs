@@ -11,7 +11,7 @@ use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Gid, Mode, OFlags, Uid};
+use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 
 use crate::error::{Error, Result};
@@ -103,10 +103,12 @@ impl AccessRules {
         // Permissions depend on capabilities, user namespaces and file servers, so this is tried.
         let path = dir.join("logstead-owner.tmp");
         let failed = |error| Error::io(&path, "create", &error);
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::CLOEXEC | OFlags::NOFOLLOW;
-        let file =
-            uninterrupted(|| rustix::fs::open(&path, flags, Mode::RUSR | Mode::WUSR)).map_err(failed)?;
-        let given = rustix::fs::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
+        let file = super::fs::open(&path, OpenMode::Create).map_err(failed)?;
+        // A filter of system calls may forbid `fchown`, so it is not called without need.
+        let given = match file.metadata() {
+            Ok(meta) if (meta.uid(), meta.gid()) == (uid, gid) => Ok(()),
+            _ => rustix::fs::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid))),
+        };
         uninterrupted(|| rustix::fs::unlink(&path)).map_err(failed)?;
         match given {
             Ok(()) => Ok(None),
@@ -151,7 +153,7 @@ impl Access {
     fn spread(self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
         let mode_only = Access { owner: None, ..self };
         let failed = |error| Error::io(root, "list", &error);
-        for entry in std::fs::read_dir(root).map_err(failed)? {
+        for entry in super::fs::read_dir(root).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             // A partition's name contains a dash. Others, such as `lost+found`, are not the store's.
             let (dir, name) = (entry.path(), entry.file_name());
@@ -202,7 +204,7 @@ fn open_dir(dir: &Path) -> Result<File> {
 fn files_of(dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
     let failed = |error| Error::io(dir, "list", &error);
     let mut files = Vec::new();
-    for entry in std::fs::read_dir(dir).map_err(failed)? {
+    for entry in super::fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         if !entry.file_type().map_err(failed)?.is_file() || entry.file_name() == ".lock" {
             continue;

@@ -1,6 +1,6 @@
 //! Files and directories.
 
-use std::fs::{DirEntry, File, Metadata};
+use std::fs::{DirEntry, File, Metadata, ReadDir};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
@@ -8,9 +8,10 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
+use super::host::{self, check_file_size, new_descriptor};
 pub(crate) use super::variant::{drop_cache, read_ahead, size_and_names, sync_once};
 use crate::sys::{FileInfo, OpenMode, uninterrupted};
-pub(crate) use std::fs::{read_dir, remove_file as remove_link_to_dir};
+pub(crate) use std::fs::remove_file as remove_link_to_dir;
 
 fn info(meta: &Metadata) -> FileInfo {
     FileInfo {
@@ -55,7 +56,10 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
         OpenMode::CreateNew => OFlags::RDWR | OFlags::CREATE | OFlags::EXCL,
     };
     let flags = flags | OFlags::CLOEXEC | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY;
-    uninterrupted(|| rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)).map(File::from)
+    if mode != OpenMode::Read {
+        host::read_file_size_limit();
+    }
+    new_descriptor(|| rustix::fs::open(path, flags, Mode::RUSR | Mode::WUSR)).map(File::from)
 }
 
 /// Returns the reason if [`open`] has failed because the name is not that of a regular file.
@@ -76,7 +80,20 @@ pub(crate) fn is_not_writable(error: &io::Error) -> bool {
 /// Opens a directory for [`sync_once`].
 pub(crate) fn open_dir(dir: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    uninterrupted(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
+    new_descriptor(|| rustix::fs::open(dir, flags, Mode::empty())).map(File::from)
+}
+
+pub(crate) fn read_dir(dir: &Path) -> io::Result<ReadDir> {
+    host::fill_standard_descriptors();
+    std::fs::read_dir(dir)
+}
+
+/// Cuts a file, or extends it with zeros.
+pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
+    match check_file_size(len) {
+        Err(error) if len > size_and_names(file)?.0 => Err(error),
+        _ => file.set_len(len),
+    }
 }
 
 /// Returns how many bytes a user without privileges can still write to the file system of a directory.
@@ -105,12 +122,14 @@ pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize>
 
 #[inline]
 pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<usize> {
+    check_file_size(position.saturating_add(bytes.len() as u64))?;
     // The C library would make the call a point at which threads can be cancelled, which takes time.
     Ok(rustix::io::pwrite(file, bytes, position)?)
 }
 
 #[inline]
 pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
+    check_file_size(parts.iter().fold(position, |end, part| end.saturating_add(part.len() as u64)))?;
     Ok(rustix::io::pwritev(file, parts, position)?)
 }
 

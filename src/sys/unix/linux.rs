@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
@@ -17,6 +18,7 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
 use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
 use rustix::time::ClockId;
 
+use super::host::new_descriptor;
 use super::record_lock::{self, ALL, Kind};
 use crate::sync::Mutex;
 use crate::sys::{DirInUse, DirUse};
@@ -96,6 +98,11 @@ impl WipedPage {
     }
 }
 
+/// By default all programs of a user share 128 inotify instances. A process takes at most half of them.
+const NOTIFIERS_MAX: usize = 64;
+
+static NOTIFIERS: AtomicUsize = AtomicUsize::new(0);
+
 /// An inotify instance, and a descriptor that ends a wait.
 #[derive(Debug)]
 pub(crate) struct Notifier {
@@ -106,13 +113,20 @@ pub(crate) struct Notifier {
     ending: Mutex<HashMap<i32, bool>>,
 }
 
+impl Drop for Notifier {
+    fn drop(&mut self) {
+        NOTIFIERS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Notifier {
     pub(crate) fn new() -> Option<Notifier> {
-        Some(Notifier {
-            events: inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC).ok()?,
-            wakes: eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC).ok()?,
-            ending: Mutex::default(),
-        })
+        let one_more = |count| (count < NOTIFIERS_MAX).then_some(count + 1);
+        one_more(NOTIFIERS.load(Ordering::Relaxed))?;
+        let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
+        let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
+        NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        Some(Notifier { events, wakes, ending: Mutex::default() })
     }
 
     fn drain(&self) -> Option<Vec<(i32, bool)>> {

@@ -2,6 +2,7 @@
 
 pub(crate) mod access;
 pub(crate) mod fs;
+pub(super) mod host;
 #[cfg(all(any(target_os = "linux", target_os = "android"), not(logstead_portable)))]
 mod linux;
 pub(crate) mod lock;
@@ -63,9 +64,4 @@ pub(crate) fn since_boot() -> Duration {
 fn since_origin(clock: ClockId) -> Duration {
     let now = clock_gettime(clock);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0))
-}
-
-/// Returns how many files the process may have open, if there is a limit.
-pub(crate) fn open_files_max() -> Option<u64> {
-    rustix::process::getrlimit(rustix::process::Resource::Nofile).current
 }

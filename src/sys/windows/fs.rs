@@ -106,6 +106,11 @@ pub fn info_of_entry(entry: &DirEntry) -> io::Result<FileInfo> {
     info_of_name(&entry.path())
 }
 
+/// Cuts a file, or extends it with zeros.
+pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
+    file.set_len(len)
+}
+
 /// Returns how many bytes this user can still write to the volume of a directory.
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     use std::os::windows::ffi::OsStrExt;

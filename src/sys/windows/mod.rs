@@ -3,6 +3,7 @@
 
 pub(crate) mod access;
 pub(crate) mod fs;
+pub(super) mod host;
 pub(crate) mod lock;
 
 use std::sync::LazyLock;
@@ -56,9 +57,4 @@ pub(crate) fn monotonic() -> Duration {
 pub(crate) fn since_boot() -> Duration {
     // SAFETY: the call has no arguments and cannot fail.
     Duration::from_millis(unsafe { GetTickCount64() })
-}
-
-/// A process can have millions of handles. Each takes memory of the kernel, so this is less.
-pub(crate) fn open_files_max() -> Option<u64> {
-    Some(16_384)
 }
