@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::format::{self, ANSWER, Op, Outcome, REQUEST, Request};
 use super::{apply, records};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::limits::{INBOX_KEEP_TIME, REQUEST_BYTES_MAX};
 use crate::storage::{Open, Watch};
 use crate::store::Attachment;
@@ -82,7 +83,7 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     if server.watch.is_some() {
         let own = Arc::clone(&server);
         let thread = spawn("logstead-inbox", move || own.run());
-        let failed = |error| Error::io(&server.dir.path, "start a thread for", &error);
+        let failed = |error| Error::io(&server.dir.path, "start thread", &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
     Ok(store.attached(0, || Ok(Running(server)))?)
@@ -95,11 +96,21 @@ impl Server {
         while !self.is_stopped.load(Ordering::SeqCst) {
             let is_watched = watch.watch_renames(&self.dir.path).is_some();
             // After an error or a panic, the callers repeat their requests or run out of time.
-            if matches!(catch_unwind(AssertUnwindSafe(|| self.serve())), Ok(Ok(true))) {
+            let served = catch_unwind(AssertUnwindSafe(|| self.serve()))
+                .unwrap_or_else(|_| Err(ErrorKind::Panicked { work: "served the inbox" }.into()));
+            self.report("", &served);
+            if matches!(served, Ok(true)) {
                 last_work = Instant::now();
             }
             let pause = (last_work.elapsed() / 4).clamp(Duration::from_micros(100), IDLE_PAUSE);
             watch.wait(Some(if is_watched { IDLE_PAUSE } else { pause }));
+        }
+    }
+
+    fn report<T>(&self, place: &str, result: &Result<T>) {
+        // Stopping shuts the folder, which a running round may notice.
+        if !self.is_stopped.load(Ordering::SeqCst) {
+            self.store.failures().report(Work::Inbox, place, result);
         }
     }
 
@@ -128,6 +139,7 @@ impl Server {
         }
         self.dir.keep_spare(&listing);
         let (mut requests, before) = (Vec::new(), std::mem::take(&mut state.waiting));
+        let mut removed = Ok(true);
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
             let seen = before.get(&key).copied().unwrap_or(now);
@@ -137,20 +149,26 @@ impl Server {
                 Stage::New | Stage::Answer if now.saturating_sub(seen) < INBOX_KEEP_TIME => {
                     state.waiting.insert(key, seen);
                 }
-                _ => drop(self.dir.remove(id, stage)),
+                _ => removed = removed.and(self.dir.remove(id, stage)),
             }
         }
+        self.report("old files", &removed);
         Ok(requests)
     }
 
     fn serve_all(self: &Arc<Self>, ids: &[u128]) -> bool {
         let store = &self.store;
         let (mut sends, mut bytes, mut has_claimed) = (Vec::new(), 0, false);
+        let mut claimed = Ok(());
         for &id in ids {
             if bytes >= REQUEST_BYTES_MAX || self.is_stopped.load(Ordering::SeqCst) {
                 break;
             }
-            if self.dir.rename(id, Stage::Request, Stage::Claimed).is_err() {
+            if let Err(error) = self.dir.rename(id, Stage::Request, Stage::Claimed) {
+                // A caller can withdraw its request.
+                if !error.is_not_found() {
+                    claimed = Err(error);
+                }
                 continue;
             }
             has_claimed = true;
@@ -174,7 +192,9 @@ impl Server {
                 },
             }
         }
+        self.report("requests", &claimed);
         if !sends.is_empty() {
+            // The answers have the errors.
             let _ = guarded(|| records::commit(store, sends.iter().flat_map(|(_, parts)| parts)));
         }
         for (id, parts) in &sends {
@@ -209,10 +229,13 @@ impl Server {
     fn answer(&self, id: u128, outcome: &Outcome) {
         let file = self.dir.storage.open(&self.dir.file(id, Stage::Claimed), Open::Write);
         // After an error the caller finds no valid answer in the file, or no file.
-        let _ = file.and_then(|file| file.write_at(&format::encode(ANSWER, outcome), 0));
-        if self.dir.rename(id, Stage::Claimed, Stage::Answer).is_err() {
+        let written = file.and_then(|file| file.write_at(&format::encode(ANSWER, outcome), 0));
+        let renamed = self.dir.rename(id, Stage::Claimed, Stage::Answer);
+        if renamed.is_err() {
+            // If this fails too, the next round removes it.
             let _ = self.dir.remove(id, Stage::Claimed);
         }
+        self.report("answers", &written.and(renamed));
     }
 }
 
@@ -239,6 +262,7 @@ impl InboxServer for Running {
         let (Running(server), began) = (self, Instant::now());
         server.is_stopped.store(true, Ordering::SeqCst);
         server.watch.iter().for_each(|watch| watch.wake());
+        // If this fails, callers see that the lock is gone, and `finish` tries again.
         let _ = server.dir.shut();
         while began.elapsed() < CLOSING_TIME && server.dir.list().is_ok_and(|found| !found.files.is_empty()) {
             std::thread::sleep(Duration::from_millis(1));
@@ -253,6 +277,13 @@ impl InboxServer for Running {
                 let _ = thread.join();
             }
         }
-        self.0.dir.delete();
+        let Server { dir, store, .. } = &*self.0;
+        dir.delete();
+        if dir.storage.list(&dir.path).is_ok() {
+            let path = dir.path.display();
+            store
+                .failures()
+                .warn(format_args!("{path} is left; remove it before a broker uses the directory"));
+        }
     }
 }

@@ -7,6 +7,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use logstead::inbox::Inbox;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::{Random, cases, fewer, only, seed};
@@ -145,4 +146,33 @@ fn only_a_store_with_the_setting_has_the_thread_and_the_folder() {
         assert_eq!(dir.path().join("logstead-inbox").exists(), has_inbox);
         store.close().unwrap();
     }
+}
+
+#[test]
+fn a_request_that_cannot_be_claimed_is_a_failure_until_it_can() {
+    let disk = SimDisk::new(1);
+    let store = Store::options()
+        .disk(&disk)
+        .maintenance(logstead::admin::Maintenance::Manual)
+        .inbox(true)
+        .open("/s")
+        .unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let inbox = Store::options().disk(&disk).open_inbox("/s").unwrap();
+    let fails = || store.stats().failures.iter().any(|it| it.to_string().starts_with("inbox (requests)"));
+    store.maintain().unwrap();
+    // The first rename is the caller's.
+    disk.fail_nth(FaultOp::Rename, 2, FaultKind::Io, true);
+    std::thread::scope(|scope| {
+        let call = scope.spawn(|| inbox.send_all([Record::to("t").value("v")]).unwrap());
+        while !fails() {
+            assert!(!call.is_finished());
+            store.maintain().ok();
+        }
+        disk.clear_faults();
+        while !call.is_finished() {
+            store.maintain().unwrap();
+        }
+    });
+    assert!(!fails());
 }
