@@ -79,7 +79,7 @@ impl ThreadPool {
     }
 
     /// Calls `function` at once on a thread that is idle, or else on a new one. So a function that never returns delays
-    /// no other. Returns an error if the system refuses the thread. Use a pool either for this or for the methods above.
+    /// no other. Returns an error if the system refuses the thread. A pool that is used for this has no other use.
     pub(crate) fn call(&self, function: Box<dyn FnOnce() + Send>) -> io::Result<Call> {
         if !self.process.is_current() {
             // The child of a `fork()` does not have the threads.

@@ -33,7 +33,7 @@ pub(super) const ALL: &[Condition] = &[
     Condition { done: only_handlers_take_signals, ..with("signals", || ()) },
     LITTLE_MEMORY,
     CALL_FILTER,
-    with("512 MiB of addresses", || limit(Resource::As, 512 << 20)),
+    with("512 MiB of addresses", || limit_addresses(512 << 20)),
     with("128 descriptors", || limit(Resource::Nofile, 128)),
     with("none of the other resources", || {
         use Resource::{Core, Locks, Memlock, Msgqueue, Nice, Rss, Rtprio, Sigpending};
@@ -56,7 +56,15 @@ pub(super) const ALL: &[Condition] = &[
     Condition { started: enter_deleted_directory, ..with("another working directory", || ()) },
 ];
 
-pub(super) fn limit(resource: Resource, to: u64) {
+pub(super) fn limit_addresses(bytes: u64) {
+    // Otherwise glibc reserves 64 MiB for each thread of the program.
+    #[cfg(target_env = "gnu")]
+    // SAFETY: the call only changes a setting, while no other thread allocates.
+    assert_eq!(unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) }, 1);
+    limit(Resource::As, bytes);
+}
+
+fn limit(resource: Resource, to: u64) {
     setrlimit(resource, Rlimit { current: Some(to), ..getrlimit(resource) }).unwrap();
 }
 

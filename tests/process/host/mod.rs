@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use logstead::admin::Maintenance;
 use logstead::inbox::Inbox;
 use logstead::{CleanupPolicy, ConsumerConfig, Durability, Record, Store, TopicConfig};
-use rustix::process::Resource;
 
 use crate::common::{only, ran_alone};
 use conditions::{CALL_FILTER, Condition, LITTLE_MEMORY};
@@ -61,7 +60,10 @@ fn run_under(condition: &Condition, backlog: Backlog) -> Option<String> {
 
 #[test]
 fn under_each_condition_a_service_works_or_gets_an_error_that_names_the_limit() {
-    let failures = Vec::from_iter(conditions::ALL.iter().filter_map(|condition| run_under(condition, SMALL)));
+    // They mostly wait for syncs.
+    let start = |condition| std::thread::spawn(move || run_under(condition, SMALL));
+    let runs = Vec::from_iter(conditions::ALL.iter().map(start));
+    let failures = Vec::from_iter(runs.into_iter().filter_map(|run| run.join().unwrap()));
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -104,7 +106,7 @@ fn maps_take_at_most_an_eighth_of_the_address_limit() {
     if ran_alone(maps_take_at_most_an_eighth_of_the_address_limit) {
         return;
     }
-    conditions::limit(Resource::As, LIMIT);
+    conditions::limit_addresses(LIMIT);
     let dir = tempfile::tempdir().unwrap();
     let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
     store
@@ -149,19 +151,21 @@ fn a_paused_partition_keeps_no_deleted_segment_in_use() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
         store.create_topic("t", TopicConfig::default().cleanup_policy(policy)).unwrap();
-        let records = (0..100).map(|_| Record::to("t").key("k").value(&[7; 1_000][..]));
+        let records = (0..2_000).map(|_| Record::to("t").key("k").value(&[7; 1_000][..]));
         store.producer().unwrap().send_all(records).unwrap();
         let mut consumer = store.consumer_with(ConsumerConfig::default().max_poll_records(1)).unwrap();
         consumer.assign_all(["t"]).and_then(|()| consumer.seek_to_beginning()).unwrap();
         assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
         consumer.pause("t", 0).unwrap();
         match policy == CleanupPolicy::DELETE {
-            true => _ = store.delete_records("t", 0, 100).unwrap(),
+            true => _ = store.delete_records("t", 0, 2_000).unwrap(),
             false => _ = store.compact_now("t").unwrap(),
         }
-        store.maintain().unwrap();
-        assert!(store.stats().pinned_bytes > 0);
+        store.run_retention_now().unwrap();
+        let is_deleted = |map: &str| map.contains(dir.path().to_str().unwrap()) && map.ends_with("(deleted)");
+        let is_in_use = || read_to_string("/proc/self/maps").unwrap().lines().any(is_deleted);
+        assert!(is_in_use(), "{policy}");
         assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
-        assert_eq!(store.stats().pinned_bytes, 0);
+        assert!(!is_in_use(), "{policy}");
     }
 }
