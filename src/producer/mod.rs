@@ -239,6 +239,7 @@ impl Producer {
     /// `send`, but `wait` and `flush` return [`ErrorKind::WouldWaitForItself`]. A panic in the hook is caught
     /// and ignored. The hook may own a clone of this producer. In that case the producer and the store stay
     /// open until [`Producer::close`] or [`Store::close`](crate::Store::close) is called.
+    /// Dropping the last clone of the producer waits for its deliveries, and calls the hook for them.
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if the producer already has a hook, and [`ErrorKind::Closed`] if
@@ -411,6 +412,31 @@ impl Drop for ProducerInner {
         }
         // The queues refer to the producer and would keep it in memory.
         self.shared.lingering.lock().clear();
+        if self.shared.hook.get().is_set() {
+            self.end_hook();
+        }
+    }
+}
+
+impl ProducerInner {
+    /// Has the hook called for the last batches, and drops it. It may own handles that would keep the store open.
+    fn end_hook(&self) {
+        /// How long to wait for a hook that runs on another thread. It may need a lock that this thread holds.
+        const HOOK_WAIT: Duration = Duration::from_secs(1);
+        let ProducerShared { config, env, hook, .. } = &*self.shared;
+        if config.acks == Acks::All {
+            let ends = Vec::from_iter(self.by_topic.queues().iter().filter_map(|queue| queue.appended()));
+            let deadline = Instant::now().checked_add(Duration::from_millis(config.delivery_timeout_ms));
+            // The hook gets the errors.
+            env.sync_together(&SyncRequest::committed(ends.iter().cloned()), deadline);
+            let deadline = Instant::now() + HOOK_WAIT;
+            for (log, end) in ends {
+                let after_hooks = Arc::new(crate::sync::Oneshot::<Result<()>>::default());
+                log.when_committed(end, Arc::clone(&after_hooks) as _);
+                after_hooks.receive_until(deadline);
+            }
+        }
+        hook.forget();
     }
 }
 
