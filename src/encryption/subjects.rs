@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::cipher::{fingerprint, random};
-use crate::sync::{Arc, Mutex, Rank, RwLock};
+use crate::sync::{Arc, Mutex, Rank, RwLock, ThreadPool};
 use crate::topic::internal::{Cursor, Found};
 use crate::{
     Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
@@ -87,6 +87,7 @@ struct SubjectKeysInner {
     /// Held while a key is made or deleted, so that a subject never has two.
     changing: Mutex<()>,
     known: RwLock<KeyCache>,
+    threads: ThreadPool,
 }
 
 /// The keys that were read from the topic.
@@ -192,6 +193,7 @@ impl SubjectKeys {
             subject_of: Box::new(subject_of),
             changing: Mutex::ranked(Rank::SubjectKeys, ()),
             known: RwLock::new(KeyCache::default()),
+            threads: ThreadPool::new("logstead-keys", 0),
         };
         inner.catch_up()?;
         // A store without the main key could not keep the first key that is made.
@@ -357,17 +359,18 @@ impl SubjectKeysInner {
     }
 
     /// Reads what others have appended, if that was not done lately.
-    fn refresh_if_stale(&self) -> Result<(), KeyringError> {
+    fn refresh_if_stale(self: &Arc<Self>) -> Result<(), KeyringError> {
         let is_old = self.known.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
-        if is_old { on_own_thread(|| self.catch_up()) } else { Ok(()) }
+        if is_old { on_own_thread(self, Self::catch_up) } else { Ok(()) }
     }
 
     fn key_of(&self, subject: &[u8]) -> Option<Key> {
         self.known.read().subjects.get(subject).map(|(key, _)| key.clone())
     }
 
-    fn key_or_new(&self, subject: &[u8]) -> Result<Key, KeyringError> {
-        self.key_of(subject).map_or_else(|| on_own_thread(|| self.make_key(subject)), Ok)
+    fn key_or_new(self: &Arc<Self>, subject: &[u8]) -> Result<Key, KeyringError> {
+        let make = |subject: Vec<u8>| on_own_thread(self, move |keys| keys.make_key(&subject));
+        self.key_of(subject).map_or_else(|| make(subject.to_owned()), Ok)
     }
 
     /// Returns the key of a subject, and makes it if there is none.
@@ -390,12 +393,19 @@ impl SubjectKeysInner {
 /// Uses the store of the keys in a thread of its own. The calling thread can hold locks of its store, after which it
 /// may not take those of another one. It can also run a delivery hook, which may not wait. An error becomes a text,
 /// because its kind would say something about the store of the records.
-fn on_own_thread<T: Send>(work: impl FnOnce() -> Result<T> + Send) -> Result<T, KeyringError> {
-    std::thread::scope(|scope| {
-        let thread = std::thread::Builder::new().spawn_scoped(scope, work)?;
-        let done = thread.join().map_err(|_| "a thread that uses the keys has panicked")?;
-        done.map_err(|error| format!("the store with the keys of the subjects: {error}").into())
-    })
+fn on_own_thread<T: Send + 'static>(
+    keys: &Arc<SubjectKeysInner>,
+    work: impl FnOnce(&SubjectKeysInner) -> Result<T> + Send + 'static,
+) -> Result<T, KeyringError> {
+    let (own, answer) = (Arc::clone(keys), Arc::new(Mutex::new(None)));
+    let answered = Arc::clone(&answer);
+    let run = move || {
+        let done = work(&own);
+        *answered.lock() = Some(done);
+    };
+    keys.threads.call(Box::new(run))?.ends_within(Duration::MAX);
+    let done = answer.lock().take().ok_or("a thread that uses the keys has panicked")?;
+    done.map_err(|error| format!("the store with the keys of the subjects: {error}").into())
 }
 
 impl Keyring for SubjectKeys {
@@ -418,7 +428,7 @@ impl Keyring for SubjectKeys {
             Some(found) => Some(found),
             None => {
                 // Another process may have made the key.
-                on_own_thread(|| self.inner.catch_up())?;
+                on_own_thread(&self.inner, SubjectKeysInner::catch_up)?;
                 known()
             }
         };
