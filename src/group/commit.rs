@@ -167,6 +167,8 @@ impl Groups {
         if sync {
             callback::check_outside("committing offsets")?;
         }
+        self.env.check_process()?;
+        cell.wait_for_queued();
         self.env.with_room(|| {
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = end {

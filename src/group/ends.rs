@@ -110,8 +110,8 @@ impl Groups {
             return;
         }
         self.compare(&opened, up_to);
-        // If this fails, for example on a full disk, it is retried. Until then no offset of the group is
-        // returned.
+        // If this fails, for example on a full disk, the maintenance retries and reports it. Until then no offset of
+        // the group is returned.
         let _ = self.write_moved(None);
         self.env.opened.settled(up_to);
     }
@@ -162,7 +162,7 @@ impl Groups {
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
                     self.maintenance.lock().uncompared.take(partition, up_to);
                 }
-                // The next call tries again.
+                // The next call tries again, and whoever reads these offsets gets the error.
                 Err(_) => {}
             }
         }

@@ -226,6 +226,8 @@ impl Group {
         let unknown = || ErrorKind::UnknownGroup { group: self.id.to_string() };
         let cell = self.cell()?;
         self.groups.with_state(&cell, |state, _, _| cell.check_empty(state))?;
+        // Otherwise their offsets would bring the group back.
+        cell.wait_for_transactions()?;
         // A group whose members have left exists, also if nothing was written about it yet.
         let existed = Cell::new(false);
         if self.groups.log_of(&self.id)?.is_none() {

@@ -62,7 +62,7 @@ pub use offsets::OffsetAndMetadata;
 pub(crate) use offsets::Positions;
 pub use reset::{OffsetMove, ResetPlan, ResetTo};
 pub(crate) use starts::{GroupStart, Route};
-pub(crate) use transaction::TxnOffsets;
+pub(crate) use transaction::{PendingOffsets, TxnOffsets};
 
 pub(crate) use crate::topic::checks::OFFSETS_TOPIC;
 
@@ -85,7 +85,7 @@ pub(crate) struct GroupCell {
     pub(crate) id: Arc<str>,
     /// Held from the check of a commit until its append.
     commits: Mutex<offsets::Written>,
-    /// Signals that a transaction with offsets of the group has ended.
+    /// Signals that a transaction with offsets of the group was written or has ended.
     decided: Condvar,
     state: Mutex<Coordinator>,
     /// The library drives the group, or did so in an earlier run. Its offsets never expire.
@@ -291,7 +291,7 @@ impl Groups {
         match installed {
             Installed::Late => Ok(()),
             Installed::Followed => {
-                // A failed write is retried later, and no records wait for it.
+                // A failed write is reported and retried later, and no records wait for it.
                 let _ = self.write_members(cell);
                 Ok(())
             }
@@ -332,7 +332,7 @@ impl Groups {
         // The session timeout of a static member starts now.
         self.env.flush.timer.wake();
         if empty && !self.topics.is_closed() {
-            // A failed write is retried later.
+            // A failed write is reported and retried later.
             let _ = self.write_members(&handle.cell);
         }
     }

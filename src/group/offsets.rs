@@ -16,6 +16,7 @@ use super::codec::{GroupValue, Key, OffsetValue};
 use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, OFFSETS_TOPIC};
 use crate::error::{Error, ErrorKind, Result};
+use crate::failures::Work;
 use crate::limits::OFFSETS_BATCH_BYTES;
 use crate::log::{GroupPositions, Identity, Log};
 use crate::record::fields::partition_of;
@@ -88,7 +89,12 @@ pub(super) struct Written {
     /// The partitions whose offsets were written to `log`, or read from it by their owners. `None` if a commit of the
     /// same offset would change something, or if that is not known.
     offsets: HashMap<TopicPartition, Option<LastOffset>>,
-    /// How many transactions with offsets of the group are being committed.
+    /// The transactions with offsets of the group whose commit was asked for and has not ended, by their numbers. The
+    /// flag is set while one waits for the thread that writes it.
+    pub(super) pending: Vec<(u64, bool)>,
+    /// The number of the next one.
+    pub(super) next_pending: u64,
+    /// How many of them have written their offsets.
     pub(super) undecided: usize,
     /// The error of each such transaction that could not be ended, by its producer id.
     pub(super) doubts: Vec<(i64, Error)>,
@@ -266,6 +272,7 @@ impl Groups {
             let mut batches = encode(&cell.id, &changes, now_ms, None)?;
             written.append(&log, &changes, &mut batches).map(drop)
         });
+        self.env.failures.report(Work::Groups, format_args!("members of {}", cell.id), &written);
         if written.is_err() {
             cell.state.lock().unwritten = true;
         }
@@ -305,17 +312,19 @@ impl Groups {
     }
 
     /// Like [`Groups::replay`], but first waits until everything is committed that the group wrote before
-    /// this call, including offsets that were moved back.
-    fn settled(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
-        self.write_moved(Some(&cell.id))?;
+    /// this call, including offsets that were moved back. Returns `None` if no offset was ever committed in the store.
+    fn settled(&self, cell: &GroupCell) -> Result<Option<Arc<Mutex<Replay>>>> {
+        // One of these transactions may be about to create the log.
         cell.wait_for_transactions()?;
+        let Some(log) = self.log_of(&cell.id)? else { return Ok(None) };
+        self.write_moved(Some(&cell.id))?;
         let readable = self.env.producers.outcomes.check_readable();
-        let replay = self.as_written(cell, log)?;
+        let replay = self.as_written(cell, &log)?;
         if readable.is_err() && replay.lock().has_open_transactions() {
             // These transactions may be committed. With its older offsets, the group would process records twice.
             readable?;
         }
-        Ok(replay)
+        Ok(Some(replay))
     }
 
     fn as_written(&self, cell: &GroupCell, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
@@ -329,10 +338,7 @@ impl Groups {
     /// Calls `f` with the replay that contains this group. Returns `None` if no offset was ever committed in
     /// the store.
     pub(super) fn with_replay<T>(&self, cell: &GroupCell, f: impl FnOnce(&Replay) -> T) -> Result<Option<T>> {
-        let Some(log) = self.log_of(&cell.id)? else { return Ok(None) };
-        let replay = self.settled(cell, &log)?;
-        let replay = replay.lock();
-        Ok(Some(f(&replay)))
+        Ok(self.settled(cell)?.map(|replay| f(&replay.lock())))
     }
 
     /// Returns the group's committed offset of each partition.
@@ -352,10 +358,9 @@ impl Groups {
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
         self.compare_with(partitions);
-        let Some(log) = self.log_of(&cell.id)? else {
+        let Some(replay) = self.settled(cell)? else {
             return Ok(partitions.iter().map(|_| Ok(None)).collect());
         };
-        let replay = self.settled(cell, &log)?;
         let told: Vec<Result<Option<OffsetAndMetadata>>> = {
             let replay = replay.lock();
             let of = |(topic, partition): &(&str, i32)| {

@@ -3,8 +3,10 @@
 //! Invariants:
 //! - The offsets are written when the transaction is committed, not earlier. So other members wait for its
 //!   syncs and not for the work before it.
-//! - From then until the transaction has ended, reading offsets of the group waits. Otherwise a rebalance
-//!   would hand out the old offset, and records would be handled twice.
+//! - From the request to commit until the transaction has ended, reading offsets of the group waits. Otherwise a
+//!   rebalance, or a task that has dropped its commit, would get the old offset and handle records twice.
+//! - A commit is written after those of the group that were queued before it, so none of these moves an offset back.
+//! - Nobody waits for a transaction whose commit was asked for later, so a busy group makes no reader wait for ever.
 
 use std::collections::HashSet;
 
@@ -34,10 +36,6 @@ impl TxnOffsets {
     /// All positions of a consumer.
     pub(crate) fn positions(member: GroupMetadata, offsets: Vec<NewOffset>) -> Self {
         TxnOffsets { are_positions: true, ..TxnOffsets::named(member, offsets) }
-    }
-
-    pub(crate) fn cell(&self) -> &GroupCell {
-        &self.member.cell
     }
 
     /// Adds later offsets, which replace those of the same partitions. Returns them if they belong to another group or
@@ -88,24 +86,58 @@ impl TxnOffsets {
         Ok(())
     }
 
-    /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written; then
-    /// [`GroupCell::end_transaction`] must be called when it has ended.
-    pub(crate) fn write(&self, txn: &InTransaction<'_>) -> Result<bool> {
-        let GroupMetadata { groups, cell, by, .. } = &self.member;
-        Ok(groups.append_commit(cell, by, &self.offsets, Some(txn))?.end.is_some())
+    /// Tells the group that the commit was asked for. With `is_queued`, another thread is going to write it.
+    pub(crate) fn request(self, is_queued: bool) -> PendingOffsets {
+        let number = {
+            let written = &mut *self.member.cell.commits.lock();
+            written.pending.push((written.next_pending, is_queued));
+            written.next_pending += 1;
+            written.next_pending - 1
+        };
+        PendingOffsets { offsets: self, number, is_queued, is_written: false }
     }
 }
 
-impl GroupCell {
-    /// Called when a transaction with offsets of the group has ended, with its markers, or when its outcome
-    /// is not known.
-    pub(crate) fn end_transaction(&self, producer_id: i64, outcome: Result<&[(Arc<Log>, Offset)]>) {
+/// Offsets for which the readers of their group wait. Dropping them before they are written ends that.
+pub(crate) struct PendingOffsets {
+    offsets: TxnOffsets,
+    number: u64,
+    is_queued: bool,
+    is_written: bool,
+}
+
+impl PendingOffsets {
+    /// Waits until it is the turn of these offsets to be written. The queue keeps the order of those that are in it.
+    pub(crate) fn wait_for_turn(&self) {
+        if !self.is_queued {
+            self.offsets.member.cell.wait_for_queued();
+        }
+    }
+
+    /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written; then
+    /// [`PendingOffsets::end`] must be called when it has ended.
+    pub(crate) fn write(&mut self, txn: &InTransaction<'_>) -> Result<bool> {
+        let GroupMetadata { groups, cell, by, .. } = &self.offsets.member;
+        self.is_written = groups.append_commit(cell, by, &self.offsets.offsets, Some(txn))?.end.is_some();
+        if self.is_queued {
+            for (number, is_queued) in &mut cell.commits.lock().pending {
+                *is_queued &= *number != self.number;
+            }
+            cell.decided.notify_all();
+        }
+        Ok(self.is_written)
+    }
+
+    /// Called when the transaction has ended, with its markers, or when its outcome is not known.
+    pub(crate) fn end(&self, producer_id: i64, outcome: Result<&[(Arc<Log>, Offset)]>) {
+        let cell = &self.offsets.member.cell;
         {
-            let mut written = self.commits.lock();
+            let mut written = cell.commits.lock();
             written.doubts.retain(|(other, _)| *other != producer_id);
             match outcome {
                 Ok(markers) => {
                     written.undecided = written.undecided.saturating_sub(1);
+                    written.pending.retain(|(number, _)| *number != self.number);
                     // The offsets count from the marker on, so whoever reads them must see it.
                     let marker = markers
                         .iter()
@@ -117,13 +149,37 @@ impl GroupCell {
                 Err(error) => written.doubts.push((producer_id, error)),
             }
         }
-        self.decided.notify_all();
+        cell.decided.notify_all();
+    }
+}
+
+impl Drop for PendingOffsets {
+    fn drop(&mut self) {
+        let GroupMetadata { groups, cell, .. } = &self.offsets.member;
+        if !self.is_written && groups.env.check_process().is_ok() {
+            cell.commits.lock().pending.retain(|(number, _)| *number != self.number);
+            cell.decided.notify_all();
+        }
+    }
+}
+
+impl GroupCell {
+    /// Waits until the offsets are written that are queued now. A hook does not, because its thread may be needed.
+    pub(super) fn wait_for_queued(&self) {
+        let mut written = self.commits.lock();
+        let next = written.next_pending;
+        while written.pending.iter().any(|(number, is_queued)| *is_queued && *number < next)
+            && !callback::is_inside()
+        {
+            self.decided.wait(&mut written);
+        }
     }
 
-    /// Waits until no transaction with offsets of the group is being committed.
+    /// Waits until the transactions with offsets of the group have ended whose commit was asked for before this call.
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
-        while written.undecided > 0 {
+        let next = written.next_pending;
+        while written.pending.first().is_some_and(|(number, _)| *number < next) {
             if let Some((_, doubt)) = written.doubts.first() {
                 return Err(doubt.clone());
             }

@@ -7,7 +7,8 @@ use std::time::Duration;
 use super::{Store, StoreHandle, StoreInner};
 use crate::consumer::Consumer;
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{GroupMetadata, InTransaction, Moment, OffsetAndMetadata, TxnOffsets};
+use crate::failures::Work;
+use crate::group::{GroupMetadata, InTransaction, Moment, OffsetAndMetadata, PendingOffsets, TxnOffsets};
 use crate::producer::{Delivery, Producer, Session};
 use crate::sorted::sort_by_key;
 use crate::sync::{Arc, Mutex, Oneshot, callback};
@@ -264,7 +265,9 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let session = self.begin_commit()?;
-        let committed = self.write(&session).and_then(|()| self.store.coordinator.commit(&session.slot));
+        let offsets = self.request_offsets(false);
+        let committed =
+            self.write(&session, offsets).and_then(|()| self.store.coordinator.commit(&session.slot));
         self.end_commit(session, &committed);
         committed
     }
@@ -273,8 +276,11 @@ impl Transaction {
     /// commits the transactions of all tasks together.
     ///
     /// If the future is dropped before it was polled, the transaction is aborted. After that the commit continues
-    /// without the future. A store with [`Maintenance::Manual`](crate::admin::Maintenance::Manual) or with
-    /// `flush_threads(1)` has no such thread, so the first poll commits and blocks until that is done.
+    /// without the future, and can still fail. Call [`Consumer::seek_to_committed`] as after an error: like every read
+    /// of the group's offsets, it waits for the outcome. Later commits of the group take effect after this one.
+    ///
+    /// A store with [`Maintenance::Manual`](crate::admin::Maintenance::Manual) or with `flush_threads(1)` has no such
+    /// thread, so the first poll commits and blocks until that is done.
     ///
     /// ```
     /// use logstead::{Producer, Record};
@@ -294,7 +300,8 @@ impl Transaction {
         let session = self.begin_commit()?;
         let (store, outcome) = (Arc::clone(&self.store), Arc::new(Oneshot::default()));
         let reply = Reply { to: Arc::clone(&outcome), id: session.slot.id.clone(), outcome: None };
-        Committer(store).add(Box::new(QueuedCommit { session, transaction: self, reply }));
+        let offsets = self.request_offsets(true);
+        Committer(store).add(Box::new(QueuedCommit { offsets, session, transaction: self, reply }));
         outcome.receive().await
     }
 
@@ -306,6 +313,11 @@ impl Transaction {
         Ok(session)
     }
 
+    fn request_offsets(&self, is_queued: bool) -> Vec<PendingOffsets> {
+        let all = std::mem::take(&mut *self.done.lock());
+        all.into_iter().map(|done| done.request(is_queued)).collect()
+    }
+
     fn end_commit(self, session: Session, committed: &Result<()>) {
         match committed {
             Ok(()) => self.producer.keep_session(session),
@@ -315,17 +327,18 @@ impl Transaction {
     }
 
     /// Writes everything that belongs to the transaction. It is not synced yet.
-    fn write(&self, session: &Session) -> Result<()> {
+    fn write(&self, session: &Session, offsets: Vec<PendingOffsets>) -> Result<()> {
+        // This comes first, because deferred records can take turns that the queued transactions need.
+        offsets.iter().for_each(PendingOffsets::wait_for_turn);
         let deferred = self.deferred.lock().clone();
         deferred.iter().try_for_each(|(_, records)| records.send(session.producer()))?;
         session.write()?;
         let slot = &session.slot;
-        let all = std::mem::take(&mut *self.done.lock());
-        for done in all {
+        for mut done in offsets {
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
             if done.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
                 let id = slot.identity.id;
-                slot.when_ended(Arc::new(move |outcome| done.cell().end_transaction(id, outcome)));
+                slot.when_ended(Arc::new(move |outcome| done.end(id, outcome)));
             }
         }
         Ok(())
@@ -380,18 +393,29 @@ impl AsRef<Coordinator> for StoreInner {
 
 /// A transaction that another thread commits for a task.
 struct QueuedCommit {
+    offsets: Vec<PendingOffsets>,
     session: Session,
     transaction: Transaction,
     reply: Reply,
 }
 
 impl AwaitedCommit for QueuedCommit {
-    fn write(&self) -> Result<Arc<TxnSlot>> {
-        self.transaction.write(&self.session).map(|()| Arc::clone(&self.session.slot))
+    fn write(&mut self) -> Result<Arc<TxnSlot>> {
+        self.transaction
+            .write(&self.session, std::mem::take(&mut self.offsets))
+            .map(|()| Arc::clone(&self.session.slot))
     }
 
     fn end(self: Box<Self>, outcome: Result<()>) {
-        let QueuedCommit { session, transaction, mut reply } = *self;
+        let QueuedCommit { session, transaction, mut reply, .. } = *self;
+        // If its future was dropped, nobody else learns that the commit has failed.
+        if outcome.is_ok() || Arc::strong_count(&reply.to) == 1 {
+            transaction.store.env.failures.report(
+                Work::Transactions,
+                "a commit whose future was dropped",
+                &outcome,
+            );
+        }
         // The transaction keeps the store open, so it is dropped before the task continues.
         transaction.end_commit(session, reply.outcome.insert(outcome));
     }

@@ -9,7 +9,7 @@ use crate::sync::{Arc, Mutex, Task};
 /// A transaction whose commit is awaited. If it is dropped before its end, it must tell its task.
 pub(crate) trait AwaitedCommit: Send {
     /// Writes everything that belongs to the transaction, and returns its slot.
-    fn write(&self) -> Result<Arc<TxnSlot>>;
+    fn write(&mut self) -> Result<Arc<TxnSlot>>;
     fn end(self: Box<Self>, outcome: Result<()>);
 }
 
@@ -58,7 +58,7 @@ impl Task for Committer {
         let _next = NextRound(&self);
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
         let (mut written, mut slots) = (Vec::new(), Vec::new());
-        for commit in waiting {
+        for mut commit in waiting {
             match commit.write() {
                 Ok(slot) => {
                     slots.push(slot);

@@ -5,16 +5,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 
 use logstead::{
-    Acks, Delivery, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, Maintenance, ManualClock,
-    ProducerConfig, Record, SimDisk, Store, TopicConfig,
+    Acks, ConsumerConfig, Delivery, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, Maintenance,
+    ManualClock, ProducerConfig, Record, SimDisk, Store, TopicConfig,
 };
 
 #[path = "../common/tasks.rs"]
 mod tasks;
 
-use tasks::{block_on, poll_and_drop, run_all};
+use crate::common::{Random, cases, seed, telling};
+use tasks::{block_on, drop_after, poll_and_drop, run_all};
 
 #[derive(Default)]
 struct Count(AtomicUsize);
@@ -190,4 +192,80 @@ fn a_task_is_told_when_its_transaction_cannot_be_synced() {
     disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
     assert!(run_all(commits).iter().all(Result::is_err));
     assert_eq!(committed(&Store::options().disk(&disk.crash(1)).open("/s").unwrap()), [0]);
+}
+
+/// Copies each input once, while it drops the futures of deliveries and commits after any number of polls.
+fn copy_with_time_outs(random: &mut Random) {
+    const INPUTS: u8 = 30;
+    let store = Store::options().disk(&SimDisk::new(1)).open("/s").unwrap();
+    let (_topic, producer) = slow(&store, Acks::All);
+    store.create_topic("in", TopicConfig::keep_all()).unwrap();
+    for input in 0..INPUTS {
+        drop_after(random.below(3), producer.send(Record::to("in").value(&[input][..])).unwrap())
+            .transpose()
+            .unwrap();
+    }
+    producer.flush().unwrap();
+    let group = store.group("g").from_beginning();
+    let join = || {
+        let mut consumer = group.consumer_with(ConsumerConfig::default().max_poll_records(1)).unwrap();
+        consumer.subscribe(["in"]).unwrap();
+        consumer
+    };
+    let position = || group.committed().unwrap().first().map_or(0, |(_, committed)| committed.offset);
+    let mut consumer = join();
+    while let Some(input) = consumer.poll(Duration::ZERO).unwrap().iter().next() {
+        let txn = producer.begin().unwrap();
+        let sent = txn.send(Record::to("t").value(input.value().unwrap())).unwrap();
+        drop_after(random.below(3), sent).transpose().unwrap();
+        txn.commit_offsets(&consumer).unwrap();
+        let polls = [0, 1, 1, 1, 2][random.below(5) as usize];
+        if drop_after(polls, txn.commit_async()).transpose().unwrap().is_some() {
+            continue;
+        }
+        let next = input.offset() + i64::from(polls > 0);
+        match random.below(5) {
+            0 => assert_eq!(position(), next),
+            1 if next > 0 => assert_eq!(group.lag().unwrap().total as i64, i64::from(INPUTS) - next),
+            2 => {
+                drop(consumer);
+                consumer = join();
+                continue;
+            }
+            _ => {}
+        }
+        consumer.seek_to_committed().unwrap();
+    }
+    assert_eq!((position(), committed(&store)), (INPUTS.into(), Vec::from_iter(0..INPUTS)));
+}
+
+#[test]
+fn each_input_counts_once_at_whichever_poll_deliveries_and_commits_are_dropped() {
+    for seed in (seed() * 1_000..).take(cases(3, 100)) {
+        telling(|| format!("seed {seed}"), || copy_with_time_outs(&mut Random(seed)));
+    }
+}
+
+#[test]
+fn a_dropped_commit_does_not_undo_a_later_change_of_its_group() {
+    let store = Store::options().disk(&SimDisk::new(1)).open("/s").unwrap();
+    let (_topic, producer) = slow(&store, Acks::All);
+    producer.send_all([Record::to("t").value("v"); 2]).unwrap();
+    for round in 0..15 {
+        let group = store.group(&format!("g{round}"));
+        let member = group.consumer().unwrap().group_metadata().unwrap();
+        let [first, second] = [1, 2].map(|offset| {
+            let txn = producer.begin().unwrap();
+            txn.commit_offsets_of(&member, [("t", 0, offset)]).unwrap();
+            txn
+        });
+        drop_after(1, first.commit_async());
+        let expected = match round % 3 {
+            0 => second.commit().map(|()| Some(2)),
+            1 => group.commit_offsets([("t", 0, 2)]).map(|()| Some(2)),
+            _ => group.delete().map(|()| None),
+        };
+        block_on(transaction(&producer, 0).commit_async()).unwrap();
+        assert_eq!(group.committed().unwrap().first().map(|(_, at)| at.offset), expected.unwrap(), "{round}");
+    }
 }

@@ -56,3 +56,15 @@ pub(crate) fn poll<F: Future>(future: Pin<&mut F>) -> Option<F::Output> {
 pub(crate) fn poll_and_drop<F: Future>(future: F) -> Option<F::Output> {
     poll(std::pin::pin!(future))
 }
+
+/// Polls a future up to `polls` times, each time when it was woken, and drops it. This is what a time-out does.
+pub(crate) fn drop_after<F: Future>(polls: u64, future: F) -> Option<F::Output> {
+    let (mut future, mut left) = (std::pin::pin!(future), polls.checked_sub(1)?);
+    block_on(std::future::poll_fn(|cx| match future.as_mut().poll(cx) {
+        Poll::Pending if left == 0 => Poll::Ready(None),
+        polled => {
+            left = left.saturating_sub(1);
+            polled.map(Some)
+        }
+    }))
+}

@@ -3,9 +3,12 @@
 //! for commands across streams, and for an erasure by tag.
 
 use std::ops::Range;
+use std::pin::Pin;
 
 use logstead::codec::Json;
-use logstead::events::{Aggregates, Command, EventType, Events, OtherStreams, Query, TypedAggregate};
+use logstead::events::{
+    Aggregates, Append, Command, Event, EventType, Events, OtherStreams, Query, TypedAggregate,
+};
 use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
@@ -142,4 +145,45 @@ fn a_command_across_streams_and_an_erasure_by_tag_are_completed_by_repeating_the
             );
         }
     });
+}
+
+#[test]
+fn a_request_that_is_dropped_at_any_poll_and_repeated_happens_once() {
+    for (kind, polls) in (0..4).flat_map(|kind| (0..5).map(move |polls| (kind, polls))) {
+        let (store, events, steps) = open(&crash_disk(seed()));
+        let event = |before| [Event::encode(&Step::Taken(1, before))];
+        let across = |own: &Steps, others: &mut OtherStreams<'_>| {
+            others.append(&steps, "other", [Step::Taken(1, 0)]).map(|()| [Step::Taken(1, own.0)])
+        };
+        let request = || -> Pin<Box<dyn Future<Output = Result<(), Error>> + '_>> {
+            Box::pin(async {
+                match kind {
+                    0 => command(&steps, 1).run(decide(1)).await.map(drop),
+                    1 => command(&steps, 1).run_across(across).await.map(drop),
+                    2 => events.append_async("s1", 2, [event(2), event(3)].concat()).await.map(drop),
+                    _ => events
+                        .commit_async(Append::new().to("s1", 2, event(2)).to("other", 0, event(0)))
+                        .await
+                        .map(drop),
+                }
+            })
+        };
+        // The request waits for the turn of this one, then for its events, and then for its own.
+        let mut earlier = Some(Box::pin(command(&steps, 4).run(decide(4))));
+        assert!(poll(earlier.as_mut().unwrap().as_mut()).is_none());
+        for polls in [polls, 10] {
+            let mut request = request();
+            let done = (0..polls).find_map(|number| {
+                if number > 0 && earlier.take().is_none() {
+                    store.maintain().unwrap();
+                }
+                poll(Pin::new(&mut request))
+            });
+            assert!(
+                done.map_or(polls < 4, |done| done.err().is_none_or(|error| kind > 1 && error.is_conflict()))
+            );
+        }
+        let counts = ["s1", "other"].map(|stream| steps.load(stream).unwrap().0);
+        assert_eq!(counts, if kind % 2 == 0 { [4, 0] } else { [3, 1] }, "kind {kind}, {polls} polls");
+    }
 }

@@ -7,7 +7,8 @@ use logstead::events::{Event, Events, Query, RecordedEvent};
 use logstead::{Error, IsolationLevel, Record, Result, SimDisk, Store, TopicConfig, Transaction};
 
 use super::room::{Failure, open_manual, open_threaded};
-use super::tasks::{block_on, poll, poll_and_drop};
+use super::tasks::{block_on, drop_after, poll, poll_and_drop};
+use crate::common::{Random, seed};
 
 fn with_backlog((store, events): (Store, Events), count: usize) -> (Store, Events) {
     store.create_topic("out", TopicConfig::keep_all()).unwrap();
@@ -92,4 +93,37 @@ fn each_event_takes_effect_once_whichever_awaited_transactions_are_dropped() {
     }
     assert_eq!(copied(&store), Vec::from_iter(0..60));
     assert_eq!(events.subscription_position("saga").unwrap(), Some(59));
+}
+
+#[test]
+fn each_event_takes_effect_once_at_whichever_poll_a_future_or_its_subscription_is_dropped() {
+    let ((store, events), mut random) = (with_backlog(open_threaded(), 250), Random(seed()));
+    let subscribe = || events.subscribe("saga", Query::all()).unwrap().into_async();
+    let (mut saga, mut feed) = (subscribe(), events.follow(Query::all(), None).unwrap().into_async());
+    let mut followed = Vec::new();
+    for _ in 0..100 {
+        let polls = random.below(3);
+        followed.extend(drop_after(polls, feed.next()).map(|event| event.unwrap().unwrap().position()));
+        match random.below(7) {
+            0 | 1 => _ = drop_after(polls, saga.next_batch_transactional(2, copy)).transpose().unwrap(),
+            2 | 3 => {
+                let one = saga.next_transactional(|event, txn| copy(std::slice::from_ref(event), txn));
+                drop_after(polls, one).transpose().unwrap();
+            }
+            4 => _ = drop_after(polls, saga.commit()).transpose().unwrap(),
+            5 => {
+                drop(saga);
+                saga = subscribe();
+            }
+            _ => {
+                let position = events.subscription_position("saga").unwrap();
+                block_on(saga.commit()).unwrap();
+                assert_eq!(position, copied(&store).last().map(|last| i64::from(*last)));
+            }
+        }
+    }
+    block_on(saga.commit()).unwrap();
+    let last = events.subscription_position("saga").unwrap().unwrap();
+    assert_eq!(copied(&store), Vec::from_iter(0..=last as u8));
+    assert_eq!(followed, Vec::from_iter(0..followed.len() as i64));
 }
